@@ -36,6 +36,7 @@ mod backup;
 mod codec;
 mod commit_notice;
 mod configuration;
+mod deprecated;
 mod disk_space;
 mod entry_cache;
 mod failover;
@@ -60,6 +61,7 @@ mod types;
 
 pub use backup::{Backup, BackupError, store_initial_state};
 pub use configuration::{Configuration, MemberProgress};
+pub use deprecated::*;
 pub use disk_space::DiskSpace;
 pub use fatal::FatalErrorSlot;
 pub use handle::{CommittedEntry, ProposeError, Raft, StartError};

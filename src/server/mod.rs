@@ -42,6 +42,10 @@ const RAFT_THREADS_MAX: usize = 2;
 const CPUS_PER_RAFT_THREAD: usize = 4;
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+roster_api::renamed!(
+    const DEV_NODES_MAX: usize = crate::model::limits::VOTERS_MAX;
+);
+
 /// Runs one node of a cluster
 ///
 /// Each setting can be given as a flag, as an environment variable (ROSTER_*), or in the TOML file passed to --config.
@@ -63,10 +67,10 @@ Examples:
 pub struct ServerOptions {
     /// The settings from flags and environment variables.
     #[command(flatten)]
-    settings: Settings,
+    pub settings: Settings,
     /// TOML file with settings
     #[arg(long, env = "ROSTER_CONFIG", value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Check the configuration and exit
     #[arg(long)]
     pub check: bool,

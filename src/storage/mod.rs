@@ -27,6 +27,7 @@
 
 mod data_dir;
 mod database;
+mod deprecated;
 mod durable;
 mod encoding;
 mod error;
@@ -41,6 +42,7 @@ mod stopped_node;
 mod wal;
 
 pub use data_dir::DataDir;
+pub use deprecated::*;
 pub use encoding::{Marker, RawEntry};
 pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
