@@ -11,8 +11,11 @@
 //! The clock never makes up for time during which it was stopped; leases simply live longer. Catching up would make
 //! lease time jump forward, and leases renewed while the clock was stopped would expire early.
 
+mod deprecated;
+
 use std::time::Duration;
 
+pub use self::deprecated::*;
 use crate::model::LeaseTime;
 
 /// Monotonic time, measured from an arbitrary process-local epoch.

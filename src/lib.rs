@@ -6,6 +6,9 @@ pub mod agent;
 pub mod allowed_hosts;
 mod blocking;
 pub mod cli;
+#[deprecated = "use the `roster-client` crate; docs/compatibility.md lists the new names"]
+#[allow(deprecated, reason = "the module uses the other names of its release")]
+pub mod client;
 #[cfg(feature = "server")]
 pub mod config;
 mod fair_queue;
@@ -37,5 +40,10 @@ pub mod telemetry;
 mod throttle;
 #[cfg(feature = "server")]
 pub mod transport;
+/// The part of the transport layer that clients need.
+#[cfg(not(feature = "server"))]
+pub mod transport {
+    pub use roster_api::transport::{ByteStream, Connector};
+}
 pub mod watch;
 pub mod wire;

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use futures_util::{StreamExt as _, stream};
 use roster_bench::{Console, Roster, Workload, measure::Report};
+pub use roster_bench::{measure, sample_instance as sample};
 
 use super::{failure::Failure, output::Output, session::Session, signals::Signals, table::ColumnAligner};
 

@@ -7,7 +7,8 @@
 
 mod agent;
 mod auth;
-mod bench;
+#[doc(hidden)]
+pub mod bench;
 #[cfg(feature = "server")]
 mod cert;
 mod check;
@@ -43,7 +44,7 @@ mod values;
 mod wait;
 mod watch;
 
-use std::{io, process::ExitCode};
+use std::{env, ffi::OsString, io, process::ExitCode};
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
@@ -90,7 +91,7 @@ Exit codes:
   5  lock not acquired in time (lock)
   6  lock or leadership lost (lock, elect)"
 )]
-struct Arguments {
+pub struct Arguments {
     #[command(flatten)]
     global: GlobalArgs,
     #[command(subcommand)]
@@ -163,10 +164,25 @@ Examples:
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
+    run(env::args_os())
+}
+
+/// Runs a command line, whose first word is the program's name, and returns its exit code.
+pub fn run(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     if let Some(code) = lock::run_helper_process() {
         return code;
     }
-    let Arguments { mut global, command } = Arguments::parse();
+    match Arguments::try_parse_from(words) {
+        Ok(arguments) => execute(arguments),
+        Err(error) => {
+            // Printing fails if the pipe is closed, which leaves nowhere to report it.
+            error.print().ok();
+            u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from)
+        }
+    }
+}
+
+fn execute(Arguments { mut global, command }: Arguments) -> ExitCode {
     let output = if command.is_daemon() {
         // A daemon must not block on standard error if the pipe is full.
         Output::new(

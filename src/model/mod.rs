@@ -3,6 +3,7 @@
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
 
+mod deprecated;
 mod id;
 mod instance;
 mod key;
@@ -14,6 +15,7 @@ mod stored_key;
 mod text;
 mod token;
 
+pub use deprecated::*;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
 pub use instance::{Instance, InstanceSpec, Marks, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};

@@ -14,6 +14,7 @@ mod alarms;
 mod barrier;
 mod batch;
 mod clock;
+mod deprecated;
 mod detach;
 mod error;
 mod format;
@@ -34,6 +35,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+pub use self::deprecated::*;
 pub(crate) use self::{
     alarms::{Alarm, AlarmKind, Health},
     forward::CALL_TIMEOUT,
@@ -63,7 +65,7 @@ use crate::{
     raft::{Leadership, Raft},
     registry::State,
     watch::{Hub, Start, Watch, WatchError},
-    wire::request::{Consistency, ReadOptions, WatchStart},
+    wire::request::{Consistency, ReadOptions},
 };
 
 /// The timeout for each shutdown phase: transferring leadership and draining in-flight calls.
@@ -223,11 +225,11 @@ impl Node {
     }
 
     /// Performs a ReadIndex round to refresh this node's staleness bound ([`Node::age`]). Ignores failures.
-    pub(crate) async fn refresh_age(&self, deadline: Instant) {
+    pub async fn refresh_age(&self, deadline: Instant) {
         let _ = self.read_barrier(quorum_deadline(deadline)).await;
     }
 
-    pub(crate) fn uptime(&self) -> Duration {
+    pub fn uptime(&self) -> Duration {
         self.now().saturating_sub(self.0.started_at)
     }
 
@@ -252,7 +254,7 @@ impl Node {
         &self.0.usage
     }
 
-    pub(crate) fn cluster_id(&self) -> ClusterId {
+    pub fn cluster_id(&self) -> ClusterId {
         self.0.parts.cluster_id
     }
 
@@ -260,16 +262,16 @@ impl Node {
         self.0.parts.node_id
     }
 
-    pub(crate) fn name(&self) -> &NodeName {
+    pub fn name(&self) -> &NodeName {
         &self.0.parts.name
     }
 
     /// Returns the current term, as far as this node knows.
-    pub(crate) fn term(&self) -> Term {
+    pub fn term(&self) -> Term {
         self.0.leadership.borrow().term
     }
 
-    pub(crate) fn leader(&self) -> Option<Arc<Member>> {
+    pub fn leader(&self) -> Option<Arc<Member>> {
         self.0.leadership.borrow().leader_member.clone()
     }
 
@@ -282,7 +284,7 @@ impl Node {
         failure.into_error("writes", self.leader().map(|leader| leader.name.clone()))
     }
 
-    pub(crate) fn position(&self, revision: Revision) -> Position {
+    pub fn position(&self, revision: Revision) -> Position {
         Position {
             cluster_id: self.0.parts.cluster_id,
             revision,
@@ -297,7 +299,7 @@ impl Node {
         &self.0.parts.mounts
     }
 
-    pub(crate) fn peers(&self) -> &Arc<Peers> {
+    pub fn peers(&self) -> &Arc<Peers> {
         &self.0.parts.peers
     }
 
@@ -306,7 +308,7 @@ impl Node {
     }
 
     /// Returns a token that is cancelled when the node starts to shut down. Streams must then close.
-    pub(crate) fn stopping(&self) -> CancellationToken {
+    pub fn stopping(&self) -> CancellationToken {
         self.0.stop.clone()
     }
 
@@ -316,7 +318,7 @@ impl Node {
     }
 
     /// Transfers the leadership if this node is the leader and another voter can take over.
-    pub(crate) async fn transfer_leadership(&self) {
+    pub async fn transfer_leadership(&self) {
         self.raft().transfer_leadership(DRAIN_TIMEOUT).await;
     }
 

@@ -9,12 +9,14 @@
 //! If a connection becomes unresponsive, the dialing node closes it within 2.5 s, and the accepting node within 5 s.
 //! Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
 
+mod deprecated;
 mod dial;
 mod forward;
 mod join;
 mod metadata;
 mod serve;
 
+pub use deprecated::*;
 pub(crate) use dial::ConnectionClass;
 pub use dial::{PeerError, Peers};
 pub use forward::ForwardReply;
@@ -26,4 +28,4 @@ pub use serve::{
 
 /// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of log entries, or a single
 /// larger entry.
-const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;
+pub const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;

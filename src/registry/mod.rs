@@ -23,6 +23,7 @@
 mod access;
 mod apply;
 mod command;
+mod deprecated;
 mod drains;
 mod expiry_guard;
 mod expiry_heap;
@@ -48,6 +49,7 @@ mod txn;
 pub use access::{AccessChange, AccessItem, AccessRules};
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
+pub use deprecated::*;
 pub use drains::{DrainScope, DrainSummary};
 pub use expiry_guard::{ExpiryGuard, GuardScope};
 pub use keys::{KeyChange, Keys};

@@ -30,4 +30,5 @@ pub(crate) use filtered::ReadFilter;
 pub(crate) use frame_limits::FrameLimits;
 pub(crate) use handshake::{Handshake, PLAIN_TEXT_REFUSED, peer_connector};
 pub(crate) use issue::{Authority, NODE_VALIDITY};
+pub use roster_api::transport::{ByteStream, Connector};
 pub use tls::{Tls, TlsError};

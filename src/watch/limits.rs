@@ -2,6 +2,9 @@
 
 use crate::model::limits;
 
+/// The default of [`HubLimits::queue_changes`].
+pub const QUEUE_MAX_CHANGES: usize = 16_384;
+
 /// The limits on a node's history and watches. Sizes refer to encoded records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubLimits {
@@ -33,7 +36,7 @@ impl Default for HubLimits {
         Self {
             history_changes: limits::HISTORY_MAX_CHANGES,
             history_bytes: limits::HISTORY_MAX_BYTES,
-            queue_changes: 16_384,
+            queue_changes: QUEUE_MAX_CHANGES,
             queue_bytes: limits::WATCH_QUEUE_MAX_BYTES,
             total_queue_changes: 2_000_000,
             retained_bytes: 64 << 20,

@@ -22,6 +22,7 @@
 //! This module has no tasks and no timers, and depends on neither gRPC nor Raft.
 
 mod delivery;
+mod deprecated;
 mod filter;
 #[cfg(test)]
 mod fixture;
@@ -34,7 +35,8 @@ mod limits;
 mod stats;
 
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
+pub use deprecated::*;
 pub use hub::{Hub, View, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
-pub use limits::HubLimits;
+pub use limits::{HubLimits, QUEUE_MAX_CHANGES};
 pub use stats::{HubStats, ResetCounts, WatcherCount};

@@ -200,6 +200,10 @@ impl<T: Message, U> Encoder for ServerCodec<T, U> {
     }
 }
 
+#[doc(hidden)]
+#[deprecated = "use `ServerCodec`"]
+pub type RoomyCodec<T, U> = ServerCodec<T, U>;
+
 #[cfg(test)]
 mod tests {
     use std::{future::poll_fn, pin::pin};

@@ -40,7 +40,7 @@ pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
     }
 }
 
-fn status_to_proto(status: Status) -> v1::instance::Status {
+pub fn status_to_proto(status: Status) -> v1::instance::Status {
     match status {
         Status::Starting => v1::instance::Status::Starting,
         Status::Up => v1::instance::Status::Up,

@@ -24,8 +24,9 @@
 pub mod access;
 pub mod codec;
 pub mod command;
-mod decode;
+pub mod decode;
 pub mod deltas;
+mod deprecated;
 mod element_count;
 pub mod etcd_errors;
 pub mod field;
@@ -51,10 +52,19 @@ use std::sync::LazyLock;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 pub use decode::{DecodeError, decode_strict};
+pub use deprecated::*;
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
 pub use generated::{etcd, internal, server_stubs, xds};
-pub use roster_api::{error, raw, v1};
+pub use roster_api::{raw, v1};
+
+/// The API's error reasons and details.
+pub mod error {
+    pub use roster_api::error::*;
+
+    #[allow(deprecated, reason = "keeps a released path")]
+    pub use super::deprecated::ErrorDetail;
+}
 
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
 #[allow(

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The maximum length of an item. It leaves headroom for later releases to raise the record size limit.
-const ITEM_MAX_BYTES: usize = 1 << 20;
+pub const ITEM_MAX_BYTES: usize = 1 << 20;
 
 /// A `SnapshotItem` that holds a pre-encoded record, like the responses in [`raw`](super::raw). Unlike the generated
 /// type, it can be built without copying each of the record's strings.
@@ -121,7 +121,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
     internal::SnapshotItem { item: Some(item) }
 }
 
-fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeError> {
+pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeError> {
     use internal::snapshot_item::Item;
     let item = match item.item {
         None => return Err(missing_field("item")),

@@ -7,7 +7,7 @@ pub use roster_api::time::{duration_from_proto, duration_to_proto, timestamp_fro
 use super::field::{Path, Validator};
 use crate::model::{Ttl, TtlError};
 
-fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
+pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
     let duration = duration_from_proto(duration).ok_or(TtlError)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err(TtlError);

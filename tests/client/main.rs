@@ -7,6 +7,7 @@ mod loopback;
 mod node;
 mod registration;
 mod registry;
+mod release_9021821;
 mod retries;
 mod run_command;
 mod subprocess;

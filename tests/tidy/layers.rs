@@ -49,6 +49,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["model", "registry"],
         banned: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
     },
+    Layer { name: "client", imports: &["wire"], banned: &["openraft", "rocksdb"] },
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
     Layer { name: "storage", imports: &["metrics", "model"], banned: &["tonic", "openraft", "tokio::net"] },
     Layer {

@@ -4,10 +4,12 @@
 //! These functions enforce the [limits](crate::model::limits) on their requests, and no later code checks them again.
 //! The registry validates anything that depends on the state, such as whether a lease exists.
 
+mod deprecated;
 mod members;
 mod reads;
 mod watches;
 
+pub use deprecated::*;
 pub use members::*;
 pub use reads::*;
 pub use watches::*;

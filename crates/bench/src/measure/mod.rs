@@ -4,6 +4,7 @@
 
 mod client;
 mod delivery_tracker;
+mod deprecated;
 mod format;
 mod gap_tracker;
 mod measurements;
@@ -15,6 +16,7 @@ mod write_counts;
 
 pub use client::{ClientResult, ClosedLoopClient, run_client};
 pub use delivery_tracker::{Anomalies, DeliveryTracker, WriteTag};
+pub use deprecated::*;
 pub use format::{format_bytes, format_micros, format_rate, per_second, to_signed};
 pub use gap_tracker::GapTracker;
 pub use measurements::{CallError, ErrorCounts, Measurements, micros};
