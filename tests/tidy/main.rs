@@ -7,6 +7,7 @@
 
 mod descriptor;
 mod layers;
+mod released_paths;
 mod reliability;
 mod source;
 mod violations;
