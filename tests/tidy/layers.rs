@@ -51,7 +51,11 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer { name: "client", imports: &["wire"], banned: &["openraft", "rocksdb"] },
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
-    Layer { name: "storage", imports: &["metrics", "model"], banned: &["tonic", "openraft", "tokio::net"] },
+    Layer {
+        name: "storage",
+        imports: &["metrics", "model", "registry", "wire"],
+        banned: &["tonic", "openraft", "tokio::net"],
+    },
     Layer {
         name: "watch",
         imports: &["fair_queue", "model", "registry"],
