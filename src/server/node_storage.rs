@@ -8,7 +8,7 @@ use super::{ServerError, disk::DiskStatus};
 use crate::{
     config::Config,
     raft::FatalErrorSlot,
-    storage::{DataDir, LogStorage as _, LogStore, OpenError, SnapshotStore, verify_no_gap},
+    storage::{DataDir, LogStorage as _, LogStore, OpenError, SnapshotStore, migrate, verify_no_gap},
 };
 
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +47,13 @@ impl NodeStorage {
     /// make the process exit midway: RocksDB can abort if the process exits while another thread is using the database.
     fn try_open(config: &Config) -> Result<Self, ServerError> {
         let data_dir = DataDir::open(&config.data_dir)?;
+        if let Some(owner) = data_dir.identity().filter(|identity| identity.name != config.name) {
+            return Err(ServerError::WrongDataDir {
+                path: config.data_dir.clone(),
+                owner: owner.clone(),
+            });
+        }
+        migrate(&data_dir)?;
         let fatal = FatalErrorSlot::default();
         let log = {
             let fatal = fatal.clone();
@@ -60,12 +67,6 @@ impl NodeStorage {
         let log = log?;
         let snapshots = SnapshotStore::open(&data_dir)?;
         verify_no_gap(&log, &snapshots)?;
-        if let Some(owner) = data_dir.identity().filter(|identity| identity.name != config.name) {
-            return Err(ServerError::WrongDataDir {
-                path: config.data_dir.clone(),
-                owner: owner.clone(),
-            });
-        }
         let has_log = log.bounds().1.is_some() || snapshots.latest().is_some();
         Ok(Self {
             data_dir,

@@ -29,7 +29,8 @@ const RESERVE_FILE: &str = "reserve";
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const LOG_FORMAT_FILE: &str = "log-format";
 pub(super) const SNAPSHOT_DIR: &str = "snapshots";
-const KNOWN_FILE_NAMES: [&str; 8] = [
+pub(super) const STAGING_DIR: &str = "log-migration";
+const KNOWN_FILE_NAMES: [&str; 9] = [
     ADMIN_SOCKET_FILE,
     REMOVED_FILE,
     LOCK_FILE,
@@ -38,6 +39,7 @@ const KNOWN_FILE_NAMES: [&str; 8] = [
     LOG_DIR,
     LOG_FORMAT_FILE,
     SNAPSHOT_DIR,
+    STAGING_DIR,
 ];
 
 const PID_MAX_BYTES: u64 = 20;

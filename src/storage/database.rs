@@ -30,6 +30,8 @@ const MARKER_WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// The maximum total size of the write-ahead logs, as a multiple of the write buffer size. It bounds the replay time at
 /// startup.
 const WAL_SIZE_FACTOR: u64 = 3;
+/// The nominal write buffer size of a read-only database, which keeps all of its write-ahead logs in memory.
+const READ_ONLY_WRITE_BUFFER_BYTES: usize = 2 << 20;
 const READ_AHEAD_BYTES: usize = 1 << 20;
 const INFO_LOG_MAX_BYTES: usize = 4 << 20;
 const INFO_LOGS_MAX: usize = 4;
@@ -110,7 +112,29 @@ pub(super) fn disable_perf_counters() {
 impl Database {
     /// Checks the write-ahead logs and opens the database. Creates a missing database unless `must_exist` is set.
     pub(super) fn open(path: &Path, write_buffer_bytes: usize, must_exist: bool) -> Result<Self, OpenError> {
-        if must_exist && !path.join("CURRENT").try_exists().context("access", path)? {
+        Self::open_with(path, write_buffer_bytes, must_exist, |options, families| {
+            DB::open_cf_descriptors(options, path, families)
+        })
+    }
+
+    /// Opens an existing database without changing any of its files.
+    pub(super) fn open_read_only(path: &Path) -> Result<Self, OpenError> {
+        Self::open_with(path, READ_ONLY_WRITE_BUFFER_BYTES, true, |options, families| {
+            DB::open_cf_descriptors_read_only(options, path, families, false)
+        })
+    }
+
+    pub(super) fn exists(path: &Path) -> Result<bool, OpenError> {
+        path.join("CURRENT").try_exists().context("access", path)
+    }
+
+    fn open_with(
+        path: &Path,
+        write_buffer_bytes: usize,
+        must_exist: bool,
+        open: impl FnOnce(&Options, [ColumnFamilyDescriptor; 2]) -> Result<DB, rocksdb::Error>,
+    ) -> Result<Self, OpenError> {
+        if must_exist && !Self::exists(path)? {
             return Err(OpenError::corrupt(
                 path.display(),
                 "the log is missing, but the data directory is already initialized",
@@ -124,7 +148,7 @@ impl Database {
             column_family(LOG_COLUMN_FAMILY, write_buffer_bytes),
         ];
         let path = path.to_owned();
-        match DB::open_cf_descriptors(&options, &path, families) {
+        match open(&options, families) {
             Ok(db) => Ok(Self { db, path }),
             Err(error) => Err(open_error(path, error, torn_tail)),
         }

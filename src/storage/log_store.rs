@@ -142,14 +142,11 @@ impl LogStore {
         on_fatal: impl Fn(StorageError) + Send + Sync + 'static,
     ) -> Result<Self, OpenError> {
         let format_path = data_dir.path().join(LOG_FORMAT_FILE);
-        let format = durable::read_if_exists(&format_path)?;
-        if let Some(text) = &format {
-            durable::parse(&format_path, text, FORMAT_HEADER_PREFIX, FORMAT).map(drop)?;
-        }
+        let has_format_file = check_format(data_dir)?;
         // The format file and the identity file are written after the log is created, so if either exists, the log must
         // exist too. Never recreate a lost log: it may have contained a vote, and the node could then vote twice in one
         // term.
-        let must_exist = format.is_some() || data_dir.identity().is_some();
+        let must_exist = has_format_file || data_dir.identity().is_some();
         let config = DatabaseConfig {
             data_dir: data_dir.clone(),
             path: data_dir.path().join(data_dir::LOG_DIR),
@@ -294,6 +291,15 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Checks that this release supports the format of the log. Returns false if there is no format file.
+pub(super) fn check_format(data_dir: &DataDir) -> Result<bool, OpenError> {
+    let path = data_dir.path().join(LOG_FORMAT_FILE);
+    let Some(text) = durable::read_if_exists(&path)? else {
+        return Ok(false);
+    };
+    durable::parse(&path, &text, FORMAT_HEADER_PREFIX, FORMAT).map(|_| true)
 }
 
 fn read_entries(

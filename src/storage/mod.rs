@@ -7,6 +7,7 @@
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
 //!   log/               RocksDB database with the log entries and Raft metadata (database.rs, encoding.rs)
+//!   log-migration/     exists while data of release 9021821 is being migrated (migration/)
 //!   removed            exists once the node has been removed from its cluster
 //!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
@@ -23,7 +24,7 @@
 //! After a failed write or sync, all further writes are rejected. A full disk is the exception: the log waits for
 //! space, reopens its database and retries the unacknowledged writes.
 //!
-//! This module doesn't interpret the bytes that it stores. No other module uses RocksDB.
+//! Only `migration` interprets the stored bytes. No other module uses RocksDB.
 
 mod data_dir;
 mod database;
@@ -36,6 +37,7 @@ mod identity;
 mod log_state;
 mod log_store;
 mod log_writer;
+mod migration;
 mod snapshot_file;
 mod snapshot_store;
 mod stopped_node;
@@ -48,6 +50,7 @@ pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
 pub use log_store::{LogLimits, LogStats, LogStorage, LogStore};
 pub use log_writer::WriteCallback;
+pub(crate) use migration::migrate;
 pub use snapshot_file::{SnapshotEncoder, SnapshotFile};
 pub use snapshot_store::{IncomingSnapshot, InsufficientSpace, SnapshotStore, SnapshotWriter};
 pub use stopped_node::StoppedNode;

@@ -17,6 +17,7 @@ use super::{
     DataDir, Identity, LogStore, OpenError, SnapshotStore,
     data_dir::{IDENTITY_FILE, LOCK_FILE, LOG_DIR, LOG_FORMAT_FILE, SNAPSHOT_DIR, try_lock},
     error::Context as _,
+    migration::{Staging, migrate},
     verify_no_gap,
 };
 
@@ -56,10 +57,16 @@ impl StoppedNode {
         for name in [IDENTITY_FILE, LOG_FORMAT_FILE] {
             fs::copy(path.join(name), copy.path().join(name)).context("copy", &path.join(name))?;
         }
-        mirror(path, copy.path(), LOG_DIR, |from, to| fs::copy(from, to).map(drop))?;
-        mirror(path, copy.path(), SNAPSHOT_DIR, |from, to| symlink(from, to))?;
+        let staging = Staging::new(path);
+        let log_parent = staging.parent_of(LOG_DIR)?;
+        let snapshot_parent = staging.parent_of(SNAPSHOT_DIR)?;
+        mirror(log_parent, copy.path(), LOG_DIR, |from, to| {
+            fs::copy(from, to).map(drop)
+        })?;
+        mirror(snapshot_parent, copy.path(), SNAPSHOT_DIR, |from, to| symlink(from, to))?;
 
         let data_dir = DataDir::open(copy.path())?;
+        migrate(&data_dir)?;
         // Nothing is written, so the log can't fail in the background.
         let (log, snapshots) = (LogStore::open(&data_dir, drop)?, SnapshotStore::open(&data_dir)?);
         verify_no_gap(&log, &snapshots)?;
