@@ -1,7 +1,7 @@
 """Runs the runbooks in docs/operations.md. See readme.py for the format of the examples.
 
 Each machine is a directory and a loopback address. The commands run verbatim in their machine's directory, except that
-absolute paths become relative, and host names and ports become local ones. `systemctl`, `rsync`, `useradd` and `sleep`
+absolute paths become relative, and host names and ports become local ones. `systemctl`, `rsync` and `sleep`
 are replaced by the substitutes below.
 """
 
@@ -30,7 +30,6 @@ PROMPT = re.compile(r"(?m)^(?:\$|registry-([0-9N])#) (.*)\n")
 DOMAINS = ("internal", "example.net")
 INSTANCES = ["db/a", "web/a"]
 SUBSTITUTES = r"""
-useradd() { :; }
 sleep() { command sleep 0.1; }
 rsync() {
   local path paths=() copy=(cp -a)

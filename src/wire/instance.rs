@@ -373,10 +373,10 @@ impl FieldWriter<'_> {
         self.write_text(5, region);
         self.write_text(6, zone);
         self.write_text(7, version);
-        for tag in tags.iter() {
+        for tag in tags {
             self.write_bytes(8, tag.as_bytes());
         }
-        for (key, value) in metadata.iter() {
+        for (key, value) in metadata {
             self.write_message(9, |entry| {
                 entry.write_text(1, key);
                 entry.write_text(2, value);

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+
 from prove.cluster import Cluster
 from prove.stubs import generate_stubs, pb
 

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+
 from prove.checks import poll
 
 from .commands import CHECKOUT, copy_checkout, run, succeeds

@@ -5,6 +5,7 @@ import uuid
 from pathlib import Path
 
 import pytest
+
 from prove.checks import poll
 
 from .commands import CHECKOUT, copy_checkout, run, succeeds
