@@ -43,7 +43,9 @@ jobs:
       - if: env.FULL == 'false'
         run: scripts/test
       - if: env.FULL == 'true'
-        run: scripts/test --full
+        run: |
+          GOBIN=~/.cache/roster/actionlint/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.7
+          scripts/test --full
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')

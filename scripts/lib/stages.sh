@@ -30,8 +30,8 @@ stages_of_tier() {
 
 # failed_or_skipped_tests LOG: prints the lines of a stage's output that name such tests.
 failed_or_skipped_tests() {
-  sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$1" | grep -aE '\b(FAIL|FAILED|SKIP|SKIPPED)\b' | grep -avE '^(<==|test )' |
-    cut -c 1-300 | awk '!seen[$0]++'
+  sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$1" | grep -aE '\b(FAIL|FAILED|SKIP|SKIPPED)\b|^(TIMEOUT|ERROR|SIG[A-Z]+) ' |
+    grep -avE '^(<==|test )' | cut -c 1-300 | awk '!seen[$0]++'
 }
 
 python_in_tests() { PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1 PYTHONPATH=$ROSTER_ROOT/tests "$ROSTER_PYTHON" "$@"; }
@@ -134,13 +134,25 @@ define_stage cargo-install full 12 "cargo install from a git URL, and a project 
 stage_cargo_install() { run_pytest tests/install/test_cargo.py; }
 
 define_stage image full 15 "docker compose up --build, and what an edit compiles again"
-stage_image() { run_pytest tests/install/test_compose.py; }
+stage_image() {
+  if ! docker info >/dev/null 2>&1; then
+    say_error "SKIPPED: the build from source needs a Docker daemon"
+    return "$STAGE_SKIPPED"
+  fi
+  run_pytest tests/install/test_compose.py
+}
 
 define_stage packages full 8 "the tarball, the Debian package and the wheel, each in an empty container"
 stage_packages() {
   run_pytest tests/install/test_packages.py || return
   # Without a given binary, the script links the release build again, so that it runs on older systems.
-  [ "$ROSTER_BIN" != "$CARGO_TARGET_DIR/release/roster" ] || env -u ROSTER_BIN scripts/package
+  if [ "$ROSTER_BIN" != "$CARGO_TARGET_DIR/release/roster" ]; then
+    say_error "SKIPPED: the portable binary needs --full"
+  elif [ "$(getconf GNU_LIBC_VERSION | cut -d. -f2)" -gt 36 ]; then
+    say_error "SKIPPED: the portable binary needs glibc 2.36 or older, as in Debian 12"
+  else
+    env -u ROSTER_BIN scripts/package
+  fi
 }
 
 define_stage workflow full 1 "actionlint on the GitHub Actions workflow"

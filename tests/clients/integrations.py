@@ -348,9 +348,11 @@ def docker(harness):
     endpoint = f"127.0.0.1:{free_port()}"
     with Sandbox(harness, "docker") as box:
         try:
-            box.run("docker", "info")
+            box.run("bash", "-c", "docker info || { echo SKIPPED; exit 1; }")
             base = box.run("bash", "-ec", ENSURE_BASE_IMAGE, "bash", REPO_ROOT / "scripts" / "lib").split()[-1]
         except CheckFailed as error:
+            if "SKIPPED" not in str(error):
+                raise
             raise CheckSkipped(f"needs a Docker daemon and a base image: {error}") from None
         cleanup = f"""docker rm -f -v {container} {node}; docker volume rm {volume}; docker network rm {network}
             docker image rm {web_image}:registered {web_image} {image}; true"""

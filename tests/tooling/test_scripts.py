@@ -53,3 +53,11 @@ def test_listed_stages_match_their_functions():
     functions = run("bash", "-c", '. "$0"; compgen -A function stage_', SCRIPTS / "lib/stages.sh").stdout.split()
     assert "rust" in listed
     assert listed == {name.removeprefix("stage_").replace("_", "-") for name in functions}
+
+
+def test_summary_names_every_test_that_did_not_pass(tmp_path):
+    named = [f"{verdict} some::name" for verdict in ("FAIL", "TIMEOUT", "SIGABRT", "ERROR", "SKIP", "SKIPPED")]
+    log = tmp_path / "log"
+    log.write_text("\n    ".join(["PASS other::name", *named, "<== rust: FAILED"]))
+    result = run("bash", "-c", '. "$0"; failed_or_skipped_tests "$1"', SCRIPTS / "lib/stages.sh", log)
+    assert result.stdout.splitlines() == named
