@@ -152,6 +152,19 @@ def write_diverged_nodes(cluster: Cluster) -> Expected:
     return record_and_stop(others) | roles
 
 
+def write_received_snapshot(cluster: Cluster) -> Expected:
+    """Three nodes, one of which has caught up with the leader's snapshot."""
+    cluster["n3"].terminate()
+    cluster.wait_ready(["n1", "n2"])
+    # Entries are purged in batches, so one snapshot may leave those that n3 needs.
+    for server in 2 * cluster.others("n3"):
+        take_snapshot(server, log_kept_records=KEPT_ENTRIES)
+    cluster.heal()
+    require(any(cluster["n3"].data_dir.glob("snapshots/*-from-*")), "n3 caught up without a snapshot")
+    write_commands(client(cluster["n1"]), "second")
+    return record_and_stop(list(cluster.servers.values()))
+
+
 def write_inherited_snapshot(cluster: Cluster) -> Expected:
     """A node of 9021821 that 967fb615 could open without a migration, and in which it has applied a retry twice."""
     server = cluster["n1"]
@@ -209,6 +222,7 @@ FIXTURES = {
     "9021821/snapshot": ("9021821", 1, write_snapshot),
     "9021821/snapshot-and-log": ("9021821", 1, write_snapshot_and_log),
     "9021821/three-nodes": ("9021821", 3, write_diverged_nodes),
+    "9021821/received-snapshot": ("9021821", 3, write_received_snapshot),
     "967fb615/inherited-snapshot": ("9021821", 1, write_inherited_snapshot),
     "967fb615/three-nodes": ("967fb615", 3, write_all_features),
 }

@@ -89,8 +89,9 @@ fn find_old_data(data_dir: &DataDir) -> Result<Option<OldData>, OpenError> {
     }))
 }
 
-/// Returns true for `INDEX-term-TERM.snapshot`. Later releases write `INDEX-state.snapshot`.
+/// Returns true for `INDEX-term-TERM.snapshot`, and for `INDEX-from-NODE.snapshot`, which came from a leader. Later
+/// releases write `INDEX-state.snapshot`.
 fn has_old_name(snapshot: &SnapshotFile) -> bool {
     let name = snapshot.path.file_name().unwrap_or_default();
-    name.to_string_lossy().contains("-term-")
+    !name.to_string_lossy().ends_with("-state.snapshot")
 }
