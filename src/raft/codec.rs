@@ -198,6 +198,9 @@ pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<
             return invalid(format!("duplicate node {node_id} in the configuration"));
         }
     }
+    if membership.configs.iter().any(|set| set.node_ids.is_empty()) {
+        return invalid("empty set of voters in the configuration");
+    }
     let voters = |set: internal::VoterSet| BTreeSet::from_iter(set.node_ids);
     let configs = membership.configs.into_iter().map(voters).collect();
     Membership::new(configs, nodes).or_else(|error| invalid(error.to_string()))

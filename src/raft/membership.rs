@@ -16,7 +16,10 @@ use std::{
     time::Duration,
 };
 
-use openraft::{ChangeMembers, Precondition};
+use openraft::{
+    ChangeMembers, EntryPayload, Precondition,
+    membership::{RaftMembership as _, RaftMembershipEdit as _},
+};
 use tokio::{
     sync::{OwnedMutexGuard, oneshot},
     time::{Instant, timeout_at},
@@ -28,7 +31,7 @@ use super::{
     handle::SharedState,
     leadership::best_successor,
     read_index::is_quorum,
-    types::{CommittedLeader, LogId, NodeAddress, StoredMembership, Vote},
+    types::{CommittedLeader, LogId, NodeAddress, StoredMembership, TypeConfig, Vote},
 };
 use crate::model::{
     Member, NodeId, NodeName, Term,
@@ -369,25 +372,48 @@ impl MembershipChange {
 
     /// Runs a membership change until it completes or the term ends. Holds the membership change lock throughout.
     async fn run(self, change: Change) -> Result<()> {
-        let preconditions = [
-            Precondition::CommittedLeaderId {
-                committed_leader_id: CommittedLeader::new(self.term.0),
-            },
-            Precondition::LastMembershipLogId {
-                last_membership_log_id: *self.base.log_id(),
-            },
-        ];
         let mut leadership = self.raft.leadership.clone();
-        let response = tokio::select! {
+        let log_id = tokio::select! {
             // After an error, it is unknown whether the joint configuration was appended.
-            result = self.raft.core.change_membership_if(change, false, preconditions) => result.ok(),
+            log_id = self.append(change) => log_id,
             _ = leadership.wait_for(|leadership| leadership.term != self.term) => None,
         };
-        let log_id = Some(response.ok_or(MembershipError::OutcomeUnknown)?.log_id);
+        let log_id = Some(log_id.ok_or(MembershipError::OutcomeUnknown)?);
         // Wait for openraft's metrics to reflect the change, so that callers see it in `Raft::configuration`.
         let is_visible = |metrics: &Metrics| (*metrics.committed_membership_config.log_id() >= log_id).then_some(());
         self.raft.wait_for(Instant::now() + CATCH_UP_TIMEOUT, is_visible).await;
         Ok(())
+    }
+
+    /// Appends the configurations of a change, and returns the id of the final one once it is committed.
+    async fn append(&self, change: Change) -> Option<LogId> {
+        let core = &self.raft.core;
+        let current = self.base.membership();
+        let target = change.clone().apply(current, false).ok()?;
+        let mut previous = *self.base.log_id();
+        // openraft would skip the joint configuration if only one voter changes (ADR 1).
+        if current.get_joint_config().last() != target.get_joint_config().last() {
+            let joint = core.append_membership(
+                current.joint_with(&target),
+                EntryPayload::Blank,
+                self.preconditions(previous),
+            );
+            previous = Some(joint.await.ok()?.log_id);
+        }
+        let response = core.change_membership_if(change, false, self.preconditions(previous));
+        Some(response.await.ok()?.log_id)
+    }
+
+    /// Requires that this node still leads the same term, and that `previous` is still the latest configuration.
+    fn preconditions(&self, previous: Option<LogId>) -> [Precondition<TypeConfig>; 2] {
+        [
+            Precondition::CommittedLeaderId {
+                committed_leader_id: CommittedLeader::new(self.term.0),
+            },
+            Precondition::LastMembershipLogId {
+                last_membership_log_id: previous,
+            },
+        ]
     }
 }
 
