@@ -16,6 +16,7 @@ use openraft::{
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     codec::{self, CodecError},
@@ -43,16 +44,21 @@ pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
+    /// Cancelled when the latest append has completed. Appends complete in order.
+    latest_append: Arc<Mutex<CancellationToken>>,
     /// The slot for reporting a fatal error if the log was written by a newer version of Roster.
     pub(super) fatal: FatalErrorSlot,
 }
 
 impl Log {
     pub(super) fn new(store: Arc<dyn LogStorage>, fatal: FatalErrorSlot) -> Self {
+        let latest_append = CancellationToken::new();
+        latest_append.cancel();
         Self {
             store,
             entry_cache: Arc::default(),
             latest_vote: Arc::default(),
+            latest_append: Arc::new(Mutex::new(latest_append)),
             fatal,
         }
     }
@@ -66,6 +72,11 @@ impl Log {
     pub(super) fn last_index(&self) -> LogIndex {
         let purged = || self.stored_log_id(Marker::Purged).ok()??.index().into();
         LogIndex(self.store.bounds().1.or_else(purged).unwrap_or_default())
+    }
+
+    /// Returns a token that is cancelled once all earlier appends have completed. Unlike [`Log::sync`], it causes no I/O.
+    pub(super) fn earlier_appends(&self) -> CancellationToken {
+        self.latest_append.lock().clone()
     }
 
     /// Waits until all earlier writes are durable.
@@ -319,7 +330,13 @@ impl RaftLogStorage<TypeConfig> for Log {
             let index = entry.log_id.index();
             encoded.push(storage::RawEntry { index, bytes });
         }
-        let done = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io::Error::other));
+        let completed = CancellationToken::new();
+        *self.latest_append.lock() = completed.clone();
+        let completed = completed.drop_guard();
+        let done = move |result: Result<(), StorageError>| {
+            callback.io_completed(result.map_err(io::Error::other));
+            drop(completed);
+        };
         self.store.append(encoded, Box::new(done));
         let mut entry_cache = self.entry_cache();
         for (entry, bytes) in decoded {

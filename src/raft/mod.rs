@@ -55,6 +55,7 @@ mod snapshot;
 mod state_machine;
 mod stats;
 mod status;
+mod sync_gate;
 mod term_limit;
 mod timings;
 mod types;

@@ -16,6 +16,7 @@ use super::{
     fatal::FatalErrorSlot,
     handle::SharedState,
     snapshot::{self, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
+    sync_gate::SyncGate,
     term_limit,
     types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
 };
@@ -77,11 +78,14 @@ impl Consensus for Raft {
         let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
         let close_status = Arc::new(Mutex::new(None));
         let disk_is_full = CancellationToken::new();
+        let heartbeat_timeout = self.shared.options.timings.election_min;
+        let sync_gate = Arc::new(SyncGate::new(self.shared.log.earlier_appends(), heartbeat_timeout));
         let incoming = IncomingAppends {
             raft: Arc::clone(&self.shared),
             from,
             requests,
             window: Arc::clone(&window),
+            sync_gate: Arc::clone(&sync_gate),
             close_status: Arc::clone(&close_status),
             disk_is_full: disk_is_full.clone(),
             leader: None,
@@ -92,12 +96,19 @@ impl Consensus for Raft {
         let _guard = self.shared.options.runtime.enter();
         let task_token = self.shared.core_tasks.token();
         let disks = Arc::clone(&self.shared.disks);
-        let responses = self.shared.core.stream_append(requests).map(move |result| {
+        let responses = self.shared.core.stream_append(requests).then(move |result| {
             // The stream owns the token, which delays shutdown until the last response has been sent.
             let _task_token = &task_token;
             window.add_permits(1);
-            let (result, disk_full) = (result.map_err(shutting_down)?, disks.local() >= DiskSpace::Full);
-            Ok(codec::append_response_to_proto(&result.map_err(Into::into), disk_full))
+            let disk_full = disks.local() >= DiskSpace::Full;
+            let sync_gate = Arc::clone(&sync_gate);
+            async move {
+                let result = result.map_err(shutting_down)?;
+                if result.is_ok() {
+                    sync_gate.wait().await?;
+                }
+                Ok(codec::append_response_to_proto(&result.map_err(Into::into), disk_full))
+            }
         });
         let error = stream::iter(std::iter::from_fn(move || close_status.lock().take().map(Err)));
         Box::pin(responses.take_until(disk_is_full.cancelled_owned()).chain(error))
@@ -306,6 +317,7 @@ struct IncomingAppends {
     from: NodeId,
     requests: MessageStream<AppendRequest>,
     window: Arc<Semaphore>,
+    sync_gate: Arc<SyncGate>,
     close_status: Arc<Mutex<Option<Status>>>,
     /// A token that is cancelled when the disk is full, to close the response stream immediately.
     disk_is_full: CancellationToken,
@@ -370,6 +382,9 @@ impl IncomingAppends {
         };
         self.raft.leader_contact.record_append(leader);
         self.leader = Some(leader);
+        if !request.entries.is_empty() {
+            self.sync_gate.record_entries();
+        }
         Ok(request)
     }
 

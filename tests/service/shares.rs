@@ -10,7 +10,7 @@ use roster::wire::{
 };
 use roster_api::limits::{WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
 use roster_client::{Client, Token};
-use tonic::{Code, Request};
+use tonic::Request;
 
 use crate::{
     harness::in_process::eventually,

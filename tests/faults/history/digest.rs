@@ -13,7 +13,7 @@ pub fn digest(instance: &Instance) -> u64 {
     // Protobuf maps have no defined order, so hash the model's sorted metadata instead.
     message.metadata.clear();
     let mut hash = Sha256::new_with_prefix(message.encode_to_vec());
-    for (name, value) in instance.spec.metadata.iter() {
+    for (name, value) in &instance.spec.metadata {
         [name, value].into_iter().for_each(|text| hash_text(&mut hash, text));
     }
     truncated_hash(hash)

@@ -524,6 +524,7 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: slow"]
 async fn invalid_requests_are_rejected_without_side_effects() {
     let cluster = Cluster::start(3).await;
     // Call a follower, so that writes are forwarded as well.
