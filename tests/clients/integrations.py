@@ -220,6 +220,8 @@ def check_proxy(box: Sandbox, cluster, name: str, port: int) -> str:
         c = box.start_instance(endpoints, "c")
         added_s = wait_for_backends("a", "b", "c")
         box.roster(endpoints, "drain web/a")
+        # A drain outlasts its instance, and the next check uses the same cluster and id.
+        box.callback(box.roster, endpoints, "undrain web/a")
         drained_s = wait_for_backends("b", "c")
     assert_equal([str(result) for result in results if isinstance(result, CheckFailed)], [], "failed requests")
 
