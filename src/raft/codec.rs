@@ -198,7 +198,7 @@ pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<
             return invalid(format!("duplicate node {node_id} in the configuration"));
         }
     }
-    if membership.configs.iter().any(|set| set.node_ids.is_empty()) {
+    if membership.configs.is_empty() || membership.configs.iter().any(|set| set.node_ids.is_empty()) {
         return invalid("empty set of voters in the configuration");
     }
     let voters = |set: internal::VoterSet| BTreeSet::from_iter(set.node_ids);
@@ -230,8 +230,8 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
     } = meta;
     let last_log_id = optional_log_id_from_proto(last_log_id.as_ref())?;
     let membership_log_id = optional_log_id_from_proto(membership_log_id.as_ref())?;
-    // The membership is empty until the cluster is initialized. openraft's constructor rejects an empty membership, so
-    // use the default.
+    // The membership is empty until the cluster is initialized. `membership_from_proto` rejects an empty membership,
+    // so use the default.
     let empty = |membership: &internal::Membership| membership.configs.is_empty() && membership.nodes.is_empty();
     let membership = match membership {
         Some(membership) if !empty(&membership) => membership_from_proto(membership)?,
@@ -547,6 +547,9 @@ mod tests {
         let mut empty = membership_to_proto(&joint_membership());
         empty.configs[1].node_ids.clear();
         membership_from_proto(empty).unwrap_err();
+        let mut no_sets = membership_to_proto(&joint_membership());
+        no_sets.configs.clear();
+        membership_from_proto(no_sets).unwrap_err();
         let mut invalid_name = membership_to_proto(&joint_membership());
         invalid_name.nodes[0].name = "not a name".into();
         membership_from_proto(invalid_name).unwrap_err();
