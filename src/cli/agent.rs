@@ -62,7 +62,7 @@ impl AgentArgs {
         };
         let mut config = validate(Ipv4Addr::LOCALHOST.to_string())?;
 
-        let result = telemetry::start(filter, settings.log_json.unwrap_or(false));
+        let result = telemetry::start_buffered(filter, settings.log_json.unwrap_or(false));
         result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
         telemetry::abort_on_panic();
         if settings.needs_default_address() {

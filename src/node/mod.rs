@@ -56,6 +56,7 @@ pub use self::{
     format::FORMAT_UPGRADE_DELAY,
     membership::{JoinReply, StopReason},
     pins::Pins,
+    status::NodeStatus,
 };
 pub use crate::raft::{Configuration, MembershipError};
 use crate::{

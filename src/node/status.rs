@@ -13,17 +13,18 @@ use crate::{
 };
 
 /// A node's status from its own point of view. It is available without a quorum.
-pub(crate) struct NodeStatus {
-    pub(crate) role: Role,
-    pub(crate) leader: Option<Arc<Member>>,
+#[derive(Clone, Debug)]
+pub struct NodeStatus {
+    pub role: Role,
+    pub leader: Option<Arc<Member>>,
     /// The index of the last entry in the node's log.
-    pub(crate) log_index: LogIndex,
-    pub(crate) applied_index: LogIndex,
+    pub log_index: LogIndex,
+    pub applied_index: LogIndex,
     /// The time since the node last heard from a quorum, or `None` if it hasn't heard from one since startup.
-    pub(crate) since_quorum: Option<Duration>,
+    pub since_quorum: Option<Duration>,
     /// True if the replicated clock that expires leases is advancing, as far as the node can tell.
-    pub(crate) lease_clock_running: bool,
-    pub(crate) uptime: Duration,
+    pub lease_clock_running: bool,
+    pub uptime: Duration,
 }
 
 impl NodeStatus {
@@ -37,7 +38,7 @@ impl NodeStatus {
 const LEASE_CLOCK_STALE_AFTER: Duration = Duration::from_secs(2);
 
 impl Node {
-    pub(crate) fn status(&self) -> NodeStatus {
+    pub fn status(&self) -> NodeStatus {
         let raft = self.raft().status();
         let age = self.age();
         let (since_quorum, lease_clock_running) = if raft.role == Role::Leader {

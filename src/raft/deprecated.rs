@@ -2,7 +2,7 @@
 
 use roster_api::renamed;
 
-use super::{CommittedEntry, LOG_KEPT_ENTRIES, Raft, TermStart};
+use super::{CommittedEntry, LOG_KEPT_ENTRIES, Raft, ReadIndexError, TermStart};
 use crate::model::{LeaseTime, LogIndex, NodeId, Term};
 
 renamed! {
@@ -19,5 +19,10 @@ impl Raft {
     renamed! {
         fn vouch(self: &Self, term: Term, leader: NodeId) -> Option<LogIndex> = Self::confirm_leader;
         fn next_deadline(self: &Self) -> Option<LeaseTime> = Self::next_expiry;
+    }
+
+    #[deprecated = "use `read_index_for`"]
+    pub async fn read_index_vouched(&self, term: Term, by: NodeId, last: LogIndex) -> Result<LogIndex, ReadIndexError> {
+        self.read_index_for(by, term, last).await
     }
 }

@@ -42,29 +42,44 @@ Examples:
   roster dev --agent")]
 pub struct DevOptions {
     /// Number of nodes
-    #[arg(long, default_value_t = 1, value_parser = parse_node_count)]
-    nodes: usize,
+    #[arg(long, default_value_t = DevOptions::default().nodes, value_parser = parse_node_count)]
+    pub nodes: usize,
     /// Directory for the data [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Client port of the first node; the others use consecutive ports; 0 = pick free ports
-    #[arg(long, value_name = "PORT", default_value_t = 7400)]
-    port: u16,
+    #[arg(long, value_name = "PORT", default_value_t = DevOptions::default().port)]
+    pub port: u16,
     /// Use TLS and tokens, with a CA and an admin token that are created in the data directory
     #[arg(long)]
-    tls: bool,
+    pub tls: bool,
     /// Also serve Consul, DNS, Redis, ZooKeeper and etcd on their usual ports; --port 0 picks free ports
     #[arg(long)]
-    agent: bool,
+    pub agent: bool,
     /// The agent's TOML file; its etcd mounts are served by the nodes
     #[arg(long, value_name = "FILE", requires = "agent")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Log level (error, warn, info or debug), or a filter such as info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
-    log: Option<String>,
+    pub log: Option<String>,
     /// Log one JSON object per line
     #[arg(long, env = "ROSTER_LOG_JSON", value_parser = clap::builder::BoolishValueParser::new())]
-    log_json: bool,
+    pub log_json: bool,
+}
+
+impl Default for DevOptions {
+    fn default() -> Self {
+        Self {
+            nodes: 1,
+            data_dir: None,
+            port: 7400,
+            tls: false,
+            agent: false,
+            config: None,
+            log: None,
+            log_json: false,
+        }
+    }
 }
 
 /// The settings that clients need to connect to a running development cluster.

@@ -190,7 +190,7 @@ fn run_process(
     log_json: bool,
     main: impl AsyncFnOnce(&Handle, Signals) -> Result<(), ServerError>,
 ) -> Result<(), ServerError> {
-    telemetry::start(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
+    telemetry::start_buffered(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
     telemetry::abort_on_panic();
     file_limit::raise_limit();
     let start = |builder: &mut Builder| {

@@ -1,5 +1,6 @@
 //! Server logging: one line per event on stderr, as text or JSON.
 
+mod deprecated;
 mod output;
 
 use std::{
@@ -16,6 +17,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
+pub use self::deprecated::*;
 use self::output::LogOutput;
 
 /// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
@@ -24,7 +26,7 @@ use self::output::LogOutput;
 /// automatically.
 const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::raft::api::management=off";
 
-/// The process-wide log writer. Set by [`start`].
+/// The process-wide log writer. Set by [`start_buffered`].
 static OUTPUT: OnceLock<LogOutput> = OnceLock::new();
 
 /// Returns the default filter, extended with directives such as `info,roster=debug`.
@@ -33,9 +35,13 @@ pub(crate) fn parse_filter(directives: &str) -> Result<EnvFilter, ParseError> {
 }
 
 /// Starts logging. The caller must call [`flush`] before the process exits.
-pub(crate) fn start(filter: EnvFilter, json: bool) -> io::Result<()> {
+pub(crate) fn start_buffered(filter: EnvFilter, json: bool) -> io::Result<()> {
     let output = LogOutput::start(io::stderr())?;
     OUTPUT.get_or_init(|| output);
+    install_subscriber(filter, json)
+}
+
+fn install_subscriber(filter: EnvFilter, json: bool) -> io::Result<()> {
     let registry = tracing_subscriber::registry().with(filter);
     // Each tracing span logs its duration when it closes. Roster's spans are all at level `debug`.
     let layer = fmt::layer().with_span_events(FmtSpan::CLOSE).with_writer(|| Stderr);
