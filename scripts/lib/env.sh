@@ -34,5 +34,7 @@ ROSTER_OLD_VENV=$ROSTER_CACHE/python-old
 has_custom_binary() { [ "$ROSTER_BIN" != "$ROSTER_ROOT/bin/roster" ]; }
 # ensure_binary [OPTION]: runs scripts/build, unless the caller has chosen a binary.
 ensure_binary() { has_custom_binary || "$ROSTER_ROOT/scripts/build" "$@"; }
+# with_test_compiler COMMAND…: runs a command that compiles tests. The caller's own wrapper, such as sccache, wins.
+with_test_compiler() { RUSTC_WRAPPER=${RUSTC_WRAPPER-$ROSTER_ROOT/scripts/lib/rustc-for-tests} "$@"; }
 
 export PATH ROSTER_ROOT ROSTER_CACHE ROSTER_BIN ROSTER_VENV ROSTER_PYTHON ROSTER_OLD_VENV

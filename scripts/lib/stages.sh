@@ -30,7 +30,7 @@ stages_of_tier() {
 
 # failed_or_skipped_tests LOG: prints the lines of a stage's output that name such tests.
 failed_or_skipped_tests() {
-  sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$1" | grep -aE '\b(FAIL|FAILED|SKIP|SKIPPED)\b|^(TIMEOUT|ERROR|SIG[A-Z]+) ' |
+  sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$1" | grep -aE '\b(FAIL|FAILED|SKIP|SKIPPED)\b|^(TIMEOUT |ERROR |SIG[A-Z]+ \[)' |
     grep -avE '^(<==|test )' | cut -c 1-300 | awk '!seen[$0]++'
 }
 

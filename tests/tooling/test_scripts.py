@@ -56,8 +56,22 @@ def test_listed_stages_match_their_functions():
 
 
 def test_summary_names_every_test_that_did_not_pass(tmp_path):
-    named = [f"{verdict} some::name" for verdict in ("FAIL", "TIMEOUT", "SIGABRT", "ERROR", "SKIP", "SKIPPED")]
+    named = [f"{verdict} [ 1.5s] some::name" for verdict in ("FAIL", "TIMEOUT", "SIGABRT", "ERROR", "SKIP", "SKIPPED")]
     log = tmp_path / "log"
-    log.write_text("\n    ".join(["PASS other::name", *named, "<== rust: FAILED"]))
+    others = ["PASS other::name", "SIGSTOP of the leader  1  829 / 829", "<== rust: FAILED"]
+    log.write_text("\n    ".join([*named, *others]))
     result = run("bash", "-c", '. "$0"; failed_or_skipped_tests "$1"', SCRIPTS / "lib/stages.sh", log)
     assert result.stdout.splitlines() == named
+
+
+@pytest.mark.parametrize(
+    ("arguments", "added"),
+    [
+        ("--test -C opt-level=1", " -C debug-assertions=off -C opt-level=0"),
+        ("--test -C opt-level=1 -C debug-assertions=on", " -C opt-level=0"),
+        ("--test -C opt-level=3", ""),
+        ("--crate-type lib -C opt-level=1", ""),
+    ],
+)
+def test_only_development_test_binaries_lose_their_optimization(arguments, added):
+    assert run(SCRIPTS / "lib/rustc-for-tests", "echo", *arguments.split()).stdout == f"{arguments}{added}\n"
