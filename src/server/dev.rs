@@ -82,6 +82,17 @@ impl Default for DevOptions {
     }
 }
 
+impl DevOptions {
+    /// Repeats the checks of the command line, because a Rust caller sets the fields directly.
+    fn validate(&self) -> Result<(), ConfigError> {
+        parse_node_count(&self.nodes.to_string()).map_err(|reason| ConfigError::new("nodes", reason))?;
+        if self.config.is_some() && !self.agent {
+            return Err(ConfigError::new("config", "the agent's file requires --agent"));
+        }
+        Ok(())
+    }
+}
+
 /// The settings that clients need to connect to a running development cluster.
 #[derive(Clone, Debug)]
 pub struct DevCluster {
@@ -102,6 +113,7 @@ fn parse_node_count(text: &str) -> Result<usize, String> {
 
 /// Runs a cluster, blocking until the process receives SIGTERM or SIGINT. Calls `on_ready` once all nodes are ready.
 pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Result<(), ServerError> {
+    options.validate()?;
     let log_filter = parse_log_filter(options.log.as_deref().or(Some("warn")))?;
     let temp_dir;
     let root = match &options.data_dir {
@@ -336,6 +348,29 @@ fn peer_ports(root: &Path, count: usize) -> io::Result<Vec<u16>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn options_of_a_rust_caller_are_validated() {
+        let directory = tempfile::tempdir().unwrap();
+        for (nodes, config, setting) in [
+            (0, None, "nodes"),
+            (VOTERS_MAX + 1, None, "nodes"),
+            (1, Some(PathBuf::from("agent.toml")), "config"),
+        ] {
+            let options = DevOptions {
+                nodes,
+                config,
+                data_dir: Some(directory.path().to_owned()),
+                port: 0,
+                ..DevOptions::default()
+            };
+            match run_dev(&options, |_| panic!("started with {options:?}")) {
+                Err(ServerError::Config(error)) => assert_eq!(error.setting, setting),
+                other => panic!("{options:?}: {other:?}"),
+            }
+        }
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    }
 
     #[test]
     fn existing_cluster_never_gets_new_peer_ports() {
