@@ -242,6 +242,52 @@ async fn tls_on_a_plain_port_gets_a_clear_error() {
     );
 }
 
+/// Sends a vote request, an append and a snapshot as node 2, and returns which of them reached Raft. The append makes
+/// the node adopt term 99. The vote request doesn't, because a leader rejects it.
+async fn send_raft_messages(channel: Channel, cluster_id: &str) -> [bool; 3] {
+    fn request<T>(cluster_id: &str, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        for (key, value) in [
+            ("roster-cluster-id", cluster_id),
+            ("roster-from", "2"),
+            ("roster-to", "1"),
+        ] {
+            request.metadata_mut().insert(key, value.parse().expect("ASCII"));
+        }
+        request
+    }
+    let vote = Some(internal::Vote {
+        term: 99,
+        node_id: 2,
+        committed: true,
+    });
+    let mut client = PeerClient::new(channel);
+    let vote_request = internal::VoteRequest {
+        vote,
+        last_log_id: Some(internal::LogId { term: 98, index: 99 }),
+        leader_transfer: true,
+        pre_vote: false,
+    };
+    let append = tokio_stream::iter([internal::AppendRequest {
+        vote,
+        ..Default::default()
+    }]);
+    let snapshot = tokio_stream::iter([internal::SnapshotChunk::default()]);
+    let snapshot = client.install_snapshot(request(cluster_id, snapshot)).await;
+    let vote = client.vote(request(cluster_id, vote_request)).await;
+    let mut responses = client.append(request(cluster_id, append)).await;
+    if let Ok(responses) = &mut responses {
+        // Dropping the stream would cancel the call, possibly before the node has read the request.
+        let response = responses.get_mut().message().await;
+        assert!(matches!(response, Ok(Some(_))), "{response:?}");
+    }
+    [
+        vote.is_ok(),
+        responses.is_ok(),
+        snapshot.is_err_and(|status| status.code() == tonic::Code::InvalidArgument),
+    ]
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_port_only_accepts_valid_node_certificates() {
     let ca = Ca::new("ca");
@@ -254,43 +300,7 @@ async fn peer_port_only_accepts_valid_node_certificates() {
         let status = ca.client(&cluster).node_status().await.expect("the node responds");
         status.header.unwrap_or_default().term
     };
-    // Each of these calls makes a node adopt term 99 if it reaches Raft.
-    let attack = async |channel: Channel| {
-        fn request<T>(cluster_id: &str, message: T) -> Request<T> {
-            let mut request = Request::new(message);
-            for (key, value) in [
-                ("roster-cluster-id", cluster_id),
-                ("roster-from", "2"),
-                ("roster-to", "1"),
-            ] {
-                request.metadata_mut().insert(key, value.parse().expect("ASCII"));
-            }
-            request
-        }
-        let vote = Some(internal::Vote {
-            term: 99,
-            node_id: 2,
-            committed: true,
-        });
-        let mut client = PeerClient::new(channel);
-        let vote_request = internal::VoteRequest {
-            vote,
-            last_log_id: Some(internal::LogId { term: 98, index: 99 }),
-            leader_transfer: true,
-            pre_vote: false,
-        };
-        let append = tokio_stream::iter([internal::AppendRequest {
-            vote,
-            ..Default::default()
-        }]);
-        let snapshot = tokio_stream::iter([internal::SnapshotChunk::default()]);
-        let snapshot = client.install_snapshot(request(&cluster_id, snapshot)).await;
-        [
-            client.vote(request(&cluster_id, vote_request)).await.is_ok(),
-            client.append(request(&cluster_id, append)).await.is_ok(),
-            snapshot.is_err_and(|status| status.code() == tonic::Code::InvalidArgument),
-        ]
-    };
+    let attack = async |channel: Channel| send_raft_messages(channel, &cluster_id).await;
 
     let key = new_key();
     let self_signed = CertAndKey {
