@@ -97,13 +97,15 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
     let interrupted = child::is_interrupted();
     println!("{}", summary.full_report());
     if ledger && let Some((min, max)) = summary.seed_range {
+        let first_failed = summary.failed.iter().map(|(seed, _)| seed.number).min();
+        let first_failed = first_failed.map_or_else(String::new, |seed| format!(", first failure: {seed}"));
         let line = LedgerRow {
             harness: if first.members {
                 "simulation, members"
             } else {
                 "simulation"
             },
-            seeds: format!("{min}–{max} ({} runs)", summary.seeds),
+            seeds: format!("{min}–{max} ({} runs{first_failed})", summary.seeds),
             elapsed: started_at.elapsed(),
             calls: summary.total.calls.values().sum(),
             faults: summary.total.faults.values().sum(),
