@@ -129,13 +129,10 @@ impl Operator {
     /// Runs the healed cluster until every machine is in its desired role. Checks that the cluster leaves each joint
     /// configuration within `JOINT_TIMEOUT` (M4).
     pub(super) fn settle(&mut self, cluster: &mut SimCluster) -> Result<(), String> {
-        while self.desired_voter_count() < FINAL_VOTERS_MIN {
-            let goal = self.goals.iter_mut().find(|goal| **goal != DesiredRole::Voter);
-            *goal.expect("there are at least three machines") = DesiredRole::Voter;
-        }
         let healed_at = cluster.now();
         let mut unchanged = (0, healed_at);
         loop {
+            self.plan_final_voters(cluster);
             self.update(cluster)?;
             let (now, current) = (cluster.now(), cluster.invariants.configurations.current());
             if current.index != unchanged.0 {
@@ -144,7 +141,8 @@ impl Operator {
             }
             let is_joint = current.configuration.is_joint();
             let is_in_desired_state = (0..self.goals.len()).all(|node| self.is_in_desired_state(cluster, node));
-            if is_in_desired_state && !is_joint && self.calls.state().in_flight == 0 {
+            let has_enough_voters = self.desired_voter_count() >= FINAL_VOTERS_MIN;
+            if is_in_desired_state && has_enough_voters && !is_joint && self.calls.state().in_flight == 0 {
                 self.record_view(cluster);
                 return Ok(());
             }
@@ -163,6 +161,17 @@ impl Operator {
                 self.calls.state().last_error,
                 cluster.describe_nodes()
             ));
+        }
+    }
+
+    /// Plans more voters, up to `FINAL_VOTERS_MIN`. A removal is never called off, because a call that wasn't confirmed
+    /// may still take effect.
+    fn plan_final_voters(&mut self, cluster: &SimCluster) {
+        for node in 0..self.goals.len() {
+            let is_being_removed = self.goals[node] == DesiredRole::Spare && !self.is_in_desired_state(cluster, node);
+            if !is_being_removed && self.desired_voter_count() < FINAL_VOTERS_MIN {
+                self.goals[node] = DesiredRole::Voter;
+            }
         }
     }
 
