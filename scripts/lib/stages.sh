@@ -89,7 +89,7 @@ stage_other_builds() { scripts/check --other-builds; }
 define_stage rust-full full 6 "the ignored Rust tests: floods, latencies, mutations and regression seeds"
 stage_rust_full() { scripts/check --ignored-tests; }
 
-define_stage prove full 8 "each guarantee from end to end, and the runbooks for Compose"
+define_stage prove full 15 "each guarantee from end to end, and the runbooks for Compose"
 stage_prove() { scripts/prove; }
 
 define_stage clients full 12 "all checks of the protocols and the web UI"
