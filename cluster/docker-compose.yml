@@ -10,7 +10,7 @@
 # ZooKeeper 2181 on `agent`. If a port is taken on this machine, change it with ROSTER_ETCD_PORT, ROSTER_REDIS_PORT and so
 # on; docs/install.md lists all variables. mounts.toml describes the keys that these programs use.
 #
-# To replace a node whose volume is lost, see docs/integrations.md.
+# A node whose volume is lost repairs itself after `up`; see docs/integrations.md.
 
 x-node: &node
   image: ${ROSTER_IMAGE:-roster:local}
@@ -19,7 +19,7 @@ x-node: &node
     # Also makes `roster` in the container use the node's admin socket.
     ROSTER_DATA_DIR: /var/lib/roster
     ROSTER_INITIAL_CLUSTER: n1=n1:7500,n2=n2:7500,n3=n3:7500
-    # Lets a node with an empty volume join the running cluster, once its predecessor has been removed.
+    # Lets a node with an empty volume take its old place in the running cluster.
     ROSTER_JOIN: n1:7500,n2:7500,n3:7500
     ROSTER_INSECURE: "true"
     ROSTER_CONFIG: /etc/roster-mounts.toml

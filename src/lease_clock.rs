@@ -11,10 +11,14 @@
 //! The clock never makes up for time during which it was stopped; leases simply live longer. Catching up would make
 //! lease time jump forward, and leases renewed while the clock was stopped would expire early.
 
+#[cfg(any(feature = "server", test))]
+mod commit_times;
 mod deprecated;
 
 use std::time::Duration;
 
+#[cfg(any(feature = "server", test))]
+pub(crate) use self::commit_times::CommitTimes;
 pub use self::deprecated::*;
 use crate::model::LeaseTime;
 
@@ -209,6 +213,43 @@ mod tests {
                 clock.step(now, now.saturating_sub(ms(ack_lag_ms)));
             }
             prop_assert_eq!(clock.reading().since(at_ms(0)), now);
+        }
+    }
+
+    /// Runs a leader whose heartbeats are all acknowledged, and whose commits take `latencies`, one after the other.
+    /// Returns the real time and the lease time that have passed.
+    fn run_commits(latencies: &[Duration]) -> (Duration, Duration) {
+        let (mut clock, mut commits) = (LeaseClock::new(at_ms(0), ms(0)), CommitTimes::default());
+        let mut now = Duration::ZERO;
+        for (index, latency) in (1..).zip(latencies) {
+            commits.record_append(index, now);
+            let committed_at = now + *latency;
+            while now < committed_at {
+                let (step, before) = (LeaseClock::STEP_INTERVAL.min(committed_at - now), clock.reading());
+                now += step;
+                assert!(clock.step(now, now - commits.overdue(now)).since(before) <= step);
+            }
+            commits.record_commit(index, now);
+        }
+        (now, clock.reading().since(at_ms(0)))
+    }
+
+    proptest! {
+        /// A commit takes between one and two syncs. Only the first slow commit may hold up the clock.
+        #[test]
+        fn clock_keeps_up_while_slow_commits_complete(
+            sync_ms in 1_u64..=1_800,
+            percents in prop::collection::vec(100_u32..=200, 1..60),
+        ) {
+            let latencies: Vec<_> = percents.iter().map(|percent| ms(sync_ms) * *percent / 100).collect();
+            let (real_time, lease_time) = run_commits(&latencies);
+            prop_assert_eq!(real_time - lease_time, latencies[0].saturating_sub(LeaseClock::MAX_STEP));
+        }
+
+        #[test]
+        fn clock_stops_while_commits_stall(usual_ms in 1_u64..=500) {
+            let (_, lease_time) = run_commits(&[ms(usual_ms), ms(60_000)]);
+            prop_assert_eq!(lease_time, ms(3 * usual_ms) + LeaseClock::MAX_STEP);
         }
     }
 

@@ -28,10 +28,10 @@ pub(super) enum ClusterCommand {
     /// Shows whether the cluster is healthy, the status of every node, and the alarms
     ///
     /// The first line summarizes any problems. In JSON output, each node's object includes that line as
-    /// `cluster.summary`, and the overall state (healthy, degraded, unavailable or unknown) as `cluster.state`.
+    /// `cluster.summary`, and the overall state (healthy, degraded, unavailable, split or unknown) as `cluster.state`.
     ///
     /// Works without a quorum, because each node responds from its own state. Queries the nodes in --endpoints and all
-    /// other members. Unreachable nodes are also shown.
+    /// other members. Unreachable nodes are also shown. Fails if the nodes belong to different clusters.
     #[command(after_help = "\
 Examples:
   roster cluster status
@@ -72,6 +72,8 @@ pub(super) struct NodeStatusResult {
     /// The node's entry in the member list. If there is a leader, the entry includes the node's status as seen by the
     /// leader.
     pub(super) member: Option<v1::Member>,
+    /// The learner that is replacing `member`, which has lost its data.
+    pub(super) replacement: Option<v1::Member>,
 }
 
 impl NodeStatusResult {
@@ -79,8 +81,16 @@ impl NodeStatusResult {
         self.result.as_ref().is_ok_and(|status| status.lease_clock_running)
     }
 
+    pub(super) fn cluster_id(&self) -> Option<&str> {
+        Some(&self.result.as_ref().ok()?.header.as_ref()?.cluster_id)
+    }
+
+    pub(super) fn is_learner(&self) -> bool {
+        self.result.as_ref().is_ok_and(|status| status.role == "learner")
+    }
+
     fn lag(&self) -> Option<i64> {
-        self.member.as_ref()?.lag
+        self.replacement.as_ref().or(self.member.as_ref())?.lag
     }
 }
 
@@ -116,6 +126,12 @@ async fn print_status(session: &mut Session) -> Result<(), Failure> {
         session.output.flush()?;
         session.output.print_note(warning);
     }
+    if summary.is_split() {
+        session.output.flush()?;
+        let advice =
+            "the nodes belong to different clusters: check --endpoints, and see docs/operations.md#other_cluster";
+        return Err(Failure::Other(advice.into()));
+    }
     // Succeed if any node responded. Errors from the other nodes have already been printed.
     match nodes.into_iter().map(|node| node.result).reduce(Result::or) {
         Some(Err(error)) => Err(error.into()),
@@ -138,16 +154,23 @@ async fn query_through_node(client: &Client) -> Result<Vec<NodeStatusResult>, Er
             address,
             result,
             member: None,
+            replacement: None,
         }
     };
     let (statuses, members) = tokio::try_join!(client.cluster_status(), client.members())?;
-    let nodes = statuses.members.into_iter().map(convert).collect();
+    let mut nodes: Vec<NodeStatusResult> = Vec::new();
+    for node in statuses.members.into_iter().map(convert) {
+        // A replacement comes after its predecessor, and takes its row.
+        nodes.retain(|earlier| earlier.name != node.name);
+        nodes.push(node);
+    }
     Ok(with_members(nodes, &members.members))
 }
 
 fn with_members(mut nodes: Vec<NodeStatusResult>, members: &[v1::Member]) -> Vec<NodeStatusResult> {
     for node in &mut nodes {
-        node.member = members.iter().find(|member| member.name == node.name).cloned();
+        let mut namesakes = members.iter().filter(|member| member.name == node.name).cloned();
+        (node.member, node.replacement) = (namesakes.next(), namesakes.next());
     }
     nodes
 }
@@ -165,11 +188,16 @@ async fn query_all_nodes(client: &Client) -> Vec<NodeStatusResult> {
             node.name.clone_from(&member.name);
         }
     }
-    // Deduplicate by name, since two endpoints can point to the same node. Keep results without a name: they come from
-    // unreachable endpoints that couldn't be matched to a member.
-    let mut names = BTreeSet::new();
-    nodes.retain(|node| node.name.is_empty() || names.insert(node.name.clone()));
-    let other_members = members.iter().filter(|member| !names.contains(&member.name)).cloned();
+    // Deduplicate by name and cluster, since two endpoints can point to the same node. Keep results without a name:
+    // they come from unreachable endpoints that couldn't be matched to a member.
+    let mut seen = BTreeSet::new();
+    nodes.retain(|node| node.name.is_empty() || seen.insert((node.name.clone(), node.cluster_id().map(str::to_owned))));
+    nodes.retain(|node| node.result.is_ok() || !seen.iter().any(|(name, id)| *name == node.name && id.is_some()));
+    let mut names: BTreeSet<_> = seen.into_iter().map(|(name, _)| name).collect();
+    let other_members = members
+        .iter()
+        .filter(|member| names.insert(member.name.clone()))
+        .cloned();
     nodes.extend(
         join_all(other_members.map(|member| query_node(client, member.client_address, Some(member.name)))).await,
     );
@@ -204,6 +232,7 @@ async fn query_node(client: &Client, mut address: String, name: Option<String>) 
         address,
         result,
         member: None,
+        replacement: None,
     }
 }
 
@@ -337,11 +366,13 @@ mod tests {
                 ..Default::default()
             }),
             member: None,
+            replacement: None,
         }
     }
 
     fn unreachable_node() -> NodeStatusResult {
         NodeStatusResult {
+            replacement: None,
             name: "n2".into(),
             address: "10.0.0.2:7400".into(),
             result: Err(Error::new(

@@ -1,7 +1,7 @@
 //! Formats two parts of the `roster cluster status` output: the first line, which summarizes any problems, and the list
 //! of alarms below the table.
 
-use std::time::SystemTime;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use roster_api::{
     error::Reason,
@@ -23,6 +23,8 @@ enum ClusterState {
     Degraded,
     /// The reachable nodes don't accept writes.
     Unavailable,
+    /// The nodes belong to different clusters.
+    Split,
     /// No node has reported its status.
     Unknown,
 }
@@ -42,6 +44,10 @@ impl Summary {
                 state: ClusterState::Unknown,
                 summary,
             };
+        }
+        if let Some(summary) = describe_split(nodes) {
+            let state = ClusterState::Split;
+            return Self { state, summary };
         }
         let has_leader = statuses.any(|status| status.lease_clock_running && !status.leader.is_empty());
         let voters = Voters::count(nodes, has_leader);
@@ -68,10 +74,43 @@ impl Summary {
         };
         let sentences = [verdict.to_owned(), voters.describe(is_serving)]
             .into_iter()
-            .chain(problems);
+            .chain(problems)
+            .chain(describe_learners(nodes));
         let summary = sentences.collect::<Vec<_>>().join(" ");
         Self { state, summary }
     }
+
+    pub(super) fn is_split(&self) -> bool {
+        self.state == ClusterState::Split
+    }
+}
+
+/// Lists the nodes of each cluster, if there is more than one.
+fn describe_split(nodes: &[NodeStatusResult]) -> Option<String> {
+    let mut clusters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for node in nodes {
+        if let Some(id) = node.cluster_id() {
+            clusters.entry(id).or_default().push(&node.name);
+        }
+    }
+    let clusters: Vec<_> = clusters
+        .iter()
+        .map(|(id, names)| format!("{id} ({})", names.join(", ")))
+        .collect();
+    (clusters.len() > 1).then(|| format!("The nodes belong to different clusters: {}.", clusters.join(" and ")))
+}
+
+/// Returns a sentence on the replacements in progress, and one on the other learners, except for replicas.
+fn describe_learners(nodes: &[NodeStatusResult]) -> impl Iterator<Item = String> {
+    let sentence = |label: &str, is_listed: fn(&&NodeStatusResult) -> bool| {
+        let names: Vec<_> = nodes.iter().filter(is_listed).map(|node| node.name.as_str()).collect();
+        (!names.is_empty()).then(|| format!("{label}: {}.", names.join(", ")))
+    };
+    let replacements = sentence("Being replaced", |node| node.replacement.is_some());
+    let others = sentence("Not promoted yet", |node| {
+        node.is_learner() && node.replacement.is_none()
+    });
+    replacements.into_iter().chain(others)
 }
 
 /// Returns a message that explains why none of the nodes reported a status.
@@ -98,7 +137,7 @@ impl Voters {
         let members = nodes.iter().filter_map(|node| Some((node, node.member.as_ref()?)));
         let voters = members.filter(|(_, member)| member.role() == Role::Voter);
         let is_working = |(node, member): &(&NodeStatusResult, &v1::Member)| match &node.result {
-            _ if member.quarantined => false,
+            _ if member.quarantined || node.replacement.is_some() => false,
             Ok(_) => !has_leader || node.has_quorum(),
             // The node's client address may just be unreachable from this machine.
             Err(_) => has_leader && is_responsive(member),
@@ -203,6 +242,7 @@ mod tests {
         let node = |(number, letter)| NodeStatusResult {
             name: format!("n{number}"),
             address: String::new(),
+            replacement: None,
             result: match letter {
                 'd' | 'f' => Err(Error::new("", ErrorKind::Unreachable(String::new()))),
                 _ => Ok(v1::GetNodeStatusResponse {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer};
 use crate::{
     allowed_hosts::AllowedHosts,
     model::{
-        NodeName,
+        MemberRole, NodeName,
         limits::{MEMBERS_MAX, VOTERS_MAX},
     },
     mount::{MountConfig, Mounts},
@@ -26,6 +26,8 @@ const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
 const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
 /// The minimum value of `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would cause needless disk I/O.
 const COMPACTION_SETTING_MIN: u64 = 100;
+/// The time that a node on another machine needs to give up a dead connection and make its first call on a new one.
+const RECONNECT_TIME: Duration = Duration::from_secs(3);
 const STATE_CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(3_600);
 const STATE_CHECK_INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
@@ -56,9 +58,13 @@ pub struct Settings {
     /// Names and peer addresses of all initial nodes, in the same order on every node; ignored once the node has data
     #[arg(long, env = "ROSTER_INITIAL_CLUSTER", value_name = "NAME=HOST:PORT,…")]
     pub initial_cluster: Option<String>,
-    /// Peer addresses of running nodes; a node without data joins their cluster as a learner
+    /// Peer addresses of running nodes; a node without data joins their cluster, also after it has lost its disk
     #[arg(long, env = "ROSTER_JOIN", value_name = "HOST:PORT,…")]
     pub join: Option<String>,
+    /// Role of a joining node: a `voter` once it has caught up, or a `replica` that never votes; without
+    /// it, the node votes after `roster cluster promote`, or if it replaces a voter
+    #[arg(long, env = "ROSTER_ROLE", value_name = "ROLE")]
+    pub role: Option<String>,
     /// Backup to restore into a new cluster; set on the first node of --initial-cluster; ignored once the node has data
     #[arg(long, env = "ROSTER_RESTORE", value_name = "FILE")]
     pub restore: Option<PathBuf>,
@@ -156,8 +162,8 @@ pub struct Config {
     pub initial_cluster: Vec<(NodeName, String)>,
     /// The peer addresses of nodes in an existing cluster. This node joins that cluster if it starts without data.
     pub join: Vec<String>,
-    /// The time that a node without data waits to be contacted by an existing cluster before it bootstraps a
-    /// single-node cluster.
+    pub role: Option<MemberRole>,
+    /// The time for which the initial nodes listen for calls from an existing cluster before they form a new one.
     pub bootstrap_delay: Duration,
     /// The backup that a new cluster starts from.
     pub restore: Option<PathBuf>,
@@ -198,6 +204,7 @@ impl Settings {
             peer_advertise_addr: self.peer_advertise_addr.or(fallback.peer_advertise_addr),
             initial_cluster: self.initial_cluster.or(fallback.initial_cluster),
             join: self.join.or(fallback.join),
+            role: self.role.or(fallback.role),
             restore: self.restore.or(fallback.restore),
             tls: self.tls.or(fallback.tls),
             client_tls: self.client_tls.or(fallback.client_tls),
@@ -260,7 +267,8 @@ impl Settings {
             (_, records) => limit("log-kept-records", records, LOG_KEPT_ENTRIES)?,
         };
         let initial_cluster = self.initial_cluster.as_deref().map(parse_initial_cluster);
-        Ok(Config {
+        let bootstrap_delay = bootstrap_delay(&peer, self.timings()?);
+        let config = Config {
             name,
             data_dir,
             client,
@@ -268,7 +276,8 @@ impl Settings {
             peer,
             initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
             join: self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default(),
-            bootstrap_delay: self.timings()?.election_max,
+            role: self.role.as_deref().map(parse_role).transpose()?,
+            bootstrap_delay,
             restore: self.restore.clone(),
             tls,
             allows_remote,
@@ -280,7 +289,14 @@ impl Settings {
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries,
             state_check_interval: self.state_check_interval()?,
-        })
+        };
+        if config.role == Some(MemberRole::Replica) && !config.is_join_only() {
+            return invalid(
+                "role",
+                "a replica needs --join, and must not be listed in --initial-cluster",
+            );
+        }
+        Ok(config)
     }
 
     fn state_check_interval(&self) -> Result<Duration, ConfigError> {
@@ -402,6 +418,18 @@ impl PortConfig {
         );
         invalid(self.setting, reason)
     }
+}
+
+fn bootstrap_delay(peer: &PortConfig, timings: Timings) -> Duration {
+    let address = peer.advertise.as_ref().unwrap_or(&peer.listen);
+    match address.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_loopback() => timings.election_max,
+        _ => timings.election_max + RECONNECT_TIME,
+    }
+}
+
+fn parse_role(text: &str) -> Result<MemberRole, ConfigError> {
+    MemberRole::parse(text).ok_or_else(|| ConfigError::new("role", format!("is {text:?}: expected voter or replica")))
 }
 
 fn parse_name(setting: &'static str, text: &str) -> Result<NodeName, ConfigError> {

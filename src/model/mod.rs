@@ -20,7 +20,7 @@ pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revis
 pub use instance::{Instance, InstanceSpec, Marks, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
-pub use member::{ADMIN_SOCKET_FILE, Member, Position};
+pub use member::{ADMIN_SOCKET_FILE, Member, MemberRole, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName, TokenName};
 pub use roster_api::limits;
 pub use selector::{Match, MatchCost, MatchField, MatchOp, Scope, Selector};

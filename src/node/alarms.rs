@@ -38,20 +38,26 @@ macro_rules! alarm_kinds {
 alarm_kinds! {
     NoQuorum = "NO_QUORUM":
         "Start the voters that are down, or repair the network between them.",
+    OtherCluster = "OTHER_CLUSTER":
+        "Find the nodes of each cluster with `roster cluster status -o wide`, and stop those of the unwanted one.",
     StateMismatch = "STATE_MISMATCH":
         "Back up the data directories of the nodes whose state differs. Then replace those nodes and report a bug.",
     MemberQuarantined = "MEMBER_QUARANTINED":
-        "Replace the node: remove it, empty its data directory, and let it join again.",
+        "Replace the node: stop it, empty its data directory, and start it with --join.",
     DiskFull = "DISK_FULL":
         "Expand the disks or free up space, and start the voters that are down. Keep the data directories intact.",
     MemberUnreachable = "MEMBER_UNREACHABLE":
         "Start the node. If it is running, check its network, disk and certificate. If it is gone, replace it.",
     MembershipChangeStuck = "MEMBERSHIP_CHANGE_STUCK":
         "Start the voters that are down. The change then completes by itself.",
+    ReplacementStuck = "REPLACEMENT_STUCK":
+        "Check that the new node is running and keeps up, and start the other voters that are down.",
     DiskSpaceLow = "DISK_SPACE_LOW":
         "Expand the disk or free up space. Do not delete files in the data directory.",
     DiskSlow = "DISK_SLOW":
         "Check the disk, and move other work off it. The node exits if a write takes 10 s.",
+    LinkSlow = "LINK_SLOW":
+        "Check the network between the two nodes, and their CPU load. Above 600 ms, raise the election timeouts.",
     MemberLagging = "MEMBER_LAGGING":
         "Wait if the node has just started. Otherwise, check its disk, CPU and network.",
     Overloaded = "OVERLOADED":

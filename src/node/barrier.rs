@@ -33,9 +33,14 @@ const BATCH_THRESHOLDS: &[BatchThreshold] = &[
     BatchThreshold::new(QUEUE_CAPACITY, Duration::from_millis(5)),
 ];
 /// The timeout for one read index request. If the request fails, its reads wait for the next request.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time allowed for applying a read index. It outlasts the reads, so that a node that is always a few seconds behind
+/// still knows its age.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval at which an idle node requests a read index, to bound the age of its state.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of requests in flight. With long round trips, the periodic requests overlap.
+const IN_FLIGHT_MAX: usize = 4;
 /// The delay before retrying a failed periodic read index request. The delay is short because the node doesn't become
 /// ready until a request succeeds.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -49,7 +54,6 @@ struct BarrierProgress {
 }
 
 pub(super) struct WaitingRead {
-    deadline: Instant,
     reply: oneshot::Sender<Result<(), NodeError>>,
 }
 
@@ -69,7 +73,7 @@ impl Node {
     /// `ShuttingDown`.
     pub(super) async fn read_barrier(&self, deadline: Instant) -> Result<(), NodeError> {
         let (reply, response) = oneshot::channel();
-        let sent = self.0.barrier.reads.send(WaitingRead { deadline, reply });
+        let sent = self.0.barrier.reads.send(WaitingRead { reply });
         sent.map_err(|failure| failure.into_error("reads", None))?;
         let _stage = Stage::ReadIndex.start();
         match tokio::time::timeout_at(deadline, response).await {
@@ -123,7 +127,6 @@ impl Barrier {
     /// Completes `reads` once this node has applied the log up to their read index. `requested_at` is the time at which
     /// the read index was requested.
     fn respond_when_applied(&self, reads: Vec<WaitingRead>, requested_at: Duration, index: LogIndex) {
-        let latest_deadline = reads.iter().map(|read| read.deadline).max();
         let progress = self.node.0.barrier.progress.clone();
         let complete = move || {
             // Read index requests may complete out of order.
@@ -138,8 +141,7 @@ impl Barrier {
         }
         self.node.0.barrier.progress.is_behind.store(true, Ordering::Relaxed);
         let hub = self.node.hub().clone();
-        let deadline = latest_deadline.unwrap_or_else(|| Instant::now() + READ_INDEX_TIMEOUT);
-        let wait = tokio::time::timeout_at(deadline, async move {
+        let wait = tokio::time::timeout(APPLY_TIMEOUT, async move {
             hub.wait_applied(index).await;
             complete();
         });
@@ -161,7 +163,7 @@ impl Batcher for Barrier {
         let due = self
             .queue
             .next_batch_at(in_flight)
-            .or((in_flight == 0).then_some(self.refresh_at));
+            .or((in_flight < IN_FLIGHT_MAX).then_some(self.refresh_at));
         if due.is_none_or(|due| due > now) {
             return NextAction::Wait(due);
         }

@@ -41,8 +41,12 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that a forwarded call keeps waiting for the leader's response after its proposal deadline has passed.
+/// The time that a forwarded call keeps waiting for the leader's response after its proposal deadline has passed, in
+/// addition to the time that commits currently take.
 const FORWARD_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// A write isn't proposed during this time before its deadline, or during the last quarter of a shorter timeout. This
+/// leaves time to report that it wasn't applied.
+const REJECTION_MARGIN: Duration = Duration::from_millis(50);
 
 type CommandResult = Result<(Revision, Outcome), NodeError>;
 /// An opaque guard, such as a permit, that counts a pending write towards a limit until the guard is dropped.
@@ -71,7 +75,8 @@ impl Node {
         }
         let start = Instant::now();
         let deadline = deadline.min(start + CALL_TIMEOUT);
-        let retry_deadline = deadline.min(start + QUORUM_WAIT_TIMEOUT);
+        let margin = REJECTION_MARGIN.min(deadline.saturating_duration_since(start) / 4);
+        let retry_deadline = (deadline - margin).min(start + QUORUM_WAIT_TIMEOUT);
         let propose_by = self.to_clock_time(retry_deadline);
         let (encoded, has_id) = (write.encoded.clone(), write.request.id.is_some());
         let mut write = Some(write);
@@ -122,6 +127,8 @@ impl Node {
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
         match leader {
+            // Don't queue the write: if it timed out in the queue, the caller couldn't tell that it wasn't proposed.
+            LeaderLocation::Local if !self.0.proposer.clock_running() && !self.leads_quorum() => Err(Failure::NoQuorum),
             LeaderLocation::Local => {
                 let decode = || Write::decode(encoded.clone()).expect("a valid write can be decoded");
                 let write = write.take().unwrap_or_else(decode);
@@ -188,11 +195,17 @@ impl Node {
         self.now() + deadline.saturating_duration_since(Instant::now())
     }
 
+    fn leads_quorum(&self) -> bool {
+        let timeout = QUORUM_LOSS_TIMEOUT.max(self.0.parts.quorum_timeout);
+        self.raft()
+            .last_quorum_ack()
+            .is_some_and(|ack| ack.elapsed() <= timeout)
+    }
+
     /// Returns the error for a write that timed out after it was sent.
     fn no_response_error(&self) -> NodeError {
-        let is_recent = |ack: Instant| ack.elapsed() <= QUORUM_LOSS_TIMEOUT;
         match self.locate_leader() {
-            LeaderLocation::Local if self.raft().last_quorum_ack().is_some_and(is_recent) => NodeError::OutcomeUnknown,
+            LeaderLocation::Local if self.leads_quorum() => NodeError::OutcomeUnknown,
             LeaderLocation::Remote(..) => NodeError::OutcomeUnknown,
             LeaderLocation::Local | LeaderLocation::Unknown => NodeError::QuorumLost,
         }
@@ -244,7 +257,8 @@ impl Node {
                 converted.ok_or(Failure::NotLeader)?
             }
         };
-        self.forward(leader, term, request(nanos(leader_deadline)), remaining())
+        let timeout = remaining() + self.raft().commit_allowance();
+        self.forward(leader, term, request(nanos(leader_deadline)), timeout)
             .await
     }
 

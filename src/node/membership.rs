@@ -15,10 +15,13 @@ use tokio::time::Instant;
 
 use super::{MembershipError, Node};
 use crate::{
-    model::{ClusterId, LogIndex, Member, NodeId},
+    model::{ClusterId, LogIndex, Member, MemberRole, NodeId},
     peer::{Addresses, Consensus as _, JoinError},
     throttle::Throttle,
-    wire::{internal::JoinRequest, member::joining_member_from_proto},
+    wire::{
+        internal::{HelloResponse, JoinRequest},
+        member::joining_member_from_proto,
+    },
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,6 +33,8 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// repeats the warning at this interval.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The timeout for adding a learner. It allows for slow disks, because a node that doesn't learn its id starts over.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A successful response to Join.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,8 +151,8 @@ impl Node {
         if let Some(redirect) = self.redirect_to_leader()? {
             return Ok(redirect);
         }
-        self.verify_address(caller, request).await?;
-        let change = self.raft().begin_change(Instant::now() + CHANGE_TIMEOUT).await?;
+        let hello = self.verify_address(caller, request).await?;
+        let change = self.raft().begin_change(Instant::now() + ADMISSION_TIMEOUT).await?;
         let format = self.state().format().clone();
         if request.format < format.number {
             return Err(JoinError::Rejected(format!(
@@ -155,7 +160,17 @@ impl Node {
                 format.number, format.version
             )));
         }
+        let voter = change
+            .members()
+            .into_iter()
+            .find(|member| member.voter && member.name == caller.name);
+        if voter.is_some() && (hello.restoring || MemberRole::parse(&hello.role) == Some(MemberRole::Replica)) {
+            return Err(MembershipError::NameTakenByVoter(caller.name.clone()).into());
+        }
         let id = change.add_learner(caller).await?;
+        if let Some(voter) = voter {
+            tracing::info!(target: "audit", node = %caller.name, %id, replaces = voter.node_id.0, "replacement joined");
+        }
         tracing::info!(node = %caller.name, %id, peer_addr = caller.peer_address, "a learner has joined");
         Ok(JoinReply::Joined(id))
     }
@@ -213,11 +228,11 @@ impl Node {
         }
     }
 
-    /// Checks that the caller's process responds at the peer address that it advertises.
-    async fn verify_address(&self, caller: &Member, request: &JoinRequest) -> Result<(), JoinError> {
+    /// Checks that the caller's process responds at the peer address that it advertises, and returns the response.
+    async fn verify_address(&self, caller: &Member, request: &JoinRequest) -> Result<HelloResponse, JoinError> {
         let (name, address) = (self.name(), &caller.peer_address);
         match self.peers().hello(address).await {
-            Ok(hello) if hello.nonce == request.nonce && hello.node_id == caller.node_id.0 => Ok(()),
+            Ok(hello) if hello.nonce == request.nonce && hello.node_id == caller.node_id.0 => Ok(hello),
             Ok(hello) => Err(JoinError::Rejected(format!(
                 "{name} found a different node ({}) at {address}: check --peer-advertise-addr",
                 hello.name

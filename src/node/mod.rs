@@ -21,12 +21,16 @@ mod format;
 mod forward;
 mod membership;
 mod pins;
+mod promotion;
 mod proposer;
 mod renewals;
 mod status;
 pub(crate) mod usage;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use tokio::{
@@ -60,7 +64,7 @@ pub use self::{
 };
 pub use crate::raft::{Configuration, MembershipError};
 use crate::{
-    model::{ClusterId, Member, NodeId, NodeName, Position, Revision, Selector, Term},
+    model::{ClusterId, Member, MemberRole, NodeId, NodeName, Position, Revision, Selector, Term},
     mount::Mounts,
     peer::Peers,
     raft::{Leadership, Raft},
@@ -106,6 +110,7 @@ struct Inner {
     pins: Arc<Pins>,
     usage: Usage,
     check_in_requested: Notify,
+    role: OnceLock<Option<MemberRole>>,
     started_at: Duration,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -137,6 +142,7 @@ impl Node {
             pins: Arc::default(),
             usage: Usage::default(),
             check_in_requested: Notify::new(),
+            role: OnceLock::new(),
             started_at: parts.clock.now(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -148,6 +154,7 @@ impl Node {
         tasks.spawn(RenewalBatcher::run(node.clone(), renewal_queue));
         tasks.spawn(Barrier::run(node.clone(), read_queue));
         tasks.spawn(node.stopping().run_until_cancelled_owned(format::upgrade(node.clone())));
+        tasks.spawn(node.stopping().run_until_cancelled_owned(promotion::run(node.clone())));
         tasks.spawn(node.stopping().run_until_cancelled_owned(evict_pins));
         node
     }

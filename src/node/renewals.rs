@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::{
-    Node, NodeError,
+    CALL_TIMEOUT, Node, NodeError,
     batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     error::Failure,
     proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, outcomes_for},
@@ -24,11 +24,12 @@ use crate::{
     registry::RenewalOutcome,
 };
 
-/// The upper bound on the renewal timeout. A renewal that times out is reported as unconfirmed.
+/// The upper bound on the renewal timeout while commits are fast. A renewal that times out is reported as unconfirmed.
 const RENEWAL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// The renewal timeout for a lease that isn't in the local state. The lease may have just been granted through another
-/// node, so assume the minimum TTL.
-const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
+/// The TTL to assume for a lease that isn't in the local state. It may have just been granted through another node.
+const UNKNOWN_LEASE_TTL: Duration = Duration::from_millis(TTL_MIN_MS);
+/// A renewal may wait for the two entries in flight before its own, and for the way to the leader and back.
+const COMMITS_PER_RENEWAL_MAX: u32 = 4;
 /// The maximum number of waiting requests, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
 /// The batching thresholds. There is no batching window while fewer than two messages are in flight, because the leader
@@ -86,8 +87,8 @@ impl Drop for PendingRenewals<'_> {
 
 impl Node {
     /// Renews leases. Returns the revision at which they were renewed, and the outcomes in the order of `ids`. The
-    /// timeout is a quarter of the shortest TTL, capped at 2 s. On timeout, returns `None` for the outcomes, but the
-    /// renewals may still take effect.
+    /// timeout is a quarter of the shortest TTL, capped at 2 s, or up to half of it and 5 s while all commits are slow.
+    /// On timeout, returns `None` for the outcomes, but the renewals may still take effect.
     ///
     /// The [`RenewalBatcher`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
@@ -121,10 +122,13 @@ impl Node {
     /// Returns the time after which a renewal of these leases is reported as unconfirmed.
     pub(crate) fn renewal_timeout<'a>(&self, ids: impl IntoIterator<Item = &'a LeaseId>) -> Duration {
         let view = self.hub().view();
-        ids.into_iter()
+        let ttl = ids
+            .into_iter()
             .map(|id| view.state.lease(*id))
-            .map(|lease| lease.map_or(UNKNOWN_LEASE_RENEWAL_TIMEOUT, |lease| lease.ttl.as_duration() / 4))
-            .fold(RENEWAL_TIMEOUT_MAX, Duration::min)
+            .map(|lease| lease.map_or(UNKNOWN_LEASE_TTL, |lease| lease.ttl.as_duration()))
+            .fold(Duration::MAX, Duration::min);
+        let expected = self.raft().steady_commit_latency() * COMMITS_PER_RENEWAL_MAX;
+        expected.clamp(RENEWAL_TIMEOUT_MAX.min(ttl / 4), CALL_TIMEOUT.min(ttl / 2))
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{Node, NodeError, error::Failure};
 use crate::{
     blocking,
-    model::{LogIndex, Member},
+    model::{LogIndex, Member, MemberRole},
     raft::Role,
     wire::snapshot,
 };
@@ -38,6 +38,15 @@ impl NodeStatus {
 const LEASE_CLOCK_STALE_AFTER: Duration = Duration::from_secs(2);
 
 impl Node {
+    /// Records the value of `--role`. Only the first call has an effect.
+    pub(crate) fn set_role(&self, role: Option<MemberRole>) {
+        self.0.role.get_or_init(|| role);
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        self.0.role.get() == Some(&Some(MemberRole::Replica))
+    }
+
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft().status();
         let age = self.age();

@@ -16,9 +16,14 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{ForwardReply, PEER_MESSAGE_MAX_BYTES, forward::ForwardConnection, metadata};
+use super::{
+    ForwardReply, OtherClusters, PEER_MESSAGE_MAX_BYTES,
+    forward::ForwardConnection,
+    idle_timeout::{IdleTimeout, PING_TIMEOUT},
+    metadata,
+};
 use crate::{
-    model::{ClusterId, Member, NodeId, NodeName, Term},
+    model::{ClusterId, Member, MemberRole, NodeId, NodeName, Term},
     transport::{Tls, peer_connector},
     wire::internal::{
         BootstrapRequest, BootstrapResponse, ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse,
@@ -26,14 +31,14 @@ use crate::{
     },
 };
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time added to [`CONNECT_TIMEOUT`] for the TLS handshake, which takes two round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The HTTP/2 keepalive interval. Idle connections are pinged too.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for `Hello` and `Bootstrap` calls.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The timeout for `Hello` and `Bootstrap` calls. With TLS, a call on a new connection takes four round trips.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// The HTTP/2 flow-control window of a stream. It is large enough for the largest append.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
@@ -82,6 +87,8 @@ struct Peer {
     address: String,
     clients: BTreeMap<ConnectionClass, PeerClient<Channel>>,
     forward_connections: BTreeMap<ConnectionClass, ForwardConnection>,
+    /// The round trip of the last heartbeat that this node sent to the peer.
+    round_trip: Duration,
 }
 
 impl Peer {
@@ -106,6 +113,7 @@ pub struct Peers {
     uses_tls: bool,
     pub(super) identity: OnceLock<(ClusterId, NodeId)>,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
+    other_clusters: OtherClusters,
 }
 
 impl Peers {
@@ -119,6 +127,10 @@ impl Peers {
     }
 
     fn build(name: NodeName, runtime: Handle, connector: Connector, uses_tls: bool) -> Arc<Self> {
+        let connector = Connector::new(move |uri| {
+            let connector = connector.clone();
+            async move { Ok(IdleTimeout::new(connector.open(uri).await?, IDLE_TIMEOUT)) }
+        });
         Arc::new(Self {
             name,
             nonce: rand::random(),
@@ -128,6 +140,7 @@ impl Peers {
             uses_tls,
             identity: OnceLock::new(),
             peers: Mutex::default(),
+            other_clusters: OtherClusters::default(),
         })
     }
 
@@ -183,6 +196,31 @@ impl Peers {
         Some(self.peers.lock().get(&node_id)?.address.clone())
     }
 
+    pub(crate) fn record_round_trip(&self, node_id: NodeId, round_trip: Duration) {
+        if let Some(peer) = self.peers.lock().get_mut(&node_id) {
+            peer.round_trip = round_trip;
+        }
+    }
+
+    /// Returns the round trip of the last heartbeat to a member. Only meaningful on the leader.
+    pub(crate) fn round_trip(&self, node_id: NodeId) -> Duration {
+        self.peers
+            .lock()
+            .get(&node_id)
+            .map_or(Duration::ZERO, |peer| peer.round_trip)
+    }
+
+    pub(crate) fn other_clusters(&self) -> &OtherClusters {
+        &self.other_clusters
+    }
+
+    /// Records a contact with another cluster if `status` says that one runs at the address of a member.
+    pub(crate) fn record_rejection(&self, node_id: NodeId, status: &Status) {
+        if let Some(cluster_id) = metadata::cluster_id(status.metadata()) {
+            self.other_clusters.record(cluster_id, self.address(node_id));
+        }
+    }
+
     /// Replaces all connections without failing the calls on them, so that new certificates take effect.
     pub(crate) fn reconnect(&self) {
         self.peers.lock().values_mut().for_each(Peer::reconnect);
@@ -200,6 +238,15 @@ impl Peers {
         };
         let mut request = Request::new(message);
         metadata::insert(request.metadata_mut(), cluster_id, from, to);
+        Ok(request)
+    }
+
+    /// Like [`Self::request`], but also tells a member that has lost its data where to find the cluster.
+    pub(crate) fn request_with_address<T>(&self, to: NodeId, message: T) -> Result<Request<T>, PeerError> {
+        let mut request = self.request(to, message)?;
+        if let Some(address) = self.identity.get().and_then(|(_, own_id)| self.address(*own_id)) {
+            metadata::insert_sender_address(request.metadata_mut(), &address);
+        }
         Ok(request)
     }
 
@@ -268,6 +315,33 @@ impl Peers {
     pub async fn hello(&self, address: &str) -> Result<HelloResponse, PeerError> {
         let name = self.name.to_string();
         call(HELLO_TIMEOUT, self.dial(address)?.hello(HelloRequest { name })).await
+    }
+
+    /// Makes a call without any effect, which only shows the receiver that this cluster counts it as a member.
+    pub(crate) async fn show_presence(&self, to: NodeId) -> Result<(), PeerError> {
+        let mut client = self.client(to, ConnectionClass::Control)?;
+        let request = self.request_with_address(to, futures_util::stream::empty())?;
+        let rpc = async {
+            client
+                .append(request)
+                .await?
+                .into_inner()
+                .message()
+                .await
+                .map(Response::new)
+        };
+        call(HELLO_TIMEOUT, rpc).await.map(drop)
+    }
+
+    /// Asks a member for the role that it was started with.
+    pub(crate) async fn role_of(&self, to: NodeId) -> Result<Option<MemberRole>, PeerError> {
+        let (mut client, name) = (self.client(to, ConnectionClass::Control)?, self.name.to_string());
+        match call(HELLO_TIMEOUT, client.hello(HelloRequest { name })).await? {
+            hello if hello.node_id == to.0 => Ok(MemberRole::parse(&hello.role)),
+            _ => Err(PeerError::NotSent(format!(
+                "another node runs at the address of node {to}"
+            ))),
+        }
     }
 
     /// Tells a member that this node is running. If that member is the leader, it immediately resumes replication

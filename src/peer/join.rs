@@ -11,7 +11,11 @@ use crate::{
     wire::internal::{JoinRequest, Joined, NodeInfo, join_response},
 };
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for a new node's call. A node that misses the response has to start over, so it allows for slow disks.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(12);
+/// Once the configured addresses have failed for this long, a joining node also asks the members that are calling it.
+const CONFIGURED_SEEDS_TIME: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum time that a joining node keeps retrying while a learner with the same name exists. It exceeds the
@@ -46,9 +50,16 @@ impl Peers {
     /// starting Raft.
     pub async fn join(&self, seeds: &[String], own: &Addresses, format: u32) -> Result<(ClusterId, NodeId), JoinError> {
         let (mut logged_at, mut conflict_since) = (Instant::now(), None);
+        let started_at = Instant::now();
         loop {
             let mut errors = Vec::new();
-            for seed in seeds.iter().filter(|seed| **seed != own.peer) {
+            let caller = self
+                .other_clusters()
+                .recent_contact()
+                .and_then(|contact| contact.address);
+            let caller =
+                caller.filter(|caller| !seeds.contains(caller) && started_at.elapsed() >= CONFIGURED_SEEDS_TIME);
+            for seed in seeds.iter().chain(&caller).filter(|seed| **seed != own.peer) {
                 match self.request_join(seed, &self.join_request(own, format)).await {
                     Ok(identity) => return Ok(identity),
                     Err(JoinError::Unavailable(error)) => errors.push(format!("{seed}: {error}")),
@@ -114,7 +125,12 @@ impl Peers {
         let mut client = self
             .client_at(address)
             .map_err(|error| JoinError::Rejected(error.to_string()))?;
-        let result = tokio::time::timeout(CALL_TIMEOUT, client.join(request.clone())).await;
+        let timeout = if request.cluster_id.is_empty() {
+            ADMISSION_TIMEOUT
+        } else {
+            CHECK_IN_TIMEOUT
+        };
+        let result = tokio::time::timeout(timeout, client.join(request.clone())).await;
         let result = result.map_err(|_| JoinError::Unavailable("no response".into()))?;
         let response = result.map_err(|status| match status.code() {
             Code::AlreadyExists => JoinError::Conflict(describe(&status)),

@@ -5,6 +5,7 @@
 //! roster-cluster-id   16 hex digits
 //! roster-from         node id, decimal
 //! roster-to           node id, decimal
+//! roster-address      the sender's peer address; optional
 //! ```
 
 use std::time::Duration;
@@ -22,15 +23,31 @@ use crate::{
 
 const SENDER_ID_KEY: &str = "roster-from";
 const RECIPIENT_ID_KEY: &str = "roster-to";
+const SENDER_ADDRESS_KEY: &str = "roster-address";
 
 pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: NodeId, to: NodeId) {
-    let cluster_id: MetadataValue<Ascii> = cluster_id.to_string().parse().expect("hex digits are ASCII");
-    metadata.insert(CLUSTER_ID_KEY, cluster_id);
+    insert_cluster_id(metadata, cluster_id);
     metadata.insert(SENDER_ID_KEY, MetadataValue::from(from.0));
     metadata.insert(RECIPIENT_ID_KEY, MetadataValue::from(to.0));
 }
 
-/// Returns the cluster that a call is addressed to.
+fn insert_cluster_id(metadata: &mut MetadataMap, cluster_id: ClusterId) {
+    let cluster_id: MetadataValue<Ascii> = cluster_id.to_string().parse().expect("hex digits are ASCII");
+    metadata.insert(CLUSTER_ID_KEY, cluster_id);
+}
+
+pub(super) fn insert_sender_address(metadata: &mut MetadataMap, address: &str) {
+    if let Ok(address) = address.parse() {
+        metadata.insert(SENDER_ADDRESS_KEY, address);
+    }
+}
+
+pub(super) fn sender_address(metadata: &MetadataMap) -> Option<String> {
+    let address: http::uri::Authority = metadata.get(SENDER_ADDRESS_KEY)?.to_str().ok()?.parse().ok()?;
+    Some(address.to_string())
+}
+
+/// Returns the cluster that a call is addressed to, or the cluster of a node that rejected a call for another one.
 pub(super) fn cluster_id(metadata: &MetadataMap) -> Option<ClusterId> {
     ClusterId::parse(metadata.get(CLUSTER_ID_KEY)?.to_str().ok()?)
 }
@@ -58,7 +75,9 @@ fn validated_sender(metadata: &MetadataMap, cluster_id: ClusterId, node_id: Node
     };
     if ClusterId::parse(text(CLUSTER_ID_KEY)?) != Some(cluster_id) {
         let message = format!("wrong cluster: this node belongs to cluster {cluster_id}");
-        return Err(Status::failed_precondition(message));
+        let mut status = Status::failed_precondition(message);
+        insert_cluster_id(status.metadata_mut(), cluster_id);
+        return Err(status);
     }
     let to = node(RECIPIENT_ID_KEY)?;
     if to != node_id {

@@ -6,14 +6,16 @@
 //! A forwarded request either gets a response, is definitely not sent, or is sent with an unknown outcome. This module
 //! reports which case occurred and never retries. The caller can safely retry an unsent request elsewhere.
 //!
-//! If a connection becomes unresponsive, the dialing node closes it within 2.5 s, and the accepting node within 5 s.
+//! If no bytes arrive on a connection, the dialing node closes it within 2.5 s, and the accepting node within 5 s.
 //! Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
 
 mod deprecated;
 mod dial;
 mod forward;
+mod idle_timeout;
 mod join;
 mod metadata;
+mod other_clusters;
 mod serve;
 
 pub use deprecated::*;
@@ -21,6 +23,7 @@ pub(crate) use dial::ConnectionClass;
 pub use dial::{PeerError, Peers};
 pub use forward::ForwardReply;
 pub use join::{Addresses, JoinError};
+pub(crate) use other_clusters::OtherClusters;
 pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, ResponseFuture, serve,
     serve_connections,

@@ -21,10 +21,11 @@ use tonic::{
 };
 
 use super::{
-    PEER_MESSAGE_MAX_BYTES,
+    OtherClusters, PEER_MESSAGE_MAX_BYTES,
     dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     forward::IN_FLIGHT_MAX,
-    metadata::{check_metadata, cluster_id},
+    idle_timeout::{IdleTimeout, PING_TIMEOUT},
+    metadata::{check_metadata, cluster_id, sender_address},
 };
 use crate::{
     model::{ClusterId, NodeId},
@@ -47,7 +48,7 @@ const STREAMS_PER_CONNECTION_MAX: u32 = 64;
 /// The maximum number of streams that a peer may reset before they are accepted. Mitigates HTTP/2 rapid reset attacks.
 const PENDING_RESETS_MAX: usize = 64;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-const PING_TIMEOUT: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 pub type ResponseFuture<T> = BoxFuture<'static, Result<T, Status>>;
@@ -110,7 +111,7 @@ pub struct PeerHandlers {
 pub struct PeerService {
     bootstrap: Arc<dyn BootstrapHandler>,
     handlers: Arc<OnceLock<PeerHandlers>>,
-    early_caller_cluster_id: Arc<OnceLock<ClusterId>>,
+    other_clusters: OtherClusters,
 }
 
 impl PeerService {
@@ -118,7 +119,7 @@ impl PeerService {
         Self {
             bootstrap,
             handlers: Arc::default(),
-            early_caller_cluster_id: Arc::default(),
+            other_clusters: OtherClusters::default(),
         }
     }
 
@@ -127,25 +128,24 @@ impl PeerService {
         self.handlers.get_or_init(|| handlers);
     }
 
-    /// Returns the first cluster id that a peer sent before the handlers were set, if any. A call with a cluster id
-    /// suggests that an existing cluster considers this node a member.
-    pub(crate) fn early_caller_cluster_id(&self) -> Option<ClusterId> {
-        self.early_caller_cluster_id.get().copied()
+    /// Records the calls of other clusters in `other_clusters`.
+    pub(crate) fn with_other_clusters(self, other_clusters: OtherClusters) -> Self {
+        Self { other_clusters, ..self }
     }
 
-    /// Returns the handlers. If they aren't set yet, records the cluster id returned by `caller`, and fails.
-    fn handlers(&self, caller: impl FnOnce() -> Option<ClusterId>) -> Result<&PeerHandlers, Status> {
-        self.handlers.get().ok_or_else(|| {
-            if let Some(cluster_id) = caller() {
-                self.early_caller_cluster_id.get_or_init(|| cluster_id);
-            }
-            Status::unavailable("this node has not joined the cluster yet")
-        })
+    /// Returns the handlers, or fails if they aren't set yet. Records the call unless it is known to come from this
+    /// node's cluster.
+    fn handlers(&self, caller: Option<ClusterId>, metadata: &MetadataMap) -> Result<&PeerHandlers, Status> {
+        let handlers = self.handlers.get();
+        if let Some(cluster_id) = caller.filter(|id| handlers.is_none_or(|own| own.cluster_id != *id)) {
+            self.other_clusters.record(cluster_id, sender_address(metadata));
+        }
+        handlers.ok_or_else(|| Status::unavailable("this node has not joined the cluster yet"))
     }
 
     /// Returns the handlers and the calling node. Rejects calls that are addressed to another cluster or node.
     fn check_call(&self, metadata: &MetadataMap) -> Result<(&PeerHandlers, NodeId), Status> {
-        let handlers = self.handlers(|| cluster_id(metadata))?;
+        let handlers = self.handlers(cluster_id(metadata), metadata)?;
         let from = check_metadata(metadata, handlers.cluster_id, handlers.node_id)?;
         Ok((handlers, from))
     }
@@ -181,7 +181,7 @@ pub async fn serve_connections<S: ByteStream + Connected>(
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
         .add_service(service)
-        .serve_with_incoming(connections);
+        .serve_with_incoming(connections.map(|result| result.map(|stream| IdleTimeout::new(stream, IDLE_TIMEOUT))));
     tokio::select! {
         result = server => result.map_err(io::Error::other),
         () = shutdown => Ok(()),
@@ -209,7 +209,7 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        let handlers = self.handlers(|| ClusterId::parse(&request.get_ref().cluster_id))?;
+        let handlers = self.handlers(ClusterId::parse(&request.get_ref().cluster_id), request.metadata())?;
         let response = handlers.forwards.handle_join(request.into_inner()).await?;
         Ok(Response::new(response))
     }

@@ -50,6 +50,14 @@ impl Raft {
         })
     }
 
+    /// Returns true if this node votes in the committed configuration, and in both halves if that is joint.
+    pub(crate) fn is_committed_voter(&self) -> bool {
+        self.shared.metrics(|metrics| {
+            let voter_sets = metrics.committed_membership_config.membership().get_joint_config();
+            !voter_sets.is_empty() && voter_sets.iter().all(|voters| voters.contains(&metrics.id))
+        })
+    }
+
     /// Returns false if member `id` is known to have lost entries that it acknowledged. `last` is the last log index
     /// that the member reported.
     pub fn is_log_intact(&self, id: NodeId, last: LogIndex) -> bool {
@@ -88,7 +96,7 @@ pub(super) fn lag(metrics: &Metrics, id: u64) -> u64 {
     log_end(metrics).saturating_sub(acknowledged_end(metrics, id))
 }
 
-/// Returns the age of the last message that member `id` acknowledged, measured from when this leader sent it.
+/// Returns the time since member `id` last acknowledged a message, to within one heartbeat interval.
 pub(super) fn since_contact(metrics: &Metrics, id: u64) -> Option<Duration> {
     if id == metrics.id {
         return Some(Duration::ZERO);

@@ -20,7 +20,7 @@ use tokio_util::{
 };
 
 use super::{
-    Core, DiskSpace, Metrics,
+    Core, DiskSpace, Metrics, Timings,
     apply_progress::ApplyProgress,
     codec,
     disk_space::{self, DiskSpaceTracker},
@@ -30,6 +30,7 @@ use super::{
     membership::{self, ChangeState},
     network::Network,
     options::{self, RaftOptions},
+    presence,
     quarantine::Acknowledgements,
     read_index::{self, is_quorum},
     snapshot,
@@ -189,6 +190,9 @@ impl Raft {
             peers,
             acknowledgements: Arc::new(acknowledgements.map_err(|error| StartError::Restore(error.to_string()))?),
             disks: Arc::new(DiskSpaceTracker::new(options.timings.liveness_timeout())),
+            quiet_periods: Arc::default(),
+            log: log.clone(),
+            timings: options.timings,
         };
         let (config, format) = (options::config(&options)?, options.format);
         let restore_error = |error: &dyn Display| match options.fatal.reason() {
@@ -199,6 +203,7 @@ impl Raft {
         machine.restore().await.map_err(|error| restore_error(&error))?;
         let core = Core::new(node_id.0, config, network.clone(), log.clone(), machine).await;
         let core = core.map_err(|error| restore_error(&error))?;
+        network.quiet_periods.attach(&core);
         wait_for_members(&core).await?;
 
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
@@ -227,6 +232,7 @@ impl Raft {
         let tasks = [
             failover::handle_started_members(shared.clone()).boxed(),
             failover::handle_closed_connections(shared.clone(), closed_connections).boxed(),
+            presence::call_members_while_leaderless(shared.clone()).boxed(),
             snapshot::take_snapshots(shared.clone()).boxed(),
             disk_space::handle_low_space(shared.clone()).boxed(),
             shared.clone().serve_read_indexes(read_receiver).boxed(),
@@ -302,8 +308,8 @@ impl Raft {
         }
     }
 
-    /// Returns a lower bound on the *send* time of the last message acknowledged by a quorum. Returns `None` if this
-    /// node isn't the leader.
+    /// Returns the last time at which this leader had a working quorum: acknowledgements were arriving from a quorum,
+    /// and no commit was overdue. Returns `None` if this node isn't the leader.
     pub fn last_quorum_ack(&self) -> Option<Instant> {
         // A leader with no disk space left can't store its own proposals, so treat it as having no quorum.
         if self.shared.disks.local() == DiskSpace::Exhausted {
@@ -320,7 +326,27 @@ impl Raft {
         if is_sole_voter {
             return Some(now);
         }
-        now.checked_sub(metrics.last_quorum_acked.as_ref()?.elapsed())
+        // With a raised heartbeat interval, most acknowledgements come with commits, and are as late as those.
+        let extra_interval = self
+            .shared
+            .options
+            .timings
+            .heartbeat
+            .saturating_sub(Timings::default().heartbeat);
+        let grace = self.commit_allowance().min(2 * extra_interval);
+        let silence = metrics.last_quorum_acked.as_ref()?.elapsed().saturating_sub(grace);
+        // Followers acknowledge heartbeats even if their disks are stalled.
+        now.checked_sub(silence.max(self.shared.log.commit_overdue()))
+    }
+
+    /// Returns the time to allow for a commit, judging by the recent ones.
+    pub(crate) fn commit_allowance(&self) -> Duration {
+        self.shared.log.commit_allowance()
+    }
+
+    /// Returns the time that commits currently take at least.
+    pub(crate) fn steady_commit_latency(&self) -> Duration {
+        self.shared.log.steady_commit_latency()
     }
 
     pub fn disk_space(&self) -> DiskSpace {

@@ -5,6 +5,7 @@ use std::{
     future, io,
     ops::{Bound, RangeBounds},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -15,17 +16,18 @@ use openraft::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
-use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     codec::{self, CodecError},
+    election_pacer::ElectionPacer,
     entry_cache::EntryCache,
     fatal::FatalErrorSlot,
     types::{LogEntry, LogId, TypeConfig, Vote},
 };
 use crate::{
     blocking,
+    lease_clock::CommitTimes,
     model::LogIndex,
     storage::{self, LogStorage, Marker, StorageError, WriteCallback},
     wire::internal,
@@ -44,21 +46,23 @@ pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
-    /// Cancelled when the latest append has completed. Appends complete in order.
-    latest_append: Arc<Mutex<CancellationToken>>,
+    commit_times: Arc<Mutex<CommitTimes>>,
+    /// The epoch of the times in `commit_times`.
+    opened_at: Instant,
+    pub(super) elections: Arc<ElectionPacer>,
     /// The slot for reporting a fatal error if the log was written by a newer version of Roster.
     pub(super) fatal: FatalErrorSlot,
 }
 
 impl Log {
     pub(super) fn new(store: Arc<dyn LogStorage>, fatal: FatalErrorSlot) -> Self {
-        let latest_append = CancellationToken::new();
-        latest_append.cancel();
         Self {
             store,
             entry_cache: Arc::default(),
             latest_vote: Arc::default(),
-            latest_append: Arc::new(Mutex::new(latest_append)),
+            commit_times: Arc::default(),
+            opened_at: Instant::now(),
+            elections: Arc::default(),
             fatal,
         }
     }
@@ -74,9 +78,25 @@ impl Log {
         LogIndex(self.store.bounds().1.or_else(purged).unwrap_or_default())
     }
 
-    /// Returns a token that is cancelled once all earlier appends have completed. Unlike [`Log::sync`], it causes no I/O.
-    pub(super) fn earlier_appends(&self) -> CancellationToken {
-        self.latest_append.lock().clone()
+    /// See [`CommitTimes::allowance`].
+    pub(super) fn commit_allowance(&self) -> Duration {
+        self.commit_times.lock().allowance(self.opened_at.elapsed())
+    }
+
+    /// See [`CommitTimes::steady_latency`].
+    pub(super) fn steady_commit_latency(&self) -> Duration {
+        self.commit_times.lock().steady_latency(self.opened_at.elapsed())
+    }
+
+    /// See [`CommitTimes::overdue`].
+    pub(super) fn commit_overdue(&self) -> Duration {
+        self.commit_times.lock().overdue(self.opened_at.elapsed())
+    }
+
+    async fn sync_vote(&self, bytes: Bytes) -> io::Result<()> {
+        write_durably(|done| self.store.set_marker(Marker::Vote, bytes, Some(done))).await?;
+        self.elections.record_synced_vote();
+        Ok(())
     }
 
     /// Waits until all earlier writes are durable.
@@ -296,9 +316,19 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        *self.latest_vote.lock() = Some(*vote);
+        let previous = self.latest_vote.lock().replace(*vote);
+        self.commit_times.lock().forget_pending();
         let bytes: Bytes = codec::vote_to_proto(vote).encode_to_vec().into();
-        write_durably(|done| self.store.set_marker(Marker::Vote, bytes, Some(done))).await
+        if previous.is_some_and(|previous| previous.leader_id == vote.leader_id && !previous.committed) {
+            // The vote is already durable. That its candidate has won needs no sync, because `read_vote` ignores it.
+            self.store.set_marker(Marker::Vote, bytes, None);
+        } else {
+            self.sync_vote(bytes).await?;
+        }
+        if vote.committed {
+            self.elections.record_leader();
+        }
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -306,6 +336,11 @@ impl RaftLogStorage<TypeConfig> for Log {
         // order, so the commit index can't become durable before the entries that it covers.
         self.store
             .set_marker(Marker::Committed, encode_marker(committed.as_ref()), None);
+        if let Some(committed) = committed {
+            self.commit_times
+                .lock()
+                .record_commit(committed.index(), self.opened_at.elapsed());
+        }
         Ok(())
     }
 
@@ -330,13 +365,12 @@ impl RaftLogStorage<TypeConfig> for Log {
             let index = entry.log_id.index();
             encoded.push(storage::RawEntry { index, bytes });
         }
-        let completed = CancellationToken::new();
-        *self.latest_append.lock() = completed.clone();
-        let completed = completed.drop_guard();
-        let done = move |result: Result<(), StorageError>| {
-            callback.io_completed(result.map_err(io::Error::other));
-            drop(completed);
-        };
+        if let Some(last) = encoded.last() {
+            self.commit_times
+                .lock()
+                .record_append(last.index, self.opened_at.elapsed());
+        }
+        let done = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io::Error::other));
         self.store.append(encoded, Box::new(done));
         let mut entry_cache = self.entry_cache();
         for (entry, bytes) in decoded {

@@ -5,6 +5,8 @@
 //!                              └──────remove───────┴──► removed permanently
 //! ```
 //!
+//! A learner may have the name of a voter that has lost its data. Promoting it removes that voter (ADR 33).
+//!
 //! Changes run one at a time. Each change starts from a committed configuration, after a quorum has confirmed the
 //! leader. The change is only appended if the leader and the configuration are still the same. Changing the set of
 //! voters requires two log entries: the joint configuration and the final configuration. If a change is interrupted
@@ -34,17 +36,19 @@ use super::{
     types::{CommittedLeader, LogId, NodeAddress, StoredMembership, TypeConfig, Vote},
 };
 use crate::model::{
-    Member, NodeId, NodeName, Term,
+    Member, MemberRole, NodeId, NodeName, Term,
     limits::{MEMBERS_MAX, VOTERS_MAX},
 };
 
 /// A new member's id is the log index of the preceding configuration plus this offset, which skips the ids of the
 /// initial members. Each configuration has at most one committed successor, so no id is ever used twice.
 pub(super) const ID_OFFSET: u64 = VOTERS_MAX as u64 + 1;
-/// A joining node may replace a learner with the same name once that learner has been unresponsive for this long.
-const LEARNER_REPLACE_AFTER: Duration = Duration::from_secs(5);
+/// A joining node may replace a member with the same name once that member has been unresponsive for this long.
+const REPLACE_AFTER: Duration = Duration::from_secs(5);
 /// The longest time that one call waits for members to catch up. The caller can try again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The additional time for members that respond, but may still be waiting for a slow disk.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const INTERRUPTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -94,6 +98,10 @@ pub enum MembershipError {
     NameTakenByVoter(NodeName),
     #[error("a learner named {0} is already running; stop it, or choose another --name")]
     NameTakenByLearner(NodeName),
+    #[error("the member {0} is only replaced once it has been silent for {REPLACE_AFTER:?}")]
+    NotSilent(NodeName),
+    #[error("{0} is a replica, which never votes: restart it without --role replica first")]
+    Replica(NodeName),
 }
 
 impl From<ReadIndexError> for MembershipError {
@@ -108,7 +116,7 @@ impl From<ReadIndexError> for MembershipError {
 /// The state that is carried over from one membership change to the next.
 #[derive(Debug, Default)]
 pub(super) struct ChangeState {
-    /// The time of the first name conflict between a joining node and an existing learner that has never responded to
+    /// The time of the first name conflict between a joining node and an existing member that has never responded to
     /// this leader. The time is only valid for the term and configuration stored alongside it.
     first_name_conflict: Option<((Term, Option<LogId>), Instant)>,
 }
@@ -196,15 +204,31 @@ impl MembershipChange {
 
     /// Adds a learner with the name and addresses of `node`, and returns its new id. Replaces an unresponsive learner
     /// with the same name, which may be left over from an interrupted join.
+    ///
+    /// A node with the name and peer address of an unresponsive voter is added as its replacement. The voter stays.
     pub async fn add_learner(mut self, node: &Member) -> Result<NodeId> {
         let members = self.members();
-        let replaced = match members.iter().find(|member| member.name == node.name) {
-            Some(other) if other.voter => return Err(MembershipError::NameTakenByVoter(node.name.clone())),
-            Some(other) if self.time_since_contact(other.node_id) < LEARNER_REPLACE_AFTER => {
-                return Err(MembershipError::NameTakenByLearner(node.name.clone()));
+        let namesake = |is_voter| {
+            members
+                .iter()
+                .find(|other| other.name == node.name && other.voter == is_voter)
+        };
+        let replaced = match (namesake(true), namesake(false)) {
+            (Some(voter), _) if voter.peer_address != node.peer_address => {
+                return Err(MembershipError::NameTakenByVoter(node.name.clone()));
             }
-            None if members.len() >= MEMBERS_MAX => return Err(MembershipError::TooManyMembers),
-            other => other.map(|other| other.node_id.0),
+            (Some(voter), _) if self.time_since_contact(voter.node_id) < REPLACE_AFTER => {
+                return Err(MembershipError::NotSilent(node.name.clone()));
+            }
+            (_, Some(learner)) if self.time_since_contact(learner.node_id) < REPLACE_AFTER => {
+                // The learner can't be running at the address where the new node has just responded.
+                return Err(match learner.peer_address == node.peer_address {
+                    true => MembershipError::NotSilent(node.name.clone()),
+                    false => MembershipError::NameTakenByLearner(node.name.clone()),
+                });
+            }
+            (None, None) if members.len() >= MEMBERS_MAX => return Err(MembershipError::TooManyMembers),
+            (_, learner) => learner.map(|learner| learner.node_id.0),
         };
         let id = self.base.log_id().map_or(0, |log_id| log_id.index()) + ID_OFFSET;
         let remove = Change::RemoveNodes(replaced.into_iter().collect());
@@ -234,7 +258,7 @@ impl MembershipChange {
             .await
     }
 
-    /// Promotes learners to voters, once all of them have caught up.
+    /// Promotes learners to voters, once all of them have caught up. Removes the voters that they replace.
     pub async fn promote(self, ids: &[NodeId]) -> Result<()> {
         let mut learners = ids.iter().map(|id| self.member(*id)).collect::<Result<Vec<_>>>()?;
         learners.retain(|member| !member.voter);
@@ -242,11 +266,37 @@ impl MembershipChange {
         if learner_ids.is_empty() {
             return Ok(());
         }
-        if self.voters().len() + learner_ids.len() > VOTERS_MAX {
+        let members = self.members();
+        let replaced: Vec<_> = learners
+            .iter()
+            .filter_map(|learner| learner.predecessor(&members))
+            .collect();
+        let mut voters = &self.voters() | &learner_ids;
+        voters.retain(|id| replaced.iter().all(|voter| voter.node_id.0 != *id));
+        if voters.len() > VOTERS_MAX {
             return Err(MembershipError::TooManyVoters);
         }
         self.wait_until_caught_up(&learners).await?;
-        self.commit(Change::AddVoterIds(learner_ids)).await
+        for learner in learners {
+            self.check_not_replica(learner).await?;
+        }
+        if let Some(voter) = replaced.first() {
+            self.check_quorum(self.voters(), &voter.name).await?;
+            self.check_quorum(voters.clone(), &voter.name).await?;
+        }
+        self.commit(Change::ReplaceAllVoters(voters)).await
+    }
+
+    async fn check_not_replica(&self, Member { node_id, name, .. }: Member) -> Result<()> {
+        match timeout_at(self.deadline, self.raft.peers.role_of(node_id)).await {
+            Ok(Ok(Some(MemberRole::Replica))) => Err(MembershipError::Replica(name)),
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(MembershipError::NotCaughtUp {
+                name,
+                lag: 0,
+                is_responsive: false,
+            }),
+        }
     }
 
     /// Removes a member, if it exists. Unless `force` is set, a quorum of the remaining voters must be caught up.
@@ -262,7 +312,8 @@ impl MembershipChange {
             return Err(MembershipError::LastVoter(member.name));
         }
         if !force {
-            self.check_quorum_without(member).await?;
+            self.check_quorum(&self.voters() - &BTreeSet::from([id.0]), &member.name)
+                .await?;
         }
         if id == self.raft.node_id {
             self.transfer_leadership(None).await?;
@@ -287,16 +338,17 @@ impl MembershipChange {
         }
         self.wait_until_caught_up(std::slice::from_ref(&target)).await?;
         let timeout = self.deadline.saturating_duration_since(Instant::now());
-        let transfer = self
-            .raft
-            .transfer_leadership(target.node_id.0, timeout.min(TRANSFER_TIMEOUT));
+        let transfer = self.raft.transfer_leadership(
+            target.node_id.0,
+            timeout.min(TRANSFER_TIMEOUT + self.raft.log.commit_allowance()),
+        );
         match transfer.await {
             Some(leader) if leader == target.node_id || to.is_none() => Ok(self.member(leader)?.name),
             _ => Err(MembershipError::OutcomeUnknown),
         }
     }
 
-    /// Returns true if a member has acknowledged a message that was sent after this change began. An earlier
+    /// Returns true if a member has acknowledged a message since this change began. An earlier
     /// acknowledgement isn't enough, because the member may have died since.
     fn has_responded(&self, metrics: &Metrics, id: u64) -> bool {
         let elapsed = self.started_at.elapsed();
@@ -310,11 +362,22 @@ impl MembershipChange {
         has_log && self.has_responded(metrics, id) && self.raft.disks.reported_space(id) != Some(DiskSpace::Exhausted)
     }
 
-    /// Sends a heartbeat, and waits until the members' responses satisfy `is_done` or the wait times out.
-    async fn wait_for_responses(&self, is_done: impl Fn(&Metrics) -> bool) -> Result<()> {
+    /// Sends a heartbeat, and waits until the members that have caught up satisfy `is_enough`, or the wait times out.
+    async fn wait_for_members(&self, is_enough: impl Fn(&BTreeSet<u64>) -> bool) -> Result<()> {
         let heartbeat = self.raft.core.trigger().heartbeat().await;
         heartbeat.map_err(|_| MembershipError::NotLeader)?;
-        let timeout = CATCH_UP_TIMEOUT.max(self.raft.options.timings.election_max);
+        let ids = || self.base.nodes().map(|(id, _)| *id);
+        let respond = |metrics: &Metrics| is_enough(&ids().filter(|id| self.has_responded(metrics, *id)).collect());
+        let are_done = |metrics: &Metrics| is_enough(&ids().filter(|id| self.is_caught_up(metrics, *id)).collect());
+        self.wait_as_leader(CATCH_UP_TIMEOUT.max(self.raft.options.timings.election_max), are_done)
+            .await?;
+        if self.raft.metrics(respond) {
+            self.wait_as_leader(SYNC_TIMEOUT, are_done).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_as_leader(&self, timeout: Duration, is_done: impl Fn(&Metrics) -> bool) -> Result<()> {
         let deadline = self.deadline.min(Instant::now() + timeout);
         let is_leader = |metrics: &Metrics| metrics.state.is_leader() && metrics.current_term == self.term.0;
         let check = |metrics: &Metrics| (is_done(metrics) || !is_leader(metrics)).then(|| is_leader(metrics));
@@ -335,25 +398,24 @@ impl MembershipChange {
                 is_responsive: self.has_responded(metrics, member.node_id.0),
             })
         };
-        self.wait_for_responses(|metrics| find_lagging(metrics).is_none())
+        self.wait_for_members(|ids| members.iter().all(|member| ids.contains(&member.node_id.0)))
             .await?;
         self.raft.metrics(find_lagging).map_or(Ok(()), Err)
     }
 
-    async fn check_quorum_without(&self, removed: Member) -> Result<()> {
-        let mut voters = self.voters();
-        voters.remove(&removed.node_id.0);
+    /// Checks that a quorum of `voters` has caught up, before the voter `removed` leaves.
+    async fn check_quorum(&self, voters: BTreeSet<u64>, removed: &NodeName) -> Result<()> {
         let caught_up = |metrics: &Metrics| -> BTreeSet<u64> {
             let ids = voters.iter().copied();
             ids.filter(|id| self.is_caught_up(metrics, *id)).collect()
         };
-        let has_quorum = |metrics: &Metrics| is_quorum(std::slice::from_ref(&voters), &caught_up(metrics));
-        self.wait_for_responses(has_quorum).await?;
-        if self.raft.metrics(has_quorum) {
+        let has_quorum = |ids: &BTreeSet<u64>| is_quorum(std::slice::from_ref(&voters), ids);
+        self.wait_for_members(has_quorum).await?;
+        if has_quorum(&self.raft.metrics(caught_up)) {
             return Ok(());
         }
         Err(MembershipError::QuorumAtRisk {
-            name: removed.name,
+            name: removed.clone(),
             caught_up: self.raft.metrics(caught_up).len(),
             voters: voters.len(),
         })

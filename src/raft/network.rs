@@ -2,6 +2,7 @@
 //! snapshots use separate connections to avoid head-of-line blocking. The receiving side is [`serve`](super::serve).
 
 use std::{
+    error::Error as _,
     io::{self, Read as _},
     iter,
     sync::Arc,
@@ -19,16 +20,21 @@ use openraft::{
         TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::{
+    Timings,
     codec::{self, CodecError},
     commit_notice,
     disk_space::{DiskSpace, DiskSpaceTracker},
+    heartbeats::{HeartbeatResult, Heartbeats},
+    log::Log,
     quarantine::Acknowledgements,
+    quiet_periods::QuietPeriods,
+    serve::APPENDS_IN_FLIGHT_MAX,
     snapshot::SnapshotData,
     term_limit,
     types::{NodeAddress, Snapshot, TypeConfig, Vote},
@@ -40,7 +46,10 @@ use crate::{
     wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
 
-const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a call that may have to wait for the other node's disk. A broken connection fails the call sooner.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum timeout of a pre-vote. Pre-votes are repeated, so unanswered ones must not pile up.
+const PRE_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for sending and installing a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_BYTES: usize = 1 << 20;
@@ -51,7 +60,7 @@ const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
 /// retries.
 const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 
-type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type VoteResult = RpcResult<VoteResponse<TypeConfig>>;
 type AppendResponses<'s> = BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>;
 
@@ -62,6 +71,9 @@ pub(super) struct Network {
     pub(super) peers: Arc<Peers>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
     pub(super) disks: Arc<DiskSpaceTracker>,
+    pub(super) quiet_periods: Arc<QuietPeriods>,
+    pub(super) log: Log,
+    pub(super) timings: Timings,
 }
 
 fn check_term(vote: &Vote) -> RpcResult<()> {
@@ -73,11 +85,7 @@ impl Network {
         if !address.peer_address.is_empty() {
             self.peers.set_address(NodeId(target), &address.peer_address);
         }
-        RaftConnection {
-            network: self.clone(),
-            target: NodeId(target),
-            class,
-        }
+        RaftConnection::new(self.clone(), NodeId(target), class)
     }
 
     /// Decodes a follower's response to an append sent in `term`, and records its acknowledgement and disk space.
@@ -88,7 +96,8 @@ impl Network {
         response: Result<internal::AppendResponse, Status>,
     ) -> RpcResult<AppendResult<TypeConfig>> {
         let response = response.map_err(|status| match status.code() {
-            Code::ResourceExhausted => {
+            // A status with a source comes from HTTP/2, not from the follower.
+            Code::ResourceExhausted if status.source().is_none() => {
                 self.disks.record(term, from, DiskSpace::Exhausted);
                 rpc_error(&status)
             }
@@ -136,14 +145,28 @@ pub(super) struct RaftConnection {
     target: NodeId,
     /// The connection class used for appends. Votes and leadership transfers always use [`ConnectionClass::Control`].
     class: ConnectionClass,
+    heartbeats: Heartbeats,
 }
 
 impl RaftConnection {
+    fn new(network: Network, target: NodeId, class: ConnectionClass) -> Self {
+        Self {
+            network,
+            target,
+            class,
+            heartbeats: Heartbeats::default(),
+        }
+    }
+
     /// Returns a client for the node, and a request that carries this node's identity.
     fn prepare<T>(&self, class: ConnectionClass, message: T) -> RpcResult<(PeerClient<Channel>, Request<T>)> {
         let unreachable = |error: PeerError| Unreachable::new(&error);
         let client = self.network.peers.client(self.target, class).map_err(unreachable)?;
-        let request = self.network.peers.request(self.target, message).map_err(unreachable)?;
+        let request = self
+            .network
+            .peers
+            .request_with_address(self.target, message)
+            .map_err(unreachable)?;
         Ok((client, request))
     }
 
@@ -162,6 +185,7 @@ impl RaftConnection {
     {
         let response = tokio::time::timeout(timeout, rpc).await;
         let response = response.map_err(|_elapsed| self.timeout_error(action, timeout))?;
+        let response = response.inspect_err(|status| self.network.peers.record_rejection(self.target, status));
         response.map(Response::into_inner).map_err(|status| rpc_error(&status))
     }
 
@@ -172,7 +196,7 @@ impl RaftConnection {
         Ok(())
     }
 
-    async fn request_vote(&self, request: VoteRequest<TypeConfig>, pre_vote: bool, option: RPCOption) -> VoteResult {
+    async fn request_vote(&self, request: VoteRequest<TypeConfig>, pre_vote: bool, timeout: Duration) -> VoteResult {
         let message = internal::VoteRequest {
             vote: Some(codec::vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(codec::log_id_to_proto),
@@ -182,7 +206,7 @@ impl RaftConnection {
         let (mut client, message) = self.prepare(ConnectionClass::Control, message)?;
         let last_acked_commit = self.network.acknowledgements.last_acked_commit(self.target);
         let rpc = client.vote(message);
-        let response = self.call(RPCTypes::Vote, option.hard_ttl(), rpc).await?;
+        let response = self.call(RPCTypes::Vote, timeout, rpc).await?;
         let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())?;
         let vote = codec::vote_from_proto(response.vote.as_ref())?;
         check_term(&vote)?;
@@ -191,6 +215,52 @@ impl RaftConnection {
         }
         Ok(VoteResponse::new(vote, last, response.granted))
     }
+
+    /// Opens a stream of appends in `term`, and returns the responses.
+    async fn append(
+        &self,
+        term: u64,
+        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
+    ) -> RpcResult<AppendResponses<'_>> {
+        let acks = Arc::clone(&self.network.acknowledgements);
+        let requests = requests.map(move |request| {
+            acks.record_leadership(term, request.leader_commit);
+            codec::append_request_to_proto(&request)
+        });
+        let (mut client, requests) = self.prepare(self.class, requests)?;
+        let responses = self
+            .call(RPCTypes::AppendEntries, CALL_TIMEOUT, client.append(requests))
+            .await?;
+        let handle = move |response| self.network.handle_append_response(self.target, term, response);
+        Ok(responses.map(handle).boxed())
+    }
+
+    async fn heartbeat(self, request: AppendEntriesRequest<TypeConfig>) -> HeartbeatResult {
+        let (term, sent_at) = (request.vote.leader_id.term, Instant::now());
+        let responses = self.append(term, stream::iter([request])).await?;
+        // The follower accepts the stream without waiting for its disk.
+        self.network.peers.record_round_trip(self.target, sent_at.elapsed());
+        // Read the stream to its end, because HTTP/2 servers limit the number of cancelled streams.
+        let response = responses.collect::<Vec<_>>().await.into_iter().next();
+        response.unwrap_or_else(|| Err(Unreachable::from_string("the heartbeat got no response").into()))
+    }
+
+    /// Streams entries, and takes no more appends from openraft than the follower reads. openraft then merges the
+    /// waiting entries into large appends. Otherwise, a slow follower would fall behind by a backlog of small ones.
+    async fn replicate(
+        &self,
+        term: u64,
+        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
+    ) -> RpcResult<AppendResponses<'_>> {
+        let (slots, mut used_slots) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
+        let requests = stream::unfold((Box::pin(requests), slots), |(mut requests, slots)| async move {
+            slots.send(()).await.ok()?;
+            Some((requests.next().await?, (requests, slots)))
+        });
+        let responses = self.append(term, requests).await?;
+        let free_slot = move |_: &_| used_slots.try_recv().unwrap_or_default();
+        Ok(responses.inspect(free_slot).boxed())
+    }
 }
 
 impl NetStreamAppend<TypeConfig> for RaftConnection {
@@ -198,7 +268,7 @@ impl NetStreamAppend<TypeConfig> for RaftConnection {
     /// them to [`Raft::append`](super::Raft#method.append).
     ///
     /// Ignores openraft's timeout, which is derived from the heartbeat interval and too short for large appends.
-    /// Keep-alive pings detect a broken connection instead.
+    /// The connection fails instead if it carries no bytes.
     fn stream_append<'s, S>(&'s mut self, mut input: S, _: RPCOption) -> BoxFuture<'s, RpcResult<AppendResponses<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -209,31 +279,47 @@ impl NetStreamAppend<TypeConfig> for RaftConnection {
                 return Ok(stream::empty().boxed());
             };
             self.check_quarantine()?;
-            let acks = Arc::clone(&self.network.acknowledgements);
             // All requests of a stream belong to one term. Responses may arrive after that term has ended.
             let term = first.vote.leader_id.term;
+            let may_send = self.network.quiet_periods.may_send(term, &self.network.timings);
+            if self.class == ConnectionClass::Control {
+                if may_send {
+                    self.heartbeats
+                        .send(Self::new(self.network.clone(), self.target, self.class).heartbeat(first));
+                }
+                return Ok(stream::iter(self.heartbeats.collect(self.network.timings.heartbeat).await).boxed());
+            }
+            if !may_send {
+                return Err(Unreachable::from_string("this leader has no quorum").into());
+            }
             // The first append probes the follower's log, so it is never delayed.
             let requests = stream::iter([first]).chain(commit_notice::skip_redundant_empty_appends(input));
-            let requests = requests.map(move |request| {
-                acks.record_leadership(term, request.leader_commit);
-                codec::append_request_to_proto(&request)
-            });
-            let (mut client, requests) = self.prepare(self.class, requests)?;
-            let rpc = client.append(requests);
-            let responses = self.call(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT, rpc).await?;
-            let handle = move |response| self.network.handle_append_response(self.target, term, response);
-            Ok(responses.map(handle).boxed())
+            self.replicate(term, requests).await
         })
     }
 }
 
 impl NetVote<TypeConfig> for RaftConnection {
     async fn vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
-        self.request_vote(request, false, option).await
+        let _unanswered = self.network.log.elections.begin_vote_request(self.target);
+        self.request_vote(request, false, CALL_TIMEOUT.max(option.hard_ttl()))
+            .await
     }
 
     async fn pre_vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
-        self.request_vote(request, true, option).await
+        let elections = &self.network.log.elections;
+        let in_progress = || Err(Unreachable::from_string("another election is in progress").into());
+        if elections.is_paused(self.network.timings.heartbeat) || elections.awaits_vote_of(self.target) {
+            return in_progress();
+        }
+        let (term, sent_at) = (request.vote.leader_id.term, Instant::now());
+        let response = self
+            .request_vote(request, true, PRE_VOTE_TIMEOUT.max(option.hard_ttl()))
+            .await?;
+        if response.vote_granted && elections.has_yielded_since(term, sent_at) {
+            return in_progress();
+        }
+        Ok(response)
     }
 }
 
@@ -284,8 +370,14 @@ impl NetTransferLeader<TypeConfig> for RaftConnection {
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let (mut client, message) = self.prepare(ConnectionClass::Control, codec::transfer_to_proto(&request))?;
+        self.network
+            .log
+            .elections
+            .record_transfer(self.network.log.commit_allowance());
         let rpc = client.transfer_leader(message);
-        let response = self.call(RPCTypes::TransferLeader, option.hard_ttl(), rpc).await?;
+        let response = self
+            .call(RPCTypes::TransferLeader, CALL_TIMEOUT.max(option.hard_ttl()), rpc)
+            .await?;
         if response.accepted {
             return Ok(Ok(()));
         }

@@ -14,16 +14,6 @@ const PURGE_BATCH_ENTRIES: u64 = 5_000;
 const APPEND_MAX_ENTRIES: u64 = 1_024;
 /// The maximum number of proposals, appends and votes queued for openraft's core.
 const CORE_QUEUE_CAPACITY: u64 = 4_096;
-/// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
-/// another leader. This is the minimum duration of each phase.
-const QUORUM_PROBE_INTERVAL_MIN: Duration = Duration::from_millis(2_000);
-/// The longest time that a follower waits before it starts an election, in multiples of `election_max`. The follower
-/// waits `election_max` for the leader lease to expire, a further `2 * election_max` if it has seen a longer log than
-/// its own, and up to `election_max` for its election timeout. The quorum probe interval must cover this wait plus
-/// [`ELECTION_DURATION`].
-const ELECTION_DELAY_FACTOR: u32 = 4;
-/// The time allowed for an election once it has started.
-const ELECTION_DURATION: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
@@ -71,11 +61,8 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         election_timeout_max: millis(election_max),
         // A node that can't win an election must not depose a working leader.
         enable_pre_vote: Some(true),
-        // A leader that can send but not receive must stop sending heartbeats. Otherwise its followers could never
-        // replace it.
-        quorum_loss_probe_interval: Some(millis(
-            QUORUM_PROBE_INTERVAL_MIN.max(ELECTION_DELAY_FACTOR * election_max + ELECTION_DURATION),
-        )),
+        // `quiet_periods.rs` silences a leader without a quorum.
+        quorum_loss_probe_interval: None,
         // Disable openraft's snapshot policies, because they don't account for the log's size in bytes or for renewals.
         // `take_snapshots` triggers snapshots instead.
         snapshot_policy: SnapshotPolicy::Never,
@@ -91,40 +78,4 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         .validate()
         .map(Arc::new)
         .map_err(|error| StartError::Timings(error.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::{ClusterId, NodeId, NodeName};
-
-    /// The worst-case delay before a follower starts an election, in multiples of `election_max`: one for the leader
-    /// lease, two more if the follower has seen a longer log than its own, and one for its election timeout.
-    const TIMEOUTS_BEFORE_CAMPAIGN: u32 = 1 + 2 + 1;
-
-    #[test]
-    fn quorum_probe_interval_allows_an_election() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        for election_max in [450, 800, 3_000].map(Duration::from_millis) {
-            let identity = Identity {
-                cluster_id: ClusterId::new(1).unwrap(),
-                node_id: NodeId(1),
-                name: NodeName::parse("n1").unwrap(),
-            };
-            let options = RaftOptions {
-                timings: Timings {
-                    election_min: election_max * 2 / 3,
-                    election_max,
-                    ..Timings::default()
-                },
-                ..RaftOptions::new(identity, runtime.handle().clone())
-            };
-            let interval_ms = config(&options).unwrap().quorum_loss_probe_interval.unwrap();
-            let required = TIMEOUTS_BEFORE_CAMPAIGN * election_max;
-            assert!(
-                u128::from(interval_ms) > required.as_millis(),
-                "probe interval of {interval_ms} ms is too short for election timeout {election_max:?}"
-            );
-        }
-    }
 }

@@ -16,7 +16,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::sync::{mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 use super::{
     Raft,
@@ -32,7 +36,9 @@ use crate::{
 /// flight.
 pub(super) const QUEUE_CAPACITY: usize = 1_024;
 /// The time allowed for a quorum to confirm the leader. Callers may retry.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+/// If a confirmation round takes longer than this, the next one starts without waiting for it.
+const OVERLAP_DELAY: Duration = Duration::from_millis(100);
 /// The delay before the leader hedges by asking the remaining voters to confirm its leadership.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
 
@@ -93,25 +99,44 @@ impl SharedState {
     /// Serves read index requests until the node stops. All queued requests share one confirmation round. Requests that
     /// arrive during a round wait for the next.
     pub(super) async fn serve_read_indexes(self: Arc<Self>, mut requests: mpsc::Receiver<ReadIndexSender>) {
-        let mut slow_voters = BTreeSet::new();
-        while let Some(first) = requests.recv().await {
+        let slow_voters = Mutex::default();
+        let (mut rounds, mut overlap_at) = (FuturesUnordered::new(), Instant::now());
+        loop {
+            let is_idle = rounds.is_empty();
+            let next_request = async {
+                if !is_idle {
+                    tokio::time::sleep_until(overlap_at).await;
+                }
+                requests.recv().await
+            };
+            let first = tokio::select! {
+                biased;
+                Some(()) = rounds.next() => continue,
+                first = next_request => first,
+            };
+            let Some(first) = first else { return };
             let mut waiters = vec![first];
             while let Ok(next) = requests.try_recv() {
                 waiters.push(next);
             }
-            let index = tokio::time::timeout(QUORUM_TIMEOUT, self.confirm_with_quorum(&mut slow_voters)).await;
-            let index = index.unwrap_or(Err(ReadIndexError::NoQuorum));
-            for sender in waiters {
-                let _ = sender.send(index);
-            }
+            overlap_at = Instant::now() + OVERLAP_DELAY;
+            rounds.push(self.run_round(waiters, &slow_voters));
+        }
+    }
+
+    async fn run_round(&self, waiters: Vec<ReadIndexSender>, slow_voters: &Mutex<BTreeSet<NodeId>>) {
+        let index = tokio::time::timeout(QUORUM_TIMEOUT, self.confirm_with_quorum(slow_voters)).await;
+        let index = index.unwrap_or(Err(ReadIndexError::NoQuorum));
+        for sender in waiters {
+            let _ = sender.send(index);
         }
     }
 
     /// Returns the commit index after a quorum of voters has confirmed this leader. `slow_voters` contains the voters
     /// that responded late in earlier rounds. They are asked last.
-    async fn confirm_with_quorum(&self, slow_voters: &mut BTreeSet<NodeId>) -> Result<LogIndex, ReadIndexError> {
+    async fn confirm_with_quorum(&self, slow_voters: &Mutex<BTreeSet<NodeId>>) -> Result<LogIndex, ReadIndexError> {
         let (term, membership, mut others) = self.term_and_voters()?;
-        others.sort_by_key(|voter| !slow_voters.contains(voter));
+        others.sort_by_key(|voter| !slow_voters.lock().contains(voter));
         // The commit index of a new leader may be stale until the leader has committed an entry of its own term.
         self.progress.wait_for_term(term).await;
 
@@ -130,13 +155,13 @@ impl SharedState {
                 Some((voter, is_follower)) = responses.next(), if !responses.is_empty() => {
                     if is_follower {
                         confirmations.insert(voter.0);
-                        slow_voters.remove(&voter);
+                        slow_voters.lock().remove(&voter);
                     } else {
                         responses.extend(others.drain(..).map(|voter| self.request_confirmation(term, voter)));
                     }
                 }
                 () = &mut hedge_timer, if !others.is_empty() => {
-                    slow_voters.extend(contacted_voters.difference(&confirmations).copied().map(NodeId));
+                    slow_voters.lock().extend(contacted_voters.difference(&confirmations).copied().map(NodeId));
                     responses.extend(others.drain(..).map(|voter| self.request_confirmation(term, voter)));
                 }
                 else => return Err(ReadIndexError::NoQuorum),

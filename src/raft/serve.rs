@@ -3,9 +3,9 @@
 use std::{io::Write as _, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderError, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use tonic::Status;
 
@@ -16,7 +16,6 @@ use super::{
     fatal::FatalErrorSlot,
     handle::SharedState,
     snapshot::{self, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
-    sync_gate::SyncGate,
     term_limit,
     types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
 };
@@ -32,7 +31,7 @@ use crate::{
 };
 
 /// The maximum number of unacknowledged appends per stream.
-const APPENDS_IN_FLIGHT_MAX: usize = 16;
+pub(super) const APPENDS_IN_FLIGHT_MAX: usize = 16;
 /// The timeout for receiving the next snapshot chunk, so that a stalled transfer can't block new ones. It is long
 /// enough for a 1 MiB chunk even on a very slow connection.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,7 +56,7 @@ impl Consensus for Raft {
                 leadership_transfer_from,
             };
             let response = if request.pre_vote {
-                raft.core.pre_vote(vote_request).await.map_err(shutting_down)?
+                raft.handle_pre_vote(from, vote_request).await?
             } else {
                 raft.core.vote(vote_request).await.map_err(shutting_down)?
             };
@@ -78,14 +77,11 @@ impl Consensus for Raft {
         let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
         let close_status = Arc::new(Mutex::new(None));
         let disk_is_full = CancellationToken::new();
-        let heartbeat_timeout = self.shared.options.timings.election_min;
-        let sync_gate = Arc::new(SyncGate::new(self.shared.log.earlier_appends(), heartbeat_timeout));
         let incoming = IncomingAppends {
             raft: Arc::clone(&self.shared),
             from,
             requests,
             window: Arc::clone(&window),
-            sync_gate: Arc::clone(&sync_gate),
             close_status: Arc::clone(&close_status),
             disk_is_full: disk_is_full.clone(),
             leader: None,
@@ -96,19 +92,13 @@ impl Consensus for Raft {
         let _guard = self.shared.options.runtime.enter();
         let task_token = self.shared.core_tasks.token();
         let disks = Arc::clone(&self.shared.disks);
-        let responses = self.shared.core.stream_append(requests).then(move |result| {
+        let responses = self.shared.core.stream_append(requests).map(move |result| {
             // The stream owns the token, which delays shutdown until the last response has been sent.
             let _task_token = &task_token;
             window.add_permits(1);
             let disk_full = disks.local() >= DiskSpace::Full;
-            let sync_gate = Arc::clone(&sync_gate);
-            async move {
-                let result = result.map_err(shutting_down)?;
-                if result.is_ok() {
-                    sync_gate.wait().await?;
-                }
-                Ok(codec::append_response_to_proto(&result.map_err(Into::into), disk_full))
-            }
+            let result = result.map_err(shutting_down)?;
+            Ok(codec::append_response_to_proto(&result.map_err(Into::into), disk_full))
         });
         let error = stream::iter(std::iter::from_fn(move || close_status.lock().take().map(Err)));
         Box::pin(responses.take_until(disk_is_full.cancelled_owned()).chain(error))
@@ -148,9 +138,25 @@ impl Consensus for Raft {
             raft.check_running()?;
             let request = codec::transfer_from_proto(&request)?;
             check_vote(from, request.from_leader())?;
-            let response = raft.core.handle_transfer_leader(request).await;
-            let accepted = response.map_err(shutting_down)?.is_ok();
-            Ok(TransferLeaderResponse { accepted })
+            let allowance = raft.log.commit_allowance();
+            raft.log.elections.record_transfer(allowance);
+            // openraft waits only for one election timeout until the target has synced the leader's entries.
+            let deadline = Instant::now() + allowance;
+            loop {
+                match raft
+                    .core
+                    .handle_transfer_leader(request.clone())
+                    .await
+                    .map_err(shutting_down)?
+                {
+                    Err(TransferLeaderError::LogNotFlushed { .. }) if Instant::now() < deadline => {}
+                    result => {
+                        return Ok(TransferLeaderResponse {
+                            accepted: result.is_ok(),
+                        });
+                    }
+                }
+            }
         })
     }
 }
@@ -192,6 +198,20 @@ impl SharedState {
             return Err(shutting_down(()));
         }
         Ok(())
+    }
+
+    async fn handle_pre_vote(
+        &self,
+        from: NodeId,
+        request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, Status> {
+        let (term, elections) = (request.vote.leader_id.term, &self.log.elections);
+        let mut response = self.core.pre_vote(request).await.map_err(shutting_down)?;
+        response.vote_granted &= !elections.is_paused(self.options.timings.heartbeat);
+        if response.vote_granted && from < self.node_id {
+            elections.yield_once(term);
+        }
+        Ok(response)
     }
 
     /// Receives a snapshot, verifies it and installs it. A rejected snapshot leaves the node's state unchanged.
@@ -317,7 +337,6 @@ struct IncomingAppends {
     from: NodeId,
     requests: MessageStream<AppendRequest>,
     window: Arc<Semaphore>,
-    sync_gate: Arc<SyncGate>,
     close_status: Arc<Mutex<Option<Status>>>,
     /// A token that is cancelled when the disk is full, to close the response stream immediately.
     disk_is_full: CancellationToken,
@@ -382,9 +401,6 @@ impl IncomingAppends {
         };
         self.raft.leader_contact.record_append(leader);
         self.leader = Some(leader);
-        if !request.entries.is_empty() {
-            self.sync_gate.record_entries();
-        }
         Ok(request)
     }
 

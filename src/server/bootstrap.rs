@@ -1,9 +1,12 @@
 //! Gives a node its identity: bootstraps a new cluster from the nodes in `--initial-cluster`, or joins a running one.
 //!
 //! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty, and the
-//! nodes in `--join` have reported that no cluster is running. The first node generates and persists a cluster id, and
-//! sends the id to the other nodes, which persist it before responding. When all have responded, the first node
-//! initializes the Raft log. A node neither votes nor appends until it has a cluster id.
+//! nodes in `--join` have reported that no cluster is running. A cluster may have outgrown these lists, so the first
+//! node also waits a moment, and gives up if a running cluster calls any of the listed nodes (ADR 33).
+//!
+//! The first node generates and persists a cluster id, and sends the id to the other nodes, which persist it before
+//! responding. When all have responded, the first node initializes the Raft log. A node neither votes nor appends until
+//! it has a cluster id.
 //!
 //! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
 //! member. It must not rejoin under its old id. With `--join`, it joins as a new learner; otherwise, it exits.
@@ -22,8 +25,9 @@ use tonic::Status;
 
 use super::ServerError;
 use crate::{
-    model::{ClusterId, Member, NodeId, NodeName},
-    peer::{Addresses, BootstrapHandler, Peers},
+    config::Config,
+    model::{ClusterId, Member, MemberRole, NodeId, NodeName},
+    peer::{Addresses, BootstrapHandler, OtherClusters, Peers},
     storage::{DataDir, Identity, StorageError},
     throttle::Throttle,
     wire::{
@@ -55,6 +59,10 @@ pub(super) struct Bootstrap {
     nonce: u64,
     /// The id of the cluster that the backup was taken from, if this node is restoring a backup.
     ancestor: Option<ClusterId>,
+    role: Option<MemberRole>,
+    /// See [`Config::bootstrap_delay`].
+    delay: Duration,
+    other_clusters: OtherClusters,
     data_dir: DataDir,
     /// True once this node knows that the cluster's Raft log has been initialized.
     is_complete: Arc<AtomicBool>,
@@ -68,6 +76,9 @@ impl Bootstrap {
             client_address,
             nonce,
             ancestor: None,
+            role: None,
+            delay: Duration::ZERO,
+            other_clusters: OtherClusters::default(),
             data_dir,
             is_complete: Arc::new(has_log.into()),
             identity_saved: Arc::default(),
@@ -77,6 +88,16 @@ impl Bootstrap {
     /// Sets the cluster that a restored backup was taken from. The new cluster's id is derived from `ancestor`.
     pub(super) fn with_ancestor(self, ancestor: Option<ClusterId>) -> Self {
         Self { ancestor, ..self }
+    }
+
+    /// Sets the role and the delay from `config`, and the place where calls from running clusters are recorded.
+    pub(super) fn with_config(self, config: &Config, other_clusters: OtherClusters) -> Self {
+        Self {
+            role: config.role,
+            delay: config.bootstrap_delay,
+            other_clusters,
+            ..self
+        }
     }
 
     pub(super) fn has_identity(&self) -> bool {
@@ -95,13 +116,20 @@ impl Bootstrap {
         own: &Addresses,
         peers: &Peers,
     ) -> Result<Identity, ServerError> {
-        let result = peers.join(seeds, own, FORMAT).await;
+        let result = tokio::select! {
+            result = peers.join(seeds, own, FORMAT) => result,
+            // The old cluster has been stopped, and the first node has been restarted to form a new one.
+            () = self.identity_saved.notified() => {
+                return Ok(self.data_dir.identity().expect("the identity has been saved").clone());
+            }
+        };
         let (cluster_id, node_id) = result.or_else(|error| bootstrap_error(format!("cannot join: {error}")))?;
         self.mark_complete();
         let identity = self.save_identity(cluster_id, node_id);
         let identity =
             identity.or_else(|error| bootstrap_error(format!("cannot store this node's identity: {error}")))?;
-        let next_step = format!("roster cluster promote {}", self.name);
+        let next_step = format!("roster cluster promote {}, unless it replaces a voter", self.name);
+        let next_step = self.role.is_none().then_some(next_step);
         tracing::info!(id = %node_id, next_step, "joined the cluster as a learner");
         Ok(identity)
     }
@@ -124,7 +152,7 @@ impl Bootstrap {
             None => nodes.first().is_some_and(|(name, _)| *name == self.name),
         };
         let cluster_id = self.data_dir.identity().map(|identity| identity.cluster_id);
-        let mut logged_at = Instant::now();
+        let (mut logged_at, mut has_listened) = (Instant::now(), false);
         loop {
             let result = async {
                 let silent = check_not_running(others, peers).await?;
@@ -140,7 +168,12 @@ impl Bootstrap {
                 return Ok((identity.clone(), None));
             }
             let (infos, missing) = result?;
+            has_listened &= missing.is_empty();
             if is_first && missing.is_empty() {
+                if !std::mem::replace(&mut has_listened, true) {
+                    tokio::time::sleep(self.delay).await;
+                    continue;
+                }
                 let members = initial_members_from_proto(infos).or_else(|error| {
                     bootstrap_error(format!(
                         "cannot form a cluster from the nodes in --initial-cluster: {error}"
@@ -180,6 +213,15 @@ impl Bootstrap {
                 continue;
             };
             check_name(&hello, name, address)?;
+            if hello.bootstrapped && hello.empty && self.ancestor.is_some() {
+                let caller = self.other_clusters.recent_contact().and_then(|contact| contact.address);
+                return bootstrap_error(format!(
+                    "cannot restore the backup: a member of cluster {} is still running{}. Stop all its members, \
+                     including learners and replicas, and start this node again",
+                    hello.cluster_id,
+                    caller.map(|address| format!(" at {address}")).unwrap_or_default()
+                ));
+            }
             if hello.bootstrapped || cluster_id.is_some_and(|id| check_cluster_id(&hello, address, id).is_err()) {
                 return Err(already_running(hello));
             }
@@ -279,13 +321,17 @@ impl Bootstrap {
 impl BootstrapHandler for Bootstrap {
     fn hello(&self, _request: HelloRequest) -> HelloResponse {
         let identity = self.data_dir.identity();
+        let caller = self.other_clusters.recent_contact().filter(|_| identity.is_none());
+        let calling_cluster = caller.map(|contact| contact.cluster_id);
+        let cluster_id = identity.map(|identity| identity.cluster_id).or(calling_cluster);
         HelloResponse {
             name: self.name.to_string(),
-            cluster_id: identity.map_or_else(String::new, |identity| identity.cluster_id.to_string()),
+            cluster_id: cluster_id.map_or_else(String::new, |id| id.to_string()),
             node_id: identity.map_or(0, |identity| identity.node_id.0),
             empty: identity.is_none(),
             client_address: self.client_address.clone(),
-            bootstrapped: self.is_complete.load(Ordering::SeqCst),
+            bootstrapped: self.is_complete.load(Ordering::SeqCst) || calling_cluster.is_some(),
+            role: self.role.map_or("", MemberRole::name).to_owned(),
             nonce: self.nonce,
             restoring: self.ancestor.is_some(),
             format: FORMAT,
@@ -307,20 +353,23 @@ impl BootstrapHandler for Bootstrap {
 fn already_running(hello: HelloResponse) -> ServerError {
     ServerError::AlreadyRunning {
         cluster_id: hello.cluster_id,
-        node: hello.name,
+        node: match hello.empty {
+            true => format!("other nodes that are calling {}", hello.name),
+            false => hello.name,
+        },
     }
 }
 
 /// Fails if a node at any of `addresses` belongs to a running cluster. Returns the addresses of the nodes that didn't
-/// respond, because those nodes may still belong to a running cluster.
+/// respond, or that are empty but being called, because those nodes may still belong to a running cluster.
 async fn check_not_running<'a>(addresses: &'a [String], peers: &Peers) -> Result<Vec<&'a str>, ServerError> {
     let responses = join_all(addresses.iter().map(|address| peers.hello(address))).await;
     let mut silent = Vec::new();
     for (address, response) in addresses.iter().zip(responses) {
         match response {
-            Ok(hello) if hello.bootstrapped => return Err(already_running(hello)),
-            Ok(_) => {}
-            Err(_) => silent.push(address.as_str()),
+            Ok(hello) if hello.bootstrapped && !hello.empty => return Err(already_running(hello)),
+            Ok(hello) if !hello.bootstrapped => {}
+            Ok(_) | Err(_) => silent.push(address.as_str()),
         }
     }
     Ok(silent)

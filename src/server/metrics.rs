@@ -136,6 +136,8 @@ fn add_quorum(page: &mut Page, node: &Node, counts: &Counts) {
     page.gauge("quorum_age_seconds", "The time since this node heard from a quorum", status.quorum_age().as_secs_f64());
 
     let others = configuration.members.iter().filter(|member| member.node_id != node.node_id());
+    // A replacement has the name of its predecessor, and a name must label only one series.
+    let others = others.filter(|member| member.predecessor(&configuration.members).is_none());
     let others = others.filter_map(|member| {
         Some(([("member", member.name.to_string())], *configuration.progress.get(&member.node_id)?))
     });

@@ -98,7 +98,7 @@ pub enum ServerError {
     Bootstrap(String),
     #[error(
         "cluster {cluster_id} is already running on {node}, but this node has no data. Restore this node's data \
-         directory. If the data is lost, remove this node with `roster cluster remove`, then start it with --join"
+         directory. If the data is lost, start the node with --join, and the cluster repairs it"
     )]
     AlreadyRunning { cluster_id: String, node: String },
     #[error(

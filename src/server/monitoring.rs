@@ -7,7 +7,7 @@ use std::{
 
 use axum::{
     Router,
-    extract::State,
+    extract::{RawQuery, State},
     http::StatusCode,
     response::{IntoResponse, Result},
     routing::get,
@@ -46,12 +46,32 @@ pub(super) fn router(node: Arc<OnceLock<Node>>, api: Api, sources: Sources) -> R
         .with_state((node, api, sources))
 }
 
-/// Handles `/readyz`. The node is ready if it can serve a linearizable read.
-async fn handle_readyz(State((node, ..)): HttpState) -> Result<&'static str> {
+/// Handles `/readyz`. The node is ready if it can serve a linearizable read. With `?voter`, it must also vote.
+async fn handle_readyz(State((node, ..)): HttpState, RawQuery(query): RawQuery) -> Result<&'static str> {
+    let must_vote = has_voter_flag(&query.unwrap_or_default())?;
     let node = node.get().ok_or(NOT_JOINED_RESPONSE)?;
     match node.read(ReadOptions::default(), Instant::now() + READYZ_TIMEOUT).await {
+        Ok(_) if must_vote && !node.raft().is_committed_voter() => {
+            Err((StatusCode::SERVICE_UNAVAILABLE, "this node is not a voter\n").into())
+        }
         Ok(_) => Ok("ok\n"),
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into()),
+    }
+}
+
+/// Other parameters are allowed, because probes for other systems send some, such as `verbose`.
+fn has_voter_flag(query: &str) -> Result<bool, (StatusCode, &'static str)> {
+    match query
+        .to_ascii_lowercase()
+        .split('&')
+        .find_map(|parameter| parameter.strip_prefix("voter"))
+    {
+        Some("" | "=" | "=true" | "=1") => Ok(true),
+        None | Some("=false" | "=0") => Ok(false),
+        Some(_) => Err((
+            StatusCode::BAD_REQUEST,
+            "expected ?voter, ?voter=true or ?voter=false\n",
+        )),
     }
 }
 

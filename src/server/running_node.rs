@@ -21,9 +21,9 @@ use super::{
     watchdog,
 };
 use crate::{
-    config::Config,
+    config::{Config, ConfigError},
     http::ClientPort,
-    model::{Member, Role},
+    model::{Member, MemberRole, Role},
     node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, StopReason, SystemClock},
     peer::{self, Addresses, PeerHandlers, PeerService, Peers},
     raft::{Backup, Raft, RaftOptions, store_initial_state},
@@ -70,13 +70,13 @@ impl Ports {
         config: &Config,
         (clients, peer): (Vec<Listener>, Listener),
         sources: metrics::Sources,
-        bootstrap: Bootstrap,
+        peer_service: PeerService,
         raft_runtime: &Handle,
     ) -> Self {
         let ports = Self {
             api: Api::default(),
             monitored_node: Arc::default(),
-            peer_service: PeerService::new(Arc::new(bootstrap)),
+            peer_service,
             tasks: TaskTracker::new(),
             stop_client_port: CancellationToken::new(),
             stop_peer_port: CancellationToken::new(),
@@ -122,20 +122,17 @@ impl RunningNode {
         let backup = prepare_first_start(config, &storage)?;
 
         let peers = new_peers(config, raft_runtime, tls.clone());
-        let bootstrap = Bootstrap::new(
-            config.name.clone(),
-            addresses.client.clone(),
-            peers.nonce(),
-            data_dir,
-            has_log,
-        );
-        let bootstrap = bootstrap.with_ancestor(backup.as_ref().map(|backup| backup.cluster_id));
+        let (name, other_clusters) = (config.name.clone(), peers.other_clusters().clone());
+        let bootstrap = Bootstrap::new(name, addresses.client.clone(), peers.nonce(), data_dir, has_log)
+            .with_ancestor(backup.as_ref().map(|backup| backup.cluster_id))
+            .with_config(config, other_clusters.clone());
+        let peer_service = PeerService::new(Arc::new(bootstrap.clone())).with_other_clusters(other_clusters);
         let sources = metrics::Sources::new(
             storage.clone(),
             ClientQuotas::new(config.connections_per_address),
             tls.clone(),
         );
-        let ports = Ports::serve(config, listeners, sources.clone(), bootstrap.clone(), raft_runtime).await;
+        let ports = Ports::serve(config, listeners, sources.clone(), peer_service, raft_runtime).await;
         if let Some(tls) = tls {
             let peers = peers.clone();
             let reload = tls.reload_periodically(move || peers.reconnect());
@@ -145,7 +142,7 @@ impl RunningNode {
         }
 
         // Join the cluster.
-        let (identity, mut initial_members) = obtain_identity(config, &bootstrap, &ports, &addresses, &peers).await?;
+        let (identity, mut initial_members) = obtain_identity(config, &bootstrap, &addresses, &peers).await?;
         let requires_tls = config.tls.as_ref().is_some_and(|tls| !tls.is_optional);
         if let Some(members) = initial_members.take_if(|_| backup.is_some() || (requires_tls && !has_log)) {
             store_first_snapshot(backup, &members, &storage)?;
@@ -327,23 +324,10 @@ fn log_ignored_backup(path: &Path, storage: &NodeStorage) {
 async fn obtain_identity(
     config: &Config,
     bootstrap: &Bootstrap,
-    ports: &Ports,
     own: &Addresses,
     peers: &Peers,
 ) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
     let is_new = || !bootstrap.has_identity();
-    // A node without data or seeds isn't necessarily new: it may have started as a single-node cluster, and lost its
-    // disk after other members joined. It has no peers to ask, so wait before bootstrapping. If other members exist,
-    // they will contact this node soon.
-    if is_new() && config.initial_cluster.len() <= 1 && config.join.is_empty() {
-        tokio::time::sleep(config.bootstrap_delay).await;
-        if let Some(cluster_id) = ports.peer_service.early_caller_cluster_id() {
-            return Err(ServerError::AlreadyRunning {
-                cluster_id: cluster_id.to_string(),
-                node: "other nodes that are contacting this address".into(),
-            });
-        }
-    }
     if !(is_new() && config.is_join_only()) {
         let initial_cluster = match config.initial_cluster.as_slice() {
             [] => &[(config.name.clone(), own.peer.clone())],
@@ -406,6 +390,13 @@ async fn start_node(
         ..RaftOptions::new(identity.clone(), raft_runtime.clone())
     };
     let raft = Raft::start(options, log, snapshots, hub.clone(), peers.clone()).await?;
+    let is_own_voter = |member: &Member| member.voter && member.node_id == identity.node_id;
+    if config.role == Some(MemberRole::Replica) && raft.members().iter().any(is_own_voter) {
+        raft.shutdown().await;
+        let reason =
+            "this node is a voter: to make it a replica, remove it from the cluster and empty its data directory";
+        return Err(ConfigError::new("role", reason).into());
+    }
     let node = Node::start(NodeParts {
         cluster_id: identity.cluster_id,
         node_id: identity.node_id,
@@ -418,6 +409,7 @@ async fn start_node(
         format_delay: FORMAT_UPGRADE_DELAY,
         mounts: config.mounts.clone(),
     });
+    node.set_role(config.role);
     Ok((node, raft))
 }
 

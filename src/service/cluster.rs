@@ -13,7 +13,7 @@ use super::{
     stream_body::{PlaceholderStream, respond},
 };
 use crate::{
-    model::{Member, Role},
+    model::{Member, MemberRole, Role},
     mount::Adapter,
     node::{Alarm, Node},
     peer::PeerError,
@@ -43,7 +43,12 @@ pub(super) fn local_status(node: &Node) -> v1::GetNodeStatusResponse {
     v1::GetNodeStatusResponse {
         header,
         version: env!("CARGO_PKG_VERSION").into(),
-        role: status.role.name().into(),
+        role: if node.is_replica() {
+            MemberRole::Replica.name()
+        } else {
+            status.role.name()
+        }
+        .into(),
         leader: status.leader.map(|leader| leader.name.to_string()).unwrap_or_default(),
         log_index: status.log_index.as_i64(),
         applied_index: status.applied_index.as_i64(),

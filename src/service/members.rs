@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The timeout for querying another node, for example for its status, member list or watcher counts.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(800);
 /// The margin that is subtracted from a forwarded call's timeout, to leave time for the leader's response to arrive.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 /// The minimum time that must remain before the deadline for a membership change to be retried. With less time, an
@@ -239,7 +239,10 @@ fn api_error(error: &MembershipError) -> ApiError {
         MembershipError::LastVoter(_) => new(Reason::LastVoter),
         MembershipError::QuorumAtRisk { .. } => new(Reason::QuorumAtRisk),
         MembershipError::TooManyVoters | MembershipError::TooManyMembers => new(Reason::TooManyMembers),
-        MembershipError::NameTakenByVoter(_) | MembershipError::NameTakenByLearner(_) => new(Reason::InvalidField),
+        MembershipError::NameTakenByVoter(_)
+        | MembershipError::NameTakenByLearner(_)
+        | MembershipError::NotSilent(_)
+        | MembershipError::Replica(_) => new(Reason::InvalidField),
     };
     api_error.outcome = Some(match error {
         MembershipError::OutcomeUnknown => WriteOutcome::Unknown,

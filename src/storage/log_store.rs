@@ -182,6 +182,11 @@ impl LogStore {
         self.0.writer.sync_durations.sample()
     }
 
+    /// Returns the median duration of the last few syncs.
+    pub(crate) fn typical_sync(&self) -> Duration {
+        self.0.writer.state.lock().recent_syncs.median()
+    }
+
     /// Syncs all queued writes and closes the database. Blocks until done. Afterwards, all handles return
     /// [`StorageError::Closed`]. The log can be reopened once no other thread is reading from it.
     ///

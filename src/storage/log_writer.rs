@@ -19,6 +19,7 @@ use super::{
     error::StorageError,
     full_disk::DatabaseConfig,
     log_state::LogState,
+    recent_syncs::RecentSyncs,
 };
 use crate::metrics::Histogram;
 
@@ -107,6 +108,7 @@ pub(super) struct State {
     /// doesn't need a sync.
     is_writer_idle: bool,
     syncs: u64,
+    pub(super) recent_syncs: RecentSyncs,
 }
 
 impl State {
@@ -389,9 +391,12 @@ impl LogWriter {
         let started_at = Instant::now();
         database.write(batch, sync)?;
         if sync {
-            self.sync_durations.observe(started_at.elapsed());
+            let duration = started_at.elapsed();
+            self.sync_durations.observe(duration);
+            let mut state = self.state.lock();
+            state.syncs += 1;
+            state.recent_syncs.record(started_at, duration);
         }
-        self.state.lock().syncs += u64::from(sync);
         delete_before.map_or(Ok(()), |end| database.delete_files_before(end))
     }
 }

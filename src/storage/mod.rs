@@ -38,6 +38,7 @@ mod log_state;
 mod log_store;
 mod log_writer;
 mod migration;
+mod recent_syncs;
 mod snapshot_file;
 mod snapshot_store;
 mod stopped_node;

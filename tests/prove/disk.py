@@ -138,7 +138,7 @@ def wiped_node_casts_no_vote(harness):
     wiped.data_dir.rename(wiped_backup)
     leader.kill()  # now the wiped node's vote would make a quorum
     line = wiped.expect_start_failure("this node has no data", timeout_s=20)
-    require("roster cluster remove" in line and "--join" in line, f"the error doesn't say how to recover: {line}")
+    require("--join" in line, f"the error doesn't say how to recover: {line}")
     responses = call_in_parallel([other], lambda s: register(s.node, new_instance("wiped", "y"), timeout=6))
     require(
         is_unavailable(responses[0], "NO_LEADER", "NO_QUORUM"),

@@ -347,8 +347,9 @@ def restarted_nodes_elect_leader_early(harness):
     sends on startup triggers an election, so a leader is elected long before the timeout."""
     cluster = harness.new_cluster("long-timeouts")
     timeouts = {"election_min": "50s", "election_max": "60s"}
+    # A new cluster waits for `election_max` before it forms, so the first start has the default timeouts.
     for server in cluster:
-        server.start(**timeouts)
+        server.start()
     cluster.wait_ready()
     register(cluster.nodes[0], new_instance("restart", "kept"), permanent=True)
     for server in cluster:

@@ -13,6 +13,8 @@ MAX_REPORTED_LINES = 3
 ALWAYS_EXPECTED_LOGS = {
     "the disk is slow: a log write is still pending": "fsync can take seconds on a busy machine",
     "alarm raised kind=DISK_SLOW": "fsync can take seconds on a busy machine",
+    "alarm raised kind=LINK_SLOW": "a busy machine delays responses",
+    "alarm raised kind=OTHER_CLUSTER": "several checks reuse an address in another cluster",
     "alarm raised kind=DISK_SPACE_LOW": "several checks use small disks",
     "alarm raised kind=DISK_FULL": "several checks fill disks",
     "alarm raised kind=TOO_MANY_CONNECTIONS": "several checks flood a node with connections",

@@ -166,12 +166,7 @@ async fn lost_node_is_replaced_under_a_new_id() {
     // As in a StatefulSet, the node has both `--initial-cluster` and `--join`. It is listed first in
     // `--initial-cluster`, but must not bootstrap a new cluster.
     let seed = cluster.nodes[1].addresses.peer;
-    let node = &mut cluster.nodes[0];
-    node.flags.push(format!("--join={seed}"));
-    node.start();
-    assert_eq!(node.wait_for_exit_code().await, Some(1));
-    assert!(node.log().contains("roster cluster remove n1"), "{}", node.log());
-    std::fs::remove_file(&node.log_path).expect("the log exists");
+    cluster.nodes[0].flags.push(format!("--join={seed}"));
 
     let output = roster(&cluster, "remove n1").assert_success();
     assert_eq!(output.out, "removed n1: 2 voters left, failure tolerance 0\n");

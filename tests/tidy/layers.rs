@@ -69,7 +69,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "raft",
-        imports: &["blocking", "metrics", "model", "registry", "wire", "storage", "watch", "peer"],
+        imports: &["blocking", "metrics", "model", "registry", "lease_clock", "wire", "storage", "watch", "peer"],
         banned: &["rocksdb"],
     },
     Layer {

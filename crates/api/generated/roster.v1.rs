@@ -769,7 +769,7 @@ pub struct GetNodeStatusResponse {
     /// The Roster version that the node runs, such as "0.1.0".
     #[prost(string, tag = "2")]
     pub version: ::prost::alloc::string::String,
-    /// The role of the node in its current term: "leader", "follower", "candidate", "learner" or "stopped".
+    /// The role of the node in its current term: "leader", "follower", "candidate", "learner", "replica" or "stopped".
     #[prost(string, tag = "3")]
     pub role: ::prost::alloc::string::String,
     /// The name of the current leader. Empty if the leader is unknown.
@@ -1872,8 +1872,8 @@ pub mod renew_result {
         Renewed = 1,
         /// The lease has ended or never existed. Register the instances again.
         NotFound = 2,
-        /// The renewal wasn't committed within min(2 s, TTL / 4). It may still take effect, but you should retry on another
-        /// node.
+        /// The renewal wasn't committed within min(2 s, TTL / 4), or min(5 s, TTL / 2) while all commits are slow. It may
+        /// still take effect, but you should retry on another node.
         Unconfirmed = 3,
     }
     impl Outcome {
@@ -2421,7 +2421,8 @@ pub struct WatchResponse {
     /// stream applies to all watches on the stream.
     #[prost(int64, tag = "1")]
     pub watch_id: i64,
-    /// The response header. Its `age` is an upper bound on the age of the view.
+    /// The response header. Its `age` is an upper bound on the age of the view when the node sent the message. To include
+    /// the time in transit, send a linearizable List: a view that has reached its position is no older than that request.
     #[prost(message, optional, tag = "2")]
     pub header: ::core::option::Option<Header>,
     /// The type of the message.
@@ -2730,7 +2731,7 @@ impl ::prost::Name for WatchServicesRequest {
 /// A message on a WatchServices stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchServicesResponse {
-    /// The response header. Its `age` is an upper bound on the age of the counts.
+    /// The response header. Its `age` is an upper bound on the age of the counts when the node sent the message.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
     /// The type of the message: SNAPSHOT, CHANGES or PROGRESS.

@@ -11,13 +11,13 @@ use std::{
 };
 
 use http::Uri;
-use hyper_util::rt::TokioIo;
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
 };
 use tonic::transport::{self, Channel, Endpoint};
-use tower::{service_fn, util::BoxCloneSyncService};
+use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -83,6 +83,16 @@ impl Connector {
             Some(open) => endpoint.connect_with_connector(open).await,
             None => endpoint.connect().await,
         }
+    }
+
+    /// Opens the byte stream for an `http://` URI, so that another connector can wrap it.
+    pub async fn open(&self, uri: Uri) -> io::Result<Box<dyn ByteStream>> {
+        if let Some(open) = self.0.clone() {
+            return Ok(open.oneshot(uri).await?.into_inner());
+        }
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        Ok(Box::new(tcp.oneshot(uri).await.map_err(io::Error::other)?.into_inner()))
     }
 
     /// Returns the service that opens connections to `endpoint`, or `None` for plain TCP.

@@ -175,9 +175,13 @@ impl Client {
         // suspend.
         let retry_deadline = self.now().after(WRITE_RETRY_TIMEOUT);
         let mut attempts = RetryState::new(kind, &self.options, self.nodes.count(), Instant::now());
+        if self.nodes.commit_speed.is_slow(Instant::now()) {
+            attempts.expect_slow_commits();
+        }
         loop {
             let node = self.nodes.current();
-            let timeout = attempts.next_timeout(Instant::now());
+            let started_at = Instant::now();
+            let timeout = attempts.next_timeout(started_at);
             let sent_at = self.now();
             let mut request = node.request(message.clone());
             request.set_timeout(timeout);
@@ -187,6 +191,9 @@ impl Client {
             };
             let error = match attempt.await {
                 Ok(response) => {
+                    if kind != CallKind::Read {
+                        self.nodes.commit_speed.on_write(started_at, Instant::now());
+                    }
                     self.discover_members(&node);
                     return Ok(TimedResponse {
                         response: response.into_inner(),

@@ -27,6 +27,8 @@ use crate::{
 /// The maximum time that a node waits for a renewal to commit before it responds with `UNCONFIRMED`. For short leases,
 /// the node waits only a quarter of the TTL.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replaces [`CONFIRMATION_TIMEOUT`] while all commits are slow. For short leases, the node waits half of the TTL.
+const SLOW_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The extra time allowed for network delay when waiting for a renewal response. Capped at a tenth of the TTL.
 const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(250);
 /// The maximum backoff after a lease renewal has failed on every node. The backoff is also capped at a tenth of the
@@ -130,14 +132,18 @@ impl LeaseRenewer {
         let max_delay = BACKOFF_MAX.min(self.ttl / 10);
         let mut backoff = client.backoff(max_delay);
         let mut delay = self.time_until_next_renewal();
+        let mut is_slow = false;
         loop {
             tokio::time::sleep(delay).await;
             let node = client.nodes.current();
             let previous_sent_at = self.sent_at;
-            match self.renew_on_node(&node, &mut emit).await {
+            match self.renew_on_node(&node, &mut is_slow, &mut emit).await {
                 Ok(reason) => return reason,
                 Err(error) if is_fatal_renewal_error(&error) => return StopReason::Rejected(error),
-                Err(error) => emit(KeepAliveEvent::NodeFailed(error)),
+                Err(error) => {
+                    is_slow = matches!(error.kind, ErrorKind::Timeout(_));
+                    emit(KeepAliveEvent::NodeFailed(error));
+                }
             }
             if self.sent_at > previous_sent_at {
                 backoff = client.backoff(max_delay);
@@ -150,10 +156,12 @@ impl LeaseRenewer {
         }
     }
 
-    /// Keeps renewing the lease through `node` until that node fails. The first renewal is sent immediately.
+    /// Keeps renewing the lease through `node` until that node fails. The first renewal is sent immediately. `is_slow` is
+    /// true if the last renewal timed out or came close to it, in which case the next one gets more time.
     async fn renew_on_node(
         &mut self,
         node: &Arc<Node>,
+        is_slow: &mut bool,
         emit: &mut impl FnMut(KeepAliveEvent),
     ) -> Result<StopReason, Error> {
         let mut open_stream: Option<RenewalStream> = None;
@@ -163,7 +171,7 @@ impl LeaseRenewer {
         };
         while !self.valid_until().has_passed() {
             let sent_at = self.client.now();
-            let timeout = self.response_timeout().min(self.valid_until().remaining());
+            let timeout = self.response_timeout(*is_slow).min(self.valid_until().remaining());
             let (mut stream, response) = if let Some(mut stream) = open_stream {
                 let response = node.await_response(timeout, stream.renew(request.clone())).await?;
                 (stream, response)
@@ -174,6 +182,7 @@ impl LeaseRenewer {
             if !self.on_response(&response, sent_at).map_err(|kind| node.error(kind))? {
                 return Ok(StopReason::Gone);
             }
+            *is_slow = sent_at.after(self.response_timeout(false) / 2).has_passed();
             self.client.discover_members(node);
             let valid_until = self.valid_until();
             emit(KeepAliveEvent::Renewed { response, valid_until });
@@ -229,9 +238,13 @@ impl LeaseRenewer {
         self.sent_at.after(self.renew_after).min(self.valid_until()).remaining()
     }
 
-    fn response_timeout(&self) -> Duration {
+    fn response_timeout(&self, is_slow: bool) -> Duration {
+        let network_delay = NETWORK_DELAY_ALLOWANCE.min(self.ttl / 10);
+        if is_slow {
+            return SLOW_CONFIRMATION_TIMEOUT.min(self.ttl / 2) + network_delay;
+        }
         let server_timeout = CONFIRMATION_TIMEOUT.min(self.ttl / 4);
-        server_timeout + (server_timeout / 2).max(NETWORK_DELAY_ALLOWANCE.min(self.ttl / 10))
+        server_timeout + (server_timeout / 2).max(network_delay)
     }
 }
 

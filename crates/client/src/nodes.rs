@@ -12,7 +12,7 @@ use tokio::{
 };
 use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
-use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64};
+use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64, retry::CommitSpeed};
 
 /// The interval at which a client looks for new members.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -110,6 +110,7 @@ pub(crate) fn stream_closed() -> Status {
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) endpoints: Endpoints,
+    pub(crate) commit_speed: CommitSpeed,
     state: Mutex<State>,
 }
 
@@ -136,7 +137,11 @@ impl Nodes {
             current: usize::try_from(first).unwrap_or(0),
             discover_at: Instant::now() + DISCOVERY_DELAY,
         });
-        Self { endpoints, state }
+        Self {
+            endpoints,
+            commit_speed: CommitSpeed::default(),
+            state,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

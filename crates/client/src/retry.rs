@@ -1,6 +1,9 @@
 //! Decides whether and when a failed call is retried. This module does no I/O and takes the time as an argument.
 
-use std::time::Duration;
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use roster_api::{
@@ -19,6 +22,15 @@ const BACKOFF_MAX: Duration = Duration::from_millis(400);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// The maximum timeout for one attempt. It keeps an unresponsive node from using up the call's whole deadline.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// After this many attempts that a responsive node couldn't commit in time, the cluster is taken to be slow, and further
+/// attempts get [`SLOW_ATTEMPT_TIMEOUT_MAX`]. A single one is more likely due to a change of leader.
+const SLOW_COMMITS_MIN: u32 = 2;
+/// The longest time that a node spends on a call.
+const SLOW_ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
+/// A write that takes this long suggests that the next one won't fit into [`ATTEMPT_TIMEOUT_MAX`].
+const SLOW_WRITE_MIN: Duration = Duration::from_millis(1_200);
+/// The time for which a slow write affects later calls.
+const SLOW_WRITE_MEMORY: Duration = Duration::from_secs(10);
 /// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
 pub(crate) const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(50);
 /// The minimum time for which the cluster is assumed to remember a `request_id`. The deduplication table has a limited
@@ -77,6 +89,24 @@ impl Backoff {
     }
 }
 
+/// Remembers that a client's last write was slow, so that its next calls don't waste two short attempts each.
+#[derive(Debug, Default)]
+pub(crate) struct CommitSpeed {
+    slow_until: Mutex<Option<Instant>>,
+}
+
+impl CommitSpeed {
+    pub(crate) fn on_write(&self, sent_at: Instant, now: Instant) {
+        *self.slow_until.lock().unwrap_or_else(PoisonError::into_inner) =
+            (now - sent_at >= SLOW_WRITE_MIN).then(|| now + SLOW_WRITE_MEMORY);
+    }
+
+    pub(crate) fn is_slow(&self, now: Instant) -> bool {
+        let slow_until = self.slow_until.lock().unwrap_or_else(PoisonError::into_inner);
+        slow_until.is_some_and(|until| now < until)
+    }
+}
+
 /// The retry state of one call.
 #[derive(Debug)]
 pub(crate) struct RetryState<'a> {
@@ -88,6 +118,8 @@ pub(crate) struct RetryState<'a> {
     all_attempts_unreachable: bool,
     /// True if the last attempt failed because the cluster was unavailable, not because a node was slow.
     last_error_was_unavailable: bool,
+    /// The number of attempts whose commit took longer than their timeout.
+    slow_commits: u32,
     /// True if a failed attempt may have been applied.
     pub(crate) maybe_applied: bool,
     /// The last error that a node returned or, if there is none, a TLS handshake error. This error is reported instead
@@ -104,9 +136,15 @@ impl<'a> RetryState<'a> {
             backoff: Backoff::new(node_count, BACKOFF_MAX, options.jitter_seed),
             all_attempts_unreachable: true,
             last_error_was_unavailable: false,
+            slow_commits: 0,
             maybe_applied: false,
             preferred_error: None,
         }
+    }
+
+    /// Gives all attempts the longer timeout.
+    pub(crate) fn expect_slow_commits(&mut self) {
+        self.slow_commits = SLOW_COMMITS_MIN;
     }
 
     /// Returns the timeout of an attempt that starts now.
@@ -116,7 +154,12 @@ impl<'a> RetryState<'a> {
             // This kind of write isn't retried after a timeout, so give the attempt all of the remaining time.
             return timeout;
         }
-        timeout = timeout.min(ATTEMPT_TIMEOUT_MAX);
+        let is_slow = self.slow_commits >= SLOW_COMMITS_MIN;
+        timeout = timeout.min(if is_slow {
+            SLOW_ATTEMPT_TIMEOUT_MAX
+        } else {
+            ATTEMPT_TIMEOUT_MAX
+        });
         if self.last_error_was_unavailable {
             timeout = timeout.min(
                 self.remaining(self.options.unavailable_timeout, now)
@@ -138,6 +181,7 @@ impl<'a> RetryState<'a> {
     /// Records a failed attempt. Returns the delay before the next attempt, or the final error of the call.
     pub(crate) fn on_failure(&mut self, error: Error, now: Instant) -> Result<Duration, Error> {
         self.maybe_applied |= !error.is_not_applied();
+        self.slow_commits += u32::from(error.reason() == Some(Reason::OutcomeUnknown));
         self.all_attempts_unreachable &= matches!(error.kind, ErrorKind::Unreachable(_));
         self.last_error_was_unavailable = error.is_unavailable();
         let delay = match (self.backoff.on_failure(), error.detail()) {

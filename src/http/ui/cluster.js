@@ -62,7 +62,7 @@ export function nodeList(cluster) {
   return cluster.members.length > 0 && h("a.nodes", { href: "#/cluster" }, cluster.members.map((entry) => {
     const { tone, word } = roleOf(entry, cluster);
     const isNotable = word === "Leader" || word === "Learner" || tone === "down" || tone === "draining";
-    return h("span.node", { key: entry.member.name, title: word },
+    return h("span.node", { key: entry.member.memberId, title: word },
       status(tone, entry.member.name), " ",
       h(isNotable ? "span.role" : "span.visually-hidden", word.toLowerCase()), " ");
   }));
@@ -166,7 +166,7 @@ function memberCard(entry, cluster) {
   const address = h("code", member.clientAddress);
   // A learner that is down or behind doesn't endanger the quorum, so its role must stay visible.
   const learnerTag = member.role === "LEARNER" && word !== "Learner" && h("span.tag", "learner");
-  return h("section.card.member", { key: member.name, "data-role": word.toLowerCase() },
+  return h("section.card.member", { key: member.memberId, "data-role": word.toLowerCase() },
     h("div.title", h("h2", member.name), isLocal && h("span.tag", "this node"), learnerTag, status(tone, word)),
     facts([
       ["Client address", member.clientAddress && (isLocal ? address : h("a", { href: hrefOn(member) }, address))],

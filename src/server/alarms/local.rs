@@ -12,6 +12,9 @@ use crate::{
     wire::text::format_bytes,
 };
 
+/// A sixth of the sync time that the default timings are made for.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
+
 /// Returns the problems detected on this node. Reports a lost quorum if the node hasn't heard from a quorum for
 /// `contact_timeout`.
 pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration) -> Vec<Problem> {
@@ -26,7 +29,7 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
         (AlarmKind::NoQuorum, text_if(is_silent && !is_behind, "cannot reach a quorum: writes sent to it fail")),
         (AlarmKind::MemberLagging, text_if(is_silent && is_behind, "is behind the leader: its reads are stale")),
         (AlarmKind::DiskSpaceLow, describe_disk_space(node.raft().disk_space(), disk)),
-        (AlarmKind::DiskSlow, text_if(disk.is_slow, "has waited more than 2 s for a write to its disk")),
+        (AlarmKind::DiskSlow, describe_slow_disk(disk, sources.storage.log.typical_sync())),
         (AlarmKind::Overloaded, text_if(service::is_overloaded(), "is overloaded: it delays or rejects new calls")),
         (AlarmKind::TooManyConnections, describe_high_connection_usage(&sources.quotas.connections)),
         (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_cert_expiry)),
@@ -54,6 +57,13 @@ fn check_quorum_disk_space(node: &Node) -> Option<Problem> {
 fn describe_high_connection_usage(connections: &Quota) -> Option<String> {
     let limit = connections.limit();
     (connections.used() * 10 >= limit * 9).then(|| format!("has used 90 % of its {limit} client connections"))
+}
+
+fn describe_slow_disk(disk: DiskStatus, typical_sync: Duration) -> Option<String> {
+    if disk.is_slow {
+        return Some("has waited more than 2 s for a write to its disk".into());
+    }
+    (typical_sync > SLOW_SYNC).then(|| format!("takes {} ms to sync a write to its disk", typical_sync.as_millis()))
 }
 
 fn describe_disk_space(space: DiskSpace, disk: DiskStatus) -> Option<String> {

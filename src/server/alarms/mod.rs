@@ -8,11 +8,13 @@
 //! | `local` | problems with this node's quorum, disk, load, connections, certificates and log output |
 //! | `contents` | limits that are almost reached, and instances that an expiry guard is keeping alive |
 //! | `replication` | members that are unreachable, lagging or quarantined |
+//! | `links` | slow links, and contact with other clusters |
 //! | `upgrade` | members with different versions, and an outdated format |
 //! | `state_check` | members whose states differ |
 //! | `tracker` | raises and logs alarms for problems that persist |
 
 mod contents;
+mod links;
 mod local;
 mod replication;
 mod state_check;
@@ -65,7 +67,9 @@ pub(super) async fn monitor(node: Node, sources: Sources, timings: Timings, stat
             let (now, disk) = (Instant::now(), *sources.storage.disk.lock());
             let mut problems = local::problems(&node, &sources, contact_timeout);
             problems.extend(contents::problems(&node.state()));
-            problems.extend(replication.problems(&node.raft().status(), &node.raft().configuration(), now));
+            let (status, configuration) = (node.raft().status(), node.raft().configuration());
+            problems.extend(replication.problems(&status, &configuration, now));
+            problems.extend(links::problems(&node, &configuration, contact_timeout));
             problems.extend(
                 [&mismatch, &versions]
                     .iter()

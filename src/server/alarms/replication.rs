@@ -45,6 +45,16 @@ impl ReplicationMonitor {
         }
         let check = |member| self.check_member(member, status, configuration);
         let mut problems: Vec<_> = configuration.members.iter().filter_map(check).collect();
+        let members = &configuration.members;
+        problems.extend(
+            members
+                .iter()
+                .filter_map(|member| member.predecessor(members))
+                .map(|voter| {
+                    let text = format!("{} has lost its data, and its replacement doesn't vote yet", voter.name);
+                    Problem::new(AlarmKind::ReplacementStuck, Some(&voter.name), text)
+                }),
+        );
         if configuration.is_changing {
             let text = "a membership change has not completed, and blocks all further changes";
             problems.push(Problem::new(AlarmKind::MembershipChangeStuck, None, text));
@@ -56,7 +66,11 @@ impl ReplicationMonitor {
     fn check_member(&self, member: &Member, status: &RaftStatus, configuration: &Configuration) -> Option<Problem> {
         let progress = configuration.progress.get(&member.node_id)?;
         let acknowledged = status.last_log_index.0.saturating_sub(progress.lag);
-        let (kind, text) = if progress.is_quarantined {
+        let members = &configuration.members;
+        let (kind, text) = if members.iter().any(|other| other.predecessor(members) == Some(member)) {
+            // The problems of the replacement are reported under the same name.
+            return None;
+        } else if progress.is_quarantined {
             let text = "has lost log entries that it had acknowledged, and doesn't count towards the quorum";
             (AlarmKind::MemberQuarantined, text.to_owned())
         } else if progress

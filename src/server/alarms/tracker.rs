@@ -19,8 +19,9 @@ fn raise_delay(kind: AlarmKind) -> Duration {
         // After an election or a pause of this process, the other members need a moment to respond.
         AlarmKind::NoQuorum | AlarmKind::MemberUnreachable | AlarmKind::MemberLagging => Duration::from_secs(1),
         // A short burst of load, such as many clients reconnecting at once, needs no operator action.
-        AlarmKind::Overloaded | AlarmKind::TooManyConnections => Duration::from_secs(5),
+        AlarmKind::Overloaded | AlarmKind::TooManyConnections | AlarmKind::LinkSlow => Duration::from_secs(5),
         AlarmKind::MembershipChangeStuck => Duration::from_secs(60),
+        AlarmKind::ReplacementStuck => Duration::from_secs(300),
         _ => Duration::ZERO,
     }
 }
@@ -29,7 +30,9 @@ fn raise_delay(kind: AlarmKind) -> Duration {
 fn clear_delay(kind: AlarmKind) -> Duration {
     match kind {
         // These conditions clear briefly whenever a slow write finishes or clients back off.
-        AlarmKind::DiskSlow | AlarmKind::MemberLagging | AlarmKind::Overloaded => Duration::from_secs(5),
+        AlarmKind::DiskSlow | AlarmKind::LinkSlow | AlarmKind::MemberLagging | AlarmKind::Overloaded => {
+            Duration::from_secs(5)
+        }
         _ => Duration::ZERO,
     }
 }

@@ -2,7 +2,7 @@
 //! if a test kills its peers or the quorum is lost.
 
 /// Allowed warnings, as pairs of a message substring and the reason it may appear.
-const ALLOWED_WARNINGS: [(&str, &str); 17] = [
+const ALLOWED_WARNINGS: [(&str, &str); 19] = [
     ("slow call", "a call waits for an election, or for a busy machine"),
     ("alarm raised kind=NO_QUORUM", "a test takes the quorum away"),
     ("alarm raised kind=MEMBER_UNREACHABLE", "a test stops a node"),
@@ -17,6 +17,11 @@ const ALLOWED_WARNINGS: [(&str, &str); 17] = [
     (
         "alarm raised kind=DISK_SLOW",
         "an fsync can take seconds on a busy machine",
+    ),
+    ("alarm raised kind=LINK_SLOW", "a busy machine delays responses"),
+    (
+        "alarm raised kind=OTHER_CLUSTER",
+        "a test reuses an address in another cluster",
     ),
     ("no contact with a quorum", "a test takes the quorum away for 10 s"),
     ("this node was removed", "a test removes a node"),
