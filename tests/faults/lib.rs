@@ -4,6 +4,7 @@
 #![allow(unreachable_pub, reason = "the modules are private, and use `pub` for brevity")]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
 
+mod background;
 mod check;
 mod compose;
 mod description;

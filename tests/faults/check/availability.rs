@@ -2,7 +2,7 @@
 //!
 //! - A1: while a majority is available, calls to unaffected nodes succeed.
 //! - A2: without a majority, no call that needs a quorum succeeds. A reachable node always responds, possibly with an
-//!   error, within 5 s, or within min(2 s, TTL / 4) for renewals.
+//!   error, within 5 s, or within min(2 s, TTL / 4) for renewals, or min(5 s, TTL / 2) if commits are slow.
 //! - A3: after the last fault, writes succeed again.
 //!
 //! A fault takes a moment to start or stop affecting the cluster, so calls near the start or end of a fault aren't
@@ -39,6 +39,9 @@ const FAULTS_THAT_ALLOW_RESPONSES: [&str; 12] = [
 /// The maximum time a node waits for a renewal to commit before responding `UNCONFIRMED`. If a quarter of the lease's
 /// TTL is shorter, that limit applies instead.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replaces [`RENEWAL_TIMEOUT`] during one of the [`SLOWING_FAULTS`], and for the same time afterwards.
+const SLOW_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
+const SLOWING_FAULTS: [&str; 4] = ["disk_slow", "slow_sync", "delay", "throttle"];
 /// Faults during which the availability check (A1) is skipped, because the harness can't tell which nodes they affect,
 /// or when. These are cluster-wide faults, client connection faults and disk faults.
 const UNATTRIBUTABLE_FAULTS: [&str; 8] = [
@@ -212,7 +215,7 @@ fn check_latency(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
         let Some(node) = &call.node else { continue };
         let limit = match &call.request {
             Request::List { .. } | Request::Overview { .. } => continue,
-            Request::Renew { leases, .. } => match renewal_timeout(input, leases) {
+            Request::Renew { leases, .. } => match renewal_timeout(input, leases, call.sent) {
                 Some(limit) => limit + ns(input.options.renewal_slack),
                 None => continue,
             },
@@ -243,10 +246,19 @@ fn client_gave_up(answer: &CallResult) -> bool {
 
 /// Returns the response timeout for a renewal in nanoseconds, based on the shortest TTL among `leases`. Returns `None`
 /// if none of the leases appears in the log.
-fn renewal_timeout(input: &CheckInput<'_>, leases: &[i64]) -> Option<u64> {
+fn renewal_timeout(input: &CheckInput<'_>, leases: &[i64], sent: RunNanos) -> Option<u64> {
     let known = leases.iter().filter_map(|id| input.replay.leases.get(*id));
     let ttls = known.flat_map(|lease| lease.renewals.iter().map(|(_, ttl_ms)| ttl_ms * 1_000_000));
-    ttls.min().map(|shortest| ns(RENEWAL_TIMEOUT).min(shortest / 4))
+    let mut faults = input
+        .timeline
+        .faults_within(sent.saturating_sub(ns(SLOW_RENEWAL_TIMEOUT)), sent);
+    let is_slow = faults.any(|fault| SLOWING_FAULTS.iter().any(|kind| fault.kind.starts_with(kind)));
+    let (limit, divisor) = if is_slow {
+        (SLOW_RENEWAL_TIMEOUT, 2)
+    } else {
+        (RENEWAL_TIMEOUT, 4)
+    };
+    ttls.min().map(|shortest| ns(limit).min(shortest / divisor))
 }
 
 /// Returns true if the node was a member throughout the call, plus a margin on either side.

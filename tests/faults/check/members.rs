@@ -24,6 +24,8 @@ use crate::{
 pub const JOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which a removed node must exit if it can reach a member (M5).
 pub const REMOVED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which a voter that restarts without its data must vote again (M7).
+pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct ConfigurationEntry<'a> {
     index: u64,

@@ -17,8 +17,8 @@
 //! | `fencing` | N1, N3 in the log itself |
 //! | `keys` | K1 to K8: keys, their watches, locks and queues |
 //! | `nodes` | R1, R2, R3, D2 |
-//! | `availability` | A1, A2, A3 |
-//! | `members` | M1 to M4; the harnesses check M5, and `quorum` tracks membership for the other checkers (M6) |
+//! | `availability` | A1, A2, A3; the harnesses check A4 |
+//! | `members` | M1 to M4; the harnesses check M5 and M7, and `quorum` tracks membership for other checkers (M6) |
 //! | `coverage` | the run had enough calls, faults and other events |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |
 //!
@@ -54,7 +54,7 @@ use crate::{
 pub use command::{Arguments, run};
 pub use coverage::{Coverage, RequiredCoverage};
 pub use keys::KeyCoverage;
-pub use members::{JOINT_TIMEOUT, REMOVED_EXIT_TIMEOUT, count_membership_changes};
+pub use members::{JOINT_TIMEOUT, REMOVED_EXIT_TIMEOUT, REPAIR_TIMEOUT, count_membership_changes};
 pub use options::CheckOptions;
 pub use report::Report;
 

@@ -124,6 +124,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns true if the node votes, and no membership change is in progress.
+    pub(super) async fn is_voter(&self, node: usize) -> bool {
+        let role = self.statuses().await.swap_remove(node).unwrap_or_default().role;
+        let mut client = ClusterClient::new(self.channel(node));
+        let members = timeout(
+            STATUS_TIMEOUT * 2,
+            client.list_members(v1::ListMembersRequest::default()),
+        )
+        .await;
+        ["follower", "leader"].contains(&role.as_str())
+            && matches!(members, Ok(Ok(members)) if !members.get_ref().change_in_progress)
+    }
+
     /// Returns an error unless the node serves a linearizable list.
     pub(super) async fn check_ready(&self, node: usize) -> Result<(), String> {
         let selector = v1::Selector {

@@ -13,8 +13,6 @@ use crate::processes::shell;
 const DATA_DIR: &str = "/var/lib/roster";
 /// The grace period for stopping a container, in seconds. It exceeds the node's own shutdown timeout.
 const STOP_TIMEOUT_S: &str = "15";
-/// The name of the volume that holds a backup of a node's data while the node's volume is wiped.
-const BACKUP_VOLUME: &str = "saved";
 
 /// A compose project with its own name and ports. Cheap to clone. All methods block.
 #[derive(Clone, Debug)]
@@ -65,18 +63,11 @@ impl Project {
         self.compose(&["up", "-d", "--no-build"]).map(drop)
     }
 
-    /// Creates one node's container and volume without starting it.
-    pub(super) fn create(&self, node: usize) -> io::Result<()> {
-        self.compose(&["up", "--no-build", "--no-start", "--no-deps", &node_name(node)])
-            .map(drop)
-    }
-
     /// Stops and removes the containers and the network. Also removes the data if `volumes` is true.
     pub(super) fn down(&self, volumes: bool) -> io::Result<()> {
         let mut arguments = vec!["down", "--timeout", STOP_TIMEOUT_S];
         if volumes {
             arguments.push("--volumes");
-            shell::run("docker", &["volume", "rm", "--force", &self.volume_name(BACKUP_VOLUME)])?;
         }
         self.compose(&arguments).map(drop)
     }
@@ -93,25 +84,6 @@ impl Project {
     pub(super) fn wipe(&self, node: usize) -> io::Result<()> {
         self.compose(&["rm", "--force", "--stop", &node_name(node)])?;
         shell::run("docker", &["volume", "rm", &self.volume_name(&node_name(node))]).map(drop)
-    }
-
-    /// Backs up a stopped node's volume, preserving ownership and timestamps.
-    pub(super) fn back_up_volume(&self, node: usize) -> io::Result<()> {
-        self.copy_volume(&self.volume_name(&node_name(node)), &self.volume_name(BACKUP_VOLUME))
-    }
-
-    /// Restores the backup into a node's empty volume, then deletes the backup.
-    pub(super) fn restore_volume(&self, node: usize) -> io::Result<()> {
-        self.copy_volume(&self.volume_name(BACKUP_VOLUME), &self.volume_name(&node_name(node)))?;
-        shell::run("docker", &["volume", "rm", &self.volume_name(BACKUP_VOLUME)]).map(drop)
-    }
-
-    /// Copies a volume. Runs as root in a container, so the files' owners don't have to exist on the host.
-    fn copy_volume(&self, from: &str, to: &str) -> io::Result<()> {
-        let (from, to) = (format!("{from}:/from:ro"), format!("{to}:/to"));
-        let container = ["run", "--rm", "--network", "none", "--user", "0", "--entrypoint", "cp"];
-        let copy = ["--volume", &from, "--volume", &to, &self.image, "-a", "/from/.", "/to/"];
-        shell::run("docker", &[&container[..], &copy[..]].concat()).map(drop)
     }
 
     fn volume_name(&self, name: &str) -> String {
@@ -157,13 +129,13 @@ impl Project {
         shell::run("docker", &arguments).map(drop)
     }
 
-    /// Returns a container's automatic restart count and its last exit code.
-    pub(super) fn restart_count_and_exit_code(&self, node: usize) -> io::Result<(u32, i32)> {
-        let format = "{{.RestartCount}} {{.State.ExitCode}}";
-        let output = shell::run("docker", &["inspect", "--format", format, &self.container_id(node)?])?;
-        let mut numbers = output.split_whitespace();
-        let mut next = || numbers.next().unwrap_or_default();
-        Ok((next().parse().unwrap_or(0), next().parse().unwrap_or(0)))
+    /// Returns a container's last exit code.
+    pub(super) fn exit_code(&self, node: usize) -> io::Result<i32> {
+        let output = shell::run(
+            "docker",
+            &["inspect", "--format", "{{.State.ExitCode}}", &self.container_id(node)?],
+        )?;
+        output.trim().parse().map_err(io::Error::other)
     }
 
     /// Returns the last lines of a node's log output.

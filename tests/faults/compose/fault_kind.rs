@@ -9,15 +9,12 @@ use super::{
     docker::{Project, node_name},
     test_run::TestRun,
 };
+use crate::check::REPAIR_TIMEOUT;
 
 /// The timeout for a healthy cluster to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for a restarted node to begin serving requests.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum time to wait for a wiped node to fail twice: on its first start, and again after an automatic restart.
-const STARTUP_FAILURE_TIMEOUT: Duration = Duration::from_secs(40);
-/// The error that a wiped node logs when it refuses to start.
-const WIPED_NODE_ERROR: &str = "is already a voter";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The range of fault durations, chosen so that some faults outlast an election or a lease TTL and others don't.
 const FAULT_DURATION: std::ops::Range<Duration> = Duration::from_millis(1_500)..Duration::from_millis(6_000);
@@ -40,8 +37,7 @@ pub(super) enum FaultKind {
     PauseAll,
     /// `docker network disconnect`, then `connect`.
     Disconnect(TargetRole),
-    /// Removes a follower's volume. The node must refuse to start, and the others must keep serving. Then restores the
-    /// volume.
+    /// Removes the volume of each node in turn. The node must vote again after `up`.
     Wipe,
     /// `docker compose down`, then `up`. Volumes are preserved.
     RestartAll,
@@ -104,8 +100,10 @@ impl FaultKind {
                 test.end_fault(fault);
             }
             Self::Wipe => {
-                let node = choose_node(test, TargetRole::Follower, leader);
-                wipe(test, node, leader).await?;
+                for node in test.cluster.all_nodes() {
+                    let leader = test.cluster.leader().await.unwrap_or(leader);
+                    wipe(test, node, leader).await?;
+                }
             }
             Self::RestartAll => {
                 let all = test.cluster.all_nodes();
@@ -170,8 +168,7 @@ async fn pause_all(test: &mut TestRun, leader: usize, duration: Duration) -> io:
     Ok(())
 }
 
-/// Removes a node's volume and checks that the node refuses to start while the other two keep serving. Then restores
-/// the volume from a backup so that the node can rejoin.
+/// Removes a node's volume, runs `up`, and checks that the node votes again (M7).
 async fn wipe(test: &mut TestRun, node: usize, leader: usize) -> io::Result<()> {
     let fault = test.begin_fault(
         "wiped",
@@ -179,66 +176,19 @@ async fn wipe(test: &mut TestRun, node: usize, leader: usize) -> io::Result<()> 
         leader,
         format!("removed the volume of {}", node_name(node)),
     );
-    test.cluster
-        .run_docker(move |docker| {
-            docker.stop(&[node])?;
-            docker.back_up_volume(node)?;
-            docker.wipe(node)?;
-            docker.create(node)?;
-            docker.start(node)
-        })
-        .await?;
+    test.cluster.run_docker(move |docker| docker.wipe(node)).await?;
     test.cluster.increment_start_count(node);
-    wait_for_startup_failures(test, node).await?;
-    let others: Vec<usize> = test
-        .cluster
-        .all_nodes()
-        .into_iter()
-        .filter(|&other| other != node)
-        .collect();
-    if let Err(reason) = test.cluster.wait_ready(&others, RESTART_TIMEOUT).await {
-        test.results.add_violation("quorum-serves-after-wipe", reason);
-    }
-    test.cluster.increment_start_count(node);
-    test.cluster
-        .run_docker(move |docker| {
-            docker.wipe(node)?;
-            docker.create(node)?;
-            docker.restore_volume(node)?;
-            docker.start(node)
-        })
-        .await?;
-    test.end_fault(fault);
-    Ok(())
-}
-
-/// Waits until the node has failed to start twice: on its first start, and after an automatic restart.
-async fn wait_for_startup_failures(test: &mut TestRun, node: usize) -> io::Result<()> {
-    let deadline = Instant::now() + STARTUP_FAILURE_TIMEOUT;
-    loop {
-        let (restarts, code) = test
-            .cluster
-            .run_docker(move |docker| docker.restart_count_and_exit_code(node))
-            .await?;
-        let output = test.cluster.run_docker(move |docker| docker.log_tail(node, 50)).await?;
-        if restarts >= 2 && output.contains(WIPED_NODE_ERROR) {
-            if test.cluster.check_ready(node).await.is_ok() {
-                test.results.add_violation(
-                    "wiped-node-cannot-start",
-                    format!("{} is serving requests after its data was wiped", node_name(node)),
-                );
-            }
-            return Ok(());
-        }
+    test.cluster.run_docker(Project::up).await?;
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
+    while !test.cluster.is_voter(node).await {
         if Instant::now() >= deadline {
-            let last = output.lines().last().unwrap_or("(none)");
-            let description = format!(
-                "wiped node {} did not fail as expected: {restarts} restarts, exit code {code}, last log line: {last}",
-                node_name(node)
-            );
-            test.results.add_violation("wiped-node-cannot-start", description);
-            return Ok(());
+            let output = test.cluster.run_docker(move |docker| docker.log_tail(node, 5)).await?;
+            let description = format!("{} doesn't vote after {REPAIR_TIMEOUT:?}: {output}", node_name(node));
+            test.results.add_violation("M7", description);
+            break;
         }
         sleep(POLL_INTERVAL).await;
     }
+    test.end_fault(fault);
+    Ok(())
 }

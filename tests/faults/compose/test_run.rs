@@ -185,10 +185,7 @@ impl TestRun {
         let stopped = all.clone();
         self.cluster.run_docker(move |docker| docker.stop(&stopped)).await?;
         for node in all {
-            let (_, code) = self
-                .cluster
-                .run_docker(move |docker| docker.restart_count_and_exit_code(node))
-                .await?;
+            let code = self.cluster.run_docker(move |docker| docker.exit_code(node)).await?;
             if code != 0 {
                 let description = format!("{} exited with code {code} after SIGTERM", node_name(node));
                 self.results.add_violation("clean-shutdown", description);

@@ -100,6 +100,7 @@ impl Cluster {
                 binary: config.binary.clone(),
                 flags: config.flags.clone(),
                 libfaketime: config.libfaketime.clone(),
+                slow_sync_library: super::background::build_slow_sync_library(dir)?,
                 pipe_output: config.pipe_output,
             },
             channels: Vec::new(),

@@ -22,6 +22,7 @@
 //! The nodes die with the harness, even on `kill -9`. Disks are normally thawed and unmounted on drop; after a
 //! `kill -9`, `scripts/faults` cleans them up.
 
+mod background;
 mod campaign;
 mod cluster;
 pub(crate) mod committed_log;

@@ -1,5 +1,7 @@
 //! Injects random faults, alternating between a burst of overlapping faults and a single long fault. Some checkers need
 //! the long faults, because they ignore faults that are short or overlap with others.
+//!
+//! Two of three such cycles run under a background condition. The third keeps the checks that need a fast cluster.
 
 use std::{io, time::Duration};
 
@@ -7,6 +9,7 @@ use rand::{Rng as _, rngs::StdRng};
 use tokio::time::Instant;
 
 use super::{
+    background::{ActiveCondition, check_progress},
     custom_scenarios::change_members_randomly,
     fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
     network::Mode,
@@ -32,19 +35,28 @@ const LONG_FAULT_MS: std::ops::RangeInclusive<u64> = 9_000..=14_000;
 pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: bool) -> io::Result<()> {
     let until = Instant::now() + duration;
     let mut rng = super::campaign::schedule_rng(test.seed());
-    loop {
+    let mut background_rng = super::campaign::schedule_rng(!test.seed());
+    for is_slow in [false, true, true].into_iter().cycle() {
         for _ in 0..if members { MEMBER_CHANGES_PER_BURST } else { 0 } {
             change_members_randomly(test, &mut rng).await?;
         }
+        let background = is_slow
+            .then(|| ActiveCondition::begin(test, &mut background_rng))
+            .transpose()?;
         inject_burst(test, &mut rng, until.min(Instant::now() + BURST_DURATION_MAX)).await?;
+        check_progress(test).await;
         test.wait(FAULT_INTERVAL).await;
-        // Stop if there isn't enough time left for a long fault.
-        if Instant::now() + Duration::from_millis(*LONG_FAULT_MS.start()) > until {
-            return Ok(());
+        let has_time_left = Instant::now() + Duration::from_millis(*LONG_FAULT_MS.start()) <= until;
+        if has_time_left {
+            inject_long_fault(test, &mut rng).await?;
         }
-        inject_long_fault(test, &mut rng).await?;
+        background.map(|background| background.end(test)).transpose()?;
+        if !has_time_left {
+            break;
+        }
         test.wait(FAULT_INTERVAL).await;
     }
+    Ok(())
 }
 
 async fn inject_burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> io::Result<()> {
@@ -89,13 +101,15 @@ async fn try_inject(test: &mut TestRun, fault: FaultKind) -> io::Result<Option<A
     }
 }
 
-/// Injects a single long fault, with no other faults active.
+/// Injects a single long fault, with no other faults active except for a background condition.
 async fn inject_long_fault(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
     let fault = choose_long_fault(rng, test.cluster.all_nodes().len());
     let hold = Duration::from_millis(rng.random_range(LONG_FAULT_MS));
     match ActiveFault::inject_when_possible(test, fault).await? {
         InjectionResult::Injected(active) => {
-            test.wait(hold).await;
+            let until = Instant::now() + hold;
+            check_progress(test).await;
+            test.wait(until.saturating_duration_since(Instant::now())).await;
             active.revert(test).await
         }
         InjectionResult::NoTarget => {

@@ -466,7 +466,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay bounded", (&[("slow_watchers", 1)], 30), |test| {
         Box::pin(custom_scenarios::slow_watchers(test))
     }),
-    Scenario::custom("replace-disk", "wipe a follower and the leader, and let each join again under its name", (&[("wipe", 2), ("remove", 2), ("promote", 2), ("kill", 1)], 18), |test| {
+    Scenario::custom("replace-disk", "wipe each voter in turn: it must vote again without an operator", (&[("wipe", 3), ("kill", 1)], 65), |test| {
         Box::pin(custom_scenarios::replace_disks(test))
     }),
     Scenario::custom("grow", "add two voters to three, then kill two of the original nodes", (&[("promote", 1), ("kill", 1)], 12), |test| {

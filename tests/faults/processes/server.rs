@@ -37,6 +37,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) flags: Vec<String>,
     /// The path of libfaketime, if faults change the wall clock.
     pub(crate) libfaketime: Option<PathBuf>,
+    /// The library that delays syncs: see [`Server::set_sync_delay`].
+    pub(crate) slow_sync_library: PathBuf,
     /// True if the node's output goes to a pipe, which the harness can stop draining.
     pub(crate) pipe_output: bool,
 }
@@ -141,10 +143,15 @@ impl Server {
             command.env_remove(variable);
         }
         command.env("RUST_BACKTRACE", "1");
-        if let Some(library) = &launch_options.libfaketime {
+        let libraries = launch_options
+            .libfaketime
+            .iter()
+            .chain([&launch_options.slow_sync_library]);
+        command.env("LD_PRELOAD", std::env::join_paths(libraries).map_err(io::Error::other)?);
+        command.env("SLOW_SYNC_FILE", self.sync_delay_file());
+        if launch_options.libfaketime.is_some() {
             fs::write(self.clock_file(), "+0")?;
             command
-                .env("LD_PRELOAD", library)
                 .env("FAKETIME_TIMESTAMP_FILE", self.clock_file())
                 .env("FAKETIME_NO_CACHE", "1")
                 // Only the wall clock jumps, not the monotonic clock.
@@ -160,6 +167,15 @@ impl Server {
     /// Sets the offset of the wall clock in libfaketime's format: `+1d`, `-1d`, `+0`.
     pub(crate) fn set_clock_offset(&self, offset: &str) -> io::Result<()> {
         fs::write(self.clock_file(), offset)
+    }
+
+    fn sync_delay_file(&self) -> PathBuf {
+        self.log_path.with_extension("sync-ms")
+    }
+
+    /// Delays all syncs of the node, also after a restart.
+    pub(crate) fn set_sync_delay(&self, delay: Duration) -> io::Result<()> {
+        fs::write(self.sync_delay_file(), delay.as_millis().to_string())
     }
 
     /// Sends SIGKILL and waits until the process has exited.

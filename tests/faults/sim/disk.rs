@@ -182,6 +182,13 @@ impl Disk {
         former
     }
 
+    /// Undoes [`Disk::take_contents`].
+    pub(super) fn restore_contents(&self, former: &Self) {
+        let mut inner = self.lock();
+        inner.durable = former.lock().durable.clone();
+        inner.visible = inner.durable.clone();
+    }
+
     /// Adds latency to every sync. Returns an id for [`Disk::remove_latency`].
     pub(super) fn add_latency(&self, by: Duration) -> u64 {
         self.lock().extra_latency.begin(by)

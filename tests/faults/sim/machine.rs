@@ -181,6 +181,16 @@ impl Machine {
         self.knows_of_removal.store(false, Ordering::Relaxed);
     }
 
+    /// Gives a machine that has just been wiped the data directory of its former node `id`.
+    pub(super) fn return_disk(&self, id: Option<u64>) {
+        let mut replicas = self.replicas();
+        let position = replicas.iter().position(|replica| replica.id == id);
+        let mut former = replicas.remove(position.expect("the machine has run this node"));
+        self.disk.restore_contents(&former.disk);
+        former.disk = self.disk.clone();
+        replicas.push(former);
+    }
+
     /// Returns true if the node has exited because it was removed. Such a node can't restart with the same data
     /// directory.
     pub(super) fn knows_of_removal(&self) -> bool {

@@ -18,7 +18,9 @@
 //! 4. In some runs, a *long phase* follows with a single fault. It lasts long enough to check the guarantees for
 //!    sustained faults.
 //! 5. In the *liveness phase*, at least a majority is healthy and must commit.
-//! 6. Finally everything is healed, the clients stop, and every node must be able to list all instances.
+//! 6. In the *slow phase*, disks or links are slow while random faults overlap. A healthy majority must then commit and
+//!    keep its leader. In some runs with `--members`, a voter also loses its disk, and the cluster must repair itself.
+//! 7. Finally everything is healed, the clients stop, and every node must be able to list all instances.
 //!
 //! A violation found during the run aborts it and is the only one reported, because the checkers can't run on an
 //! incomplete history.
@@ -26,6 +28,7 @@
 //! Each seed runs in its own process, because hash map keys, randomness and clocks are overridden process-wide (see
 //! `simulation.rs`).
 
+mod background;
 mod clock;
 mod cluster;
 mod committed_log;
@@ -53,6 +56,7 @@ use roster_client::Client;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    background::ActiveCondition,
     cluster::SimCluster,
     disk::CrashKind,
     fault_kind::FaultKind,
@@ -62,6 +66,7 @@ use self::{
     trace::Trace,
 };
 use crate::{
+    background::{Condition, PROGRESS_TIMEOUT},
     check::count_membership_changes,
     history::{CallResult, Event, History, NodeHash, Run, hex},
     recorder::Recorder,
@@ -84,6 +89,10 @@ const PAUSE_BEFORE_LONG_FAULT: Duration = Duration::from_millis(500);
 /// The timeout for a healthy majority to commit a command. The p99 of this recovery time across all seeds must meet a
 /// stricter limit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which random faults are injected in the slow phase.
+const SLOW_FAULTS_DURATION: Duration = Duration::from_secs(5);
+/// The time for which a slow majority must keep a leader.
+const STABLE_LEADER_DURATION: Duration = Duration::from_secs(3);
 /// Clients keep running this long after the last fault.
 const COOLDOWN: Duration = Duration::from_millis(1_500);
 /// Replaces [`COOLDOWN`] in runs that test steady-state behaviour. It is longer because the checkers allow
@@ -167,7 +176,12 @@ impl SimulationResult {
             ..Report::default()
         };
         // Include unused fault kinds with a count of zero, so that the summary can report kinds that no seed injected.
-        for kind in FaultKind::ALL.iter().map(|kind| kind.name()).chain([LATE_MEMBER_KIND]) {
+        for kind in FaultKind::ALL
+            .iter()
+            .map(|kind| kind.name())
+            .chain([LATE_MEMBER_KIND])
+            .chain(Condition::KINDS)
+        {
             report.faults.entry(kind.to_owned()).or_default();
         }
         for fault in &self.history.faults {
@@ -229,7 +243,9 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
     let stop = CancellationToken::new();
     start_clients(config, &mut cluster, &recorder, &stop);
     let violation = run_safety_phase(config, &mut cluster, &mut nemesis, operator.as_mut())
-        .and_then(|()| run_later_phases(config, &mut cluster, &mut nemesis, &stop, &mut recovery_time))
+        .and_then(|()| run_later_phases(config, &mut cluster, &mut nemesis, &mut recovery_time))
+        .and_then(|()| run_slow_phase(&mut cluster, &mut nemesis, operator.as_mut(), &recorder))
+        .and_then(|()| stop_clients(&mut cluster, &stop))
         .and_then(|()| run_final_reads(config, &mut cluster, &recorder))
         .err();
     let mut membership = operator.as_ref().map(Operator::counts).unwrap_or_default();
@@ -290,12 +306,11 @@ fn run_safety_phase(
     operator.map_or(Ok(()), |operator| operator.settle(cluster))
 }
 
-/// Runs the phases after the safety phase, until the clients have stopped and the nodes have converged.
+/// Runs the phases between the safety phase and the slow phase.
 fn run_later_phases(
     config: &SimulationConfig,
     cluster: &mut SimCluster,
     nemesis: &mut Nemesis,
-    stop: &CancellationToken,
     recovery_time: &mut Option<Duration>,
 ) -> Result<(), String> {
     if cluster.streams.delays().is_some() {
@@ -326,8 +341,53 @@ fn run_later_phases(
     } else {
         Vec::new()
     };
-    *recovery_time = Some(wait_for_commit(cluster, nemesis, &faulty)?);
+    *recovery_time = Some(wait_for_commit(cluster, nemesis, &faulty, COMMIT_TIMEOUT)?);
     nemesis.heal(cluster);
+    Ok(())
+}
+
+fn run_slow_phase(
+    cluster: &mut SimCluster,
+    nemesis: &mut Nemesis,
+    operator: Option<&mut Operator>,
+    recorder: &Recorder,
+) -> Result<(), String> {
+    let background = ActiveCondition::begin(cluster);
+    let until = cluster.now() + SLOW_FAULTS_DURATION;
+    while cluster.now() < until {
+        nemesis.update_and_inject(cluster);
+        cluster.step()?;
+    }
+    nemesis.heal(cluster);
+    let faulty = nemesis.inject_minority_faults(cluster);
+    wait_for_commit(cluster, nemesis, &faulty, PROGRESS_TIMEOUT)
+        .and_then(|_| wait_for_stable_leader(cluster, nemesis))
+        .map_err(|violation| format!("{} ({:?})", violation.replacen("A3:", "A4:", 1), background.condition))?;
+    nemesis.heal(cluster);
+    if let Some(operator) = operator.filter(|_| cluster.random_ratio(1, 3)) {
+        operator.check_repair(cluster, nemesis)?;
+    }
+    background.end(cluster, recorder);
+    Ok(())
+}
+
+fn wait_for_stable_leader(cluster: &mut SimCluster, nemesis: &mut Nemesis) -> Result<(), String> {
+    let deadline = cluster.now() + PROGRESS_TIMEOUT;
+    while cluster.now() < deadline {
+        let elections = cluster.invariants.leaders;
+        run_under_faults(cluster, nemesis, STABLE_LEADER_DURATION)?;
+        if cluster.invariants.leaders == elections && cluster.leader().is_some() {
+            return Ok(());
+        }
+    }
+    Err(format!(
+        "A4: no leader lasted for {STABLE_LEADER_DURATION:?}: {}",
+        cluster.describe_nodes()
+    ))
+}
+
+/// Lets the healed cluster run for a while, stops the clients, and waits until the nodes have converged.
+fn stop_clients(cluster: &mut SimCluster, stop: &CancellationToken) -> Result<(), String> {
     let cooldown = if cluster.random_ratio(1, 3) {
         STEADY_STATE_DURATION
     } else {
@@ -349,9 +409,9 @@ fn run_later_phases(
 /// member's vote.
 fn form_cluster_with_late_member(cluster: &mut SimCluster, nemesis: &mut Nemesis) -> Result<(), String> {
     let member = nemesis.isolate_member(cluster);
-    wait_for_commit(cluster, nemesis, &[member])?;
+    wait_for_commit(cluster, nemesis, &[member], COMMIT_TIMEOUT)?;
     let killed = nemesis.force_late_member_vote(cluster, member);
-    wait_for_commit(cluster, nemesis, &killed)?;
+    wait_for_commit(cluster, nemesis, &killed, COMMIT_TIMEOUT)?;
     nemesis.heal(cluster);
     Ok(())
 }
@@ -430,7 +490,12 @@ fn options(config: &SimulationConfig) -> traffic::Options {
 
 /// Waits until a healthy node applies a new client command, and returns the elapsed time. Commands that are already in
 /// a log don't count.
-fn wait_for_commit(cluster: &mut SimCluster, nemesis: &mut Nemesis, faulty: &[usize]) -> Result<Duration, String> {
+fn wait_for_commit(
+    cluster: &mut SimCluster,
+    nemesis: &mut Nemesis,
+    faulty: &[usize],
+    timeout: Duration,
+) -> Result<Duration, String> {
     let (started_at, before) = (cluster.now(), cluster.last_index());
     loop {
         nemesis.record_majority_restored(cluster);
@@ -439,11 +504,11 @@ fn wait_for_commit(cluster: &mut SimCluster, nemesis: &mut Nemesis, faulty: &[us
         if cluster.has_applied_command(before, faulty) {
             return Ok(elapsed);
         }
-        if elapsed > COMMIT_TIMEOUT {
+        if elapsed > timeout {
             let faulty: Vec<String> = faulty.iter().map(|at| cluster.name(*at)).collect();
             return Err(format!(
                 "A3: a healthy majority (all nodes except {faulty:?}) applied no command after index {before} within \
-                 {COMMIT_TIMEOUT:?}: {}",
+                 {timeout:?}: {}",
                 cluster.describe_nodes()
             ));
         }

@@ -6,6 +6,7 @@
 //! quorum: it wipes at most one voter at a time, and removes no other voter until the wiped voter has been removed.
 
 mod calls;
+mod repair;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -237,8 +238,8 @@ impl Operator {
             7..9 if is_in_desired_state && self.may_wipe(cluster, node) => {
                 self.increment_if(LOST_DISKS, true);
                 cluster.wipe(node);
-                // Sometimes restart the node right away. If it was a voter, it can't join until its old id has been
-                // removed.
+                // Sometimes restart the node right away. If it was a voter, the automatic repair then races with the
+                // removal of its old id.
                 if cluster.random_ratio(1, 3) {
                     cluster.start_spare(node);
                 }

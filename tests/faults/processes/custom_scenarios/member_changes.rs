@@ -7,9 +7,9 @@ use roster::wire::v1::{ListMembersRequest, Member, cluster_client::ClusterClient
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{expect_startup_failure, kill_nodes, print_detail, restart_nodes};
+use super::{kill_nodes, print_detail, restart_nodes};
 use crate::{
-    check::REMOVED_EXIT_TIMEOUT,
+    check::{REMOVED_EXIT_TIMEOUT, REPAIR_TIMEOUT},
     history::{Event, Fault},
     processes::{
         fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
@@ -75,20 +75,34 @@ pub(super) async fn remove_voter(test: &mut TestRun, node: usize, interruption: 
     make_spare(test, node)
 }
 
-/// Deletes a voter's data, and brings the node back under the same name.
+/// Deletes a voter's data, restarts the node, and checks that it votes again without an operator (M7).
 pub(super) async fn replace_disk(test: &mut TestRun, node: usize) -> io::Result<()> {
     let name = test.cluster.servers[node].name.clone();
     let id = test.view.nodes[&name];
     test.update_view(|view| view.nodes.retain(|other, _| *other != name));
     let fault = kill_nodes(test, "wipe", &[node]).await;
     make_spare(test, node)?;
-    let data = test.cluster.servers[node].disk.data_dir();
-    let reason = "started with --join while its name belonged to a voter";
-    expect_startup_failure(test, node, &data, &["is already a voter"], reason).await?;
-    test.cluster.kill(&[node]);
-    remove_member(test, node, id, Interruption::None).await?;
+    test.cluster.spares.remove(&node);
+    test.cluster.start(node)?;
+    let started_at = Instant::now();
+    let is_successor = |it: &Member| it.name == name && it.member_id.cast_unsigned() != id && it.role() == Role::Voter;
+    let members = wait_for_members(test, "the wiped node votes", |members| members.iter().any(is_successor)).await?;
+    let voters: BTreeSet<u64> = members.iter().map(|it| it.member_id.cast_unsigned()).collect();
+    let summary = format!(
+        "{name} votes again after {:.1?}; members: {voters:?}",
+        started_at.elapsed()
+    );
+    print_detail(&summary);
+    if started_at.elapsed() > REPAIR_TIMEOUT || voters.len() != test.cluster.all_nodes().len() {
+        test.results.add_violation("M7", summary);
+    }
+    test.update_view(|view| {
+        view.nodes
+            .extend(members.iter().map(|it| (it.name.clone(), it.member_id.cast_unsigned())));
+        view.voters = vec![voters];
+    });
     test.end_fault(fault);
-    add_voters(test, &[node], Interruption::None).await
+    Ok(())
 }
 
 /// Kills nodes, restarts them with new peer addresses, and waits until the configuration has those addresses.

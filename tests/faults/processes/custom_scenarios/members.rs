@@ -11,10 +11,10 @@ use super::{
 };
 use crate::processes::test_run::TestRun;
 
-/// Replaces the disk of a follower and then of the leader. The two new nodes must then form a quorum on their own.
+/// Replaces the disk of each voter in turn. Two of the new nodes must then form a quorum on their own.
 pub(crate) async fn replace_disks(test: &mut TestRun) -> io::Result<()> {
     let (leader, follower, other) = leader_and_followers(test).await;
-    for node in [follower, leader] {
+    for node in [follower, leader, other] {
         replace_disk(test, node).await?;
         test.wait(FAULT_INTERVAL).await;
     }

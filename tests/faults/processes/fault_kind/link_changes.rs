@@ -124,7 +124,7 @@ fn client_links(nodes: &[usize], clients: u32) -> impl Iterator<Item = (LinkEnd,
         .flat_map(move |&node| (0..clients).map(move |client| (LinkEnd::Node(node), LinkEnd::Client(client))))
 }
 
-fn peer_links(size: usize) -> impl Iterator<Item = (LinkEnd, LinkEnd)> {
+pub(crate) fn peer_links(size: usize) -> impl Iterator<Item = (LinkEnd, LinkEnd)> {
     (0..size).flat_map(move |a| {
         (0..size)
             .filter(move |b| *b != a)

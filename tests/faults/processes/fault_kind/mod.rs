@@ -11,7 +11,7 @@ use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use link_changes::LinkChange;
+pub(crate) use link_changes::{LinkChange, peer_links};
 
 use super::{
     network::Mode,
