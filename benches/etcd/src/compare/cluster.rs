@@ -24,6 +24,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time to wait for a killed process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Runs a program under the same process id, adds 700 ms to its syncs, and doesn't stop it for other system calls.
+const SLOW_SYNCS: &str =
+    "strace -D -f --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter=700000";
 
 /// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +74,19 @@ impl Cluster {
         dir: PathBuf,
         options: &[&str],
     ) -> Result<Self, Error> {
+        Self::launch(system, vec![binary.display().to_string()], dir, options).await
+    }
+
+    /// Like [`Self::start`], but delays each sync. It uses strace, because etcd doesn't call the C library.
+    pub(super) async fn start_with_slow_syncs(system: System, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
+        let program = SLOW_SYNCS
+            .split(' ')
+            .map(str::to_owned)
+            .chain([binary.display().to_string()]);
+        Self::launch(system, program.collect(), dir, &[]).await
+    }
+
+    async fn launch(system: System, program: Vec<String>, dir: PathBuf, options: &[&str]) -> Result<Self, Error> {
         fs::create_dir_all(&dir).context(dir.display())?;
         let addresses = free_addresses(2 * NODE_COUNT)?;
         let addresses = (0..NODE_COUNT).map(|index| Addresses::direct(addresses[index], addresses[NODE_COUNT + index]));
@@ -81,7 +97,7 @@ impl Cluster {
             nodes: Vec::new(),
         };
         for member in &members {
-            let mut command = vec![binary.display().to_string()];
+            let mut command = program.clone();
             command.extend(match system {
                 System::Roster => member.arguments(),
                 System::Etcd => etcd_arguments(member, &members),

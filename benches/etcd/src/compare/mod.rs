@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
     cluster::{Cluster, System},
-    workloads::{Baseline, KEYS_OPTION, WORKLOADS, WorkloadSpec},
+    workloads::{Baseline, KEYS_OPTION, SLOW_DISKS_ID, WORKLOADS, WorkloadSpec},
 };
 use crate::error::{Error, ResultExt as _};
 
@@ -121,7 +121,10 @@ impl CompareArgs {
             System::Roster => &self.roster,
             System::Etcd => &self.etcd,
         };
-        let mut cluster = Cluster::start(system, binary, dir.clone()).await?;
+        let mut cluster = match id {
+            SLOW_DISKS_ID => Cluster::start_with_slow_syncs(system, binary, dir.clone()).await?,
+            _ => Cluster::start(system, binary, dir.clone()).await?,
+        };
         let mut result = self.run_load_generator(system, &cluster, arguments).await?;
         result["disk_bytes"] = cluster.disk_bytes().into();
         if arguments.first() == Some(&"memory") {

@@ -97,6 +97,9 @@ const AT_MOST_ONE_SIXTH: Target = Target::MaxRatio(0.167);
 /// The option that makes a workload use plain keys. Such a workload uses the same etcd client for both Roster and etcd.
 pub(super) const KEYS_OPTION: &str = "--keys";
 
+/// The id of the workload whose nodes have slow disks.
+pub(super) const SLOW_DISKS_ID: &str = "failover-slow-disks";
+
 const KEY_METRICS: &[Metric] = &[rate(Target::None), p99(Target::None), cpu(Target::None)];
 
 /// Describes a workload on plain keys. `$callers` is appended to the arguments, so the last argument must be the option
@@ -317,6 +320,18 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
             metric("write", Unit::Micros, "/write_gap_median_us", Target::MaxRatio(0.5)),
             metric("renewal", Unit::Micros, "/renewal_gap_median_us", Target::MaxRatio(0.5)),
         ],
+    },
+    WorkloadSpec {
+        id: SLOW_DISKS_ID,
+        description: "longest gap when the leader is killed and all syncs take 700 ms, median of 5 kills",
+        arguments: &["failover", "--rounds", "5", "--timeout", "5s"],
+        baseline: Baseline::Etcd,
+        metrics: &[metric(
+            "write",
+            Unit::Micros,
+            "/write_gap_median_us",
+            Target::MaxRatio(1.0),
+        )],
     },
     WorkloadSpec {
         id: "expiry-1000",

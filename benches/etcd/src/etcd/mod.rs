@@ -15,6 +15,8 @@ mod keys;
 mod plain_keys;
 mod watch;
 
+use std::time::Duration;
+
 use clap::Args;
 use futures_util::{StreamExt as _, stream};
 use roster_bench::{Console, Session, Workload, measure::Report};
@@ -35,6 +37,9 @@ pub(crate) struct EtcdArgs {
     /// Use this operation to write keys without a lease, and read single keys instead of prefixes
     #[arg(long, global = true, value_enum, value_name = "WRITE")]
     keys: Option<KeyWrite>,
+    /// Timeout of each call
+    #[arg(long, global = true, value_name = "DURATION", value_parser = roster_api::time::parse_duration)]
+    timeout: Option<Duration>,
 }
 
 impl EtcdArgs {
@@ -49,7 +54,7 @@ impl EtcdArgs {
         }
         let session = Session {
             backend: backend::Etcd::new(endpoints, self.keys.map(PlainKeyWriter::new)).await?,
-            timeout: None,
+            timeout: self.timeout,
             console: &mut JsonConsole,
             interrupts: interrupts.boxed(),
         };
