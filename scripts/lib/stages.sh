@@ -45,7 +45,7 @@ stage_lints() { scripts/check --lints; }
 define_stage rust default 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python default 1 "the data and interfaces of earlier releases, and the test tools"
+define_stage python default 3 "earlier releases, slow and lost disks, and the test tools"
 stage_python() { run_pytest -m 'not full' tests; }
 
 define_stage readme default 1 "the README's examples"
@@ -106,6 +106,9 @@ stage_demos() { scripts/demo && scripts/demo-clients; }
 
 define_stage upgrade full 2 "upgrades from earlier releases, and a rollback"
 stage_upgrade() { run_pytest -m full tests/releases; }
+
+define_stage resilience full 5 "slow disks and links with their time limits, and repairs that must not happen"
+stage_resilience() { run_pytest -m full tests/resilience; }
 
 define_stage scenarios full 10 "19 fault scenarios, with their time limits"
 stage_scenarios() {

@@ -122,6 +122,7 @@ class Server(Process):
         self.peer_port = free_port()
         self.advertised_port = free_port() if cluster.proxied else self.peer_port
         self.flags: dict = {}  # overrides for every start; see `command`
+        self.env: dict = {}  # additional environment variables
         self.node: NodeClient | None = None
 
     @property
@@ -164,7 +165,7 @@ class Server(Process):
 
     def start(self, **overrides) -> "Server":
         """Starts the node, and creates a client for it."""
-        self.spawn(self.command(**overrides), child_env(ROSTER_LOG=self.cluster.log_level))
+        self.spawn(self.command(**overrides), child_env(ROSTER_LOG=self.cluster.log_level, **self.env))
         self.connect()
         return self
 

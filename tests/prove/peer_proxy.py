@@ -90,6 +90,9 @@ class PeerProxy:
         self._cut_links: set = set()  # (sender, receiver) pairs
         self._delayed_markers: dict = {}  # (sender, receiver) -> bytes
         self.replacements: dict = {}  # sender -> (old, new): bytes to replace, of equal length
+        self.round_trip_s = 0.0  # may only grow while there is traffic, or bytes would overtake each other
+        self.bytes_per_s: dict = {}  # receiver -> the rate at which each connection to it is read
+        self.closed_connections: list = []  # the dialer and the target of each connection that reached a node
         self._connections: list = []
         self._changed: asyncio.Condition | None = None
         self._servers: list = []
@@ -208,6 +211,7 @@ class PeerProxy:
             try:
                 await asyncio.wait(sending, return_when=asyncio.FIRST_COMPLETED)
             finally:
+                self.closed_connections.append(outbound)
                 for task in receiving + sending:
                     task.cancel()
                 await asyncio.gather(*receiving, *sending, return_exceptions=True)
@@ -224,15 +228,27 @@ class PeerProxy:
     async def _receive(self, connection: Connection, link: tuple, reader) -> None:
         """Buffers incoming bytes. Keeps reading while the link is cut, so that checks can inspect the delayed bytes."""
         buffer = connection.buffers[link]
+
+        def arrive(data: bytes) -> None:
+            buffer.delayed_bytes += data
+            buffer.eof = not data
+            buffer.changed.set()
+
+        def transmit(data: bytes) -> None:
+            if self.round_trip_s:
+                self._loop.call_later(self.round_trip_s / 2, arrive, data)
+            else:
+                arrive(data)
+
         try:
             while data := await reader.read(CHUNK_BYTES):
                 replacement = self.replacements.get(link[0])
-                buffer.delayed_bytes += data.replace(*replacement) if replacement else data
-                buffer.changed.set()
+                transmit(data.replace(*replacement) if replacement else data)
+                if rate := self.bytes_per_s.get(link[1]):
+                    await asyncio.sleep(len(data) / rate)
         except OSError:
             pass
-        buffer.eof = True
-        buffer.changed.set()
+        transmit(b"")
 
     async def _send(self, connection: Connection, link: tuple, writer) -> None:
         buffer = connection.buffers[link]

@@ -1,0 +1,34 @@
+"""Clusters of real processes whose disks and links can be slowed down."""
+
+import os
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from prove.runner import REPO_ROOT, Harness
+from prove.stubs import generate_stubs, pb
+
+
+@pytest.fixture(scope="session")
+def slow_sync_library(tmp_path_factory):
+    library = tmp_path_factory.mktemp("slow-sync") / "slow_sync.so"
+    subprocess.run(["cc", "-shared", "-fPIC", REPO_ROOT / "tests/harness/slow_sync.c", "-o", library], check=True)
+    return library
+
+
+@pytest.fixture
+def new_cluster(tmp_path, slow_sync_library):
+    """Returns a function that starts a cluster. As in the manual, both lists of each node name all initial nodes."""
+    if not pb.files:
+        generate_stubs(REPO_ROOT / "proto", tmp_path / "stubs")
+    with closing(Harness(os.environ["ROSTER_BIN"], tmp_path, seed=1)) as harness:
+
+        def start(flags=(), **options):
+            cluster = harness.new_cluster("cluster", **options)
+            for server in cluster:
+                server.flags.update(flags, join=",".join(other.peer_address for other in cluster))
+                server.env = {"LD_PRELOAD": str(slow_sync_library), "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
+            return cluster.start()
+
+        yield start
