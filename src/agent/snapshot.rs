@@ -7,7 +7,6 @@ use std::{
 };
 
 use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
-use roster_api::time::duration_from_proto;
 use roster_client::Step;
 use tokio::time::Instant;
 
@@ -50,7 +49,7 @@ pub struct Snapshot {
     /// An upper bound on the most recent revision at which any service became empty.
     emptied_at: Revision,
     /// The last time at which the snapshot is known to have been current.
-    current_at: Option<Instant>,
+    pub(super) current_at: Option<Instant>,
     /// A counter that is incremented whenever the view changes. Unlike the revision, it keeps increasing when the agent
     /// switches to a different cluster.
     pub(super) sequence: u64,
@@ -279,11 +278,6 @@ impl Snapshot {
             self.cluster_id.clone_from(&position.cluster_id);
             self.revision = Revision::from_i64(position.revision);
         }
-        let age = message
-            .header
-            .as_ref()
-            .and_then(|header| duration_from_proto(header.age?));
-        self.current_at = self.current_at.max(age.and_then(|age| Instant::now().checked_sub(age)));
     }
 }
 

@@ -10,7 +10,7 @@ use roster_api::time::duration_to_proto;
 use roster_client::{Client, WatchEvent, Watcher};
 use tokio::{
     sync::{broadcast, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -23,6 +23,8 @@ use crate::{mount::Mounts, throttle::Throttle, wire::v1};
 /// the view only learns of it from a progress message. Writes wait for the view to catch up, so the interval is as
 /// short as the API allows.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between the round trips that measure the age of the view.
+const AGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The watch fails over to another node if the current node has sent nothing, or has had no contact with a quorum, for
 /// this long.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,7 +111,6 @@ impl View {
     }
 
     async fn follow(&self) -> Result<Infallible, roster_client::Error> {
-        let target = self.read_header().await?;
         let request = v1::WatchRequest {
             selector: Some(v1::Selector {
                 all_namespaces: true,
@@ -120,7 +121,7 @@ impl View {
             progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
             max_age: Some(duration_to_proto(FAILOVER_TIMEOUT)),
         };
-        let watcher = Watcher::new(self.client.clone(), request);
+        let watcher = Watcher::new(self.client.clone(), request).with_age_interval(AGE_INTERVAL);
         let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
         let mut next = self
             .snapshot()
@@ -141,8 +142,10 @@ impl View {
                 WatchEvent::Interrupted(error) => self.warn_if_outdated(&error),
                 WatchEvent::Resumed(node) => tracing::info!(%node, "watch resumed"),
             }
-            let has_caught_up = next.cluster_id != target.cluster_id || next.revision.as_i64() >= target.revision;
-            if has_caught_up && watcher.position().is_some() {
+            // The age is only known once the watch has caught up with a linearizable read from the same cluster.
+            let now = Instant::now();
+            if let Some(age) = watcher.age() {
+                next.current_at = now.checked_sub(age);
                 self.publish(Arc::new(next.clone()));
             }
         }

@@ -683,6 +683,32 @@ async fn bearer_token_of_a_proxy_is_treated_as_anonymous() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn watcher_measures_its_age_within_its_grants() {
+    let secured = SecuredCluster::start(1).await;
+    let team = secured.client(&secured.create_token("team", &["--read=web", "--read=pay-*"]));
+    let mut by_prefix = watch_service_request("pay-eu");
+    by_prefix.selector.as_mut().unwrap().scope = Some(v1::selector::Scope::ServicePrefix("pay-".into()));
+    for (service, request) in [("web", watch_service_request("web")), ("pay-eu", by_prefix)] {
+        let mut watcher = Watcher::new(team.clone(), request).with_age_interval(Duration::ZERO);
+        watcher.next().await.unwrap();
+        eventually("a first age", async || watcher.age()).await;
+        secured.admin.register(register_request(service, "a")).await.unwrap();
+        let written_at = Instant::now();
+        let is_newer_than_write = |watcher: &Watcher| written_at.elapsed() > watcher.age().unwrap();
+        // Round trips continue, but the change stays unread.
+        eventually("the view to age", async || {
+            watcher.age().filter(|age| age.as_secs() >= 1)
+        })
+        .await;
+        assert!(!is_newer_than_write(&watcher));
+        while watcher.view().is_empty() {
+            watcher.next().await.unwrap();
+        }
+        eventually("a lower age", async || is_newer_than_write(&watcher).then_some(())).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn watcher_survives_replacing_its_token() {
     let secured = SecuredCluster::start(3).await;
     let file = secured.cluster.directory.path().join("token");

@@ -57,6 +57,13 @@ impl ClockInstant {
         }
     }
 
+    pub(crate) fn elapsed(self) -> Duration {
+        match self.0 {
+            ClockReading::Boot(reading) => since_boot().saturating_sub(reading),
+            ClockReading::Runtime(instant) => instant.elapsed(),
+        }
+    }
+
     /// Returns true if this instant has passed.
     #[must_use]
     pub fn has_passed(self) -> bool {

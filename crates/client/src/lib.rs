@@ -6,7 +6,8 @@
 //! * [`Registration`]: keeps one instance registered in the background. It renews the lease, re-registers if the lease
 //!   is lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
-//! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
+//! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances. It can also
+//!   measure the age of that view.
 //!
 //! Endpoints that start with `https://` use TLS. To trust your own CA, set [`Options::connector`] to the result of
 //! `Connector::with_ca`. If the cluster requires a [`Token`], set [`Options::token`].
@@ -16,6 +17,7 @@
 
 #![deny(missing_docs)]
 
+mod age;
 mod backup;
 mod client;
 mod clock;

@@ -14,6 +14,7 @@ use tonic::Streaming;
 
 use crate::{
     Client, ClockInstant, Endpoint, Error, ErrorKind, View,
+    age::AgeTracker,
     nodes::{Node, next_message},
     retry::Backoff,
 };
@@ -72,6 +73,7 @@ pub struct Watcher {
     keep_view: bool,
     idle_timeout: Option<Duration>,
     view: View,
+    age_tracker: Option<AgeTracker>,
     /// The messages received so far for an update that spans several messages. They are applied together.
     buffer: Vec<v1::WatchResponse>,
     /// A message that was received but not yet processed.
@@ -99,6 +101,7 @@ impl Watcher {
             keep_view: true,
             idle_timeout: None,
             view: View::default(),
+            age_tracker: None,
             buffer: Vec::new(),
             pending_message: None,
             stream: None,
@@ -121,6 +124,25 @@ impl Watcher {
     pub fn with_idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = Some(timeout);
         self
+    }
+
+    /// Enables [`Watcher::age`], at the cost of one small linearizable read per `interval`, which is at least 100 ms.
+    /// Call this before the first [`Watcher::next`].
+    #[must_use]
+    pub fn with_age_interval(mut self, interval: Duration) -> Self {
+        let selector = self.request.selector.clone().unwrap_or_default();
+        self.age_tracker = Some(AgeTracker::new(selector, interval));
+        self
+    }
+
+    /// Returns an upper bound on the age of the view: it includes every write that was acknowledged longer ago. Unlike
+    /// the age in a message's header, this covers the time that messages spend in transit or unread.
+    ///
+    /// Returns `None` without [`Watcher::with_age_interval`], and until the view has caught up with a first read from
+    /// its cluster. A healthy watch's age stays below that interval plus the progress interval and a round trip.
+    #[must_use]
+    pub fn age(&self) -> Option<Duration> {
+        self.age_tracker.as_ref()?.age(self.position()?)
     }
 
     /// Returns the selected instances as of the last complete update.
@@ -217,6 +239,9 @@ impl Watcher {
             .node
             .await_response(timeout, stub.watch(self.node.request(request)))
             .await?;
+        if let Some(tracker) = &mut self.age_tracker {
+            tracker.start(self.client.clone(), Arc::clone(&self.node));
+        }
         Ok(response.into_inner())
     }
 
@@ -257,6 +282,9 @@ impl Watcher {
             self.backoff = self.client.backoff(BACKOFF_MAX);
         }
         self.stream = None;
+        if let Some(tracker) = &mut self.age_tracker {
+            tracker.stop();
+        }
         self.buffer.clear();
         if error.is_permanent() {
             return Err(error);
