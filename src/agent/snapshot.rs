@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::path_index::PathIndex;
 use crate::{
-    model::{Instance, InstanceId, InstanceKey, Revision, Scope, Selector, ServiceKey},
+    model::{Instance, InstanceId, InstanceKey, LeaseId, Revision, Scope, Selector, ServiceKey},
     mount::{Mount, Mounts, PathRecords},
     wire::{
         instance::{instance_from_proto, key_from_proto},
@@ -59,6 +59,8 @@ pub struct Snapshot {
     /// sessions.
     pub(super) node_changes: OnceLock<Vec<PathChange>>,
     pub(super) paths: PathIndex,
+    /// The leases whose records changed when the cluster was last restored from a backup.
+    pub(super) rolled_back_leases: OrdSet<LeaseId>,
 }
 
 /// A change at one path, with the record that clients see at that path before and after the change.
@@ -209,6 +211,22 @@ impl Snapshot {
             }
         }
         changes
+    }
+
+    /// Returns the leases of the records that were added, changed or removed since `older`.
+    pub(super) fn changed_leases(&self, older: &Self) -> OrdSet<LeaseId> {
+        let mut leases = OrdSet::new();
+        for (one, other) in [(self, older), (older, self)] {
+            for record in one.instances() {
+                if other
+                    .instance(record.key())
+                    .is_none_or(|it| it.mod_revision != record.mod_revision)
+                {
+                    leases.extend(record.lease.map(|(lease_id, _)| lease_id));
+                }
+            }
+        }
+        leases
     }
 
     /// Applies the changes that lead to `revision`.

@@ -146,6 +146,9 @@ impl View {
             let now = Instant::now();
             if let Some(age) = watcher.age() {
                 next.current_at = now.checked_sub(age);
+                if let Some(old) = self.snapshot().ok().filter(|old| old.cluster_id != next.cluster_id) {
+                    next.rolled_back_leases = next.changed_leases(&old);
+                }
                 self.publish(Arc::new(next.clone()));
             }
         }

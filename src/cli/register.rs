@@ -213,7 +213,10 @@ impl RegistrationReporter {
             RegistrationState::Registered { response, .. } => {
                 // If the lease was lost and quickly replaced, we may have missed the intermediate states.
                 let is_new = matches!(&self.last_response, Some(previous) if !Arc::ptr_eq(previous, response));
-                if is_new && !self.is_lost && !self.is_retrying {
+                let cluster_id = |response: &v1::RegisterResponse| Some(response.header.as_ref()?.cluster_id.clone());
+                if is_new && self.last_response.as_deref().and_then(cluster_id) != cluster_id(response) {
+                    output.print_note("the cluster has been restored or replaced; registering again");
+                } else if is_new && !self.is_lost && !self.is_retrying {
                     output.print_note("the lease may have expired; registering again");
                 }
                 if is_new || self.is_lost || self.is_retrying {

@@ -10,9 +10,9 @@ use std::{
 
 use roster::wire::{
     Reason,
-    v1::{GrantLeaseRequest, SaveSnapshotRequest, cluster_client::ClusterClient},
+    v1::{GetRequest, GrantLeaseRequest, SaveSnapshotRequest, cluster_client::ClusterClient},
 };
-use roster_client::{Client, Options};
+use roster_client::{Client, Options, Registration};
 
 use crate::{
     harness::{in_process::eventually, processes::Cluster},
@@ -180,4 +180,30 @@ async fn leases_stay_valid_across_restores_and_are_not_reused() {
         keep_alive.wait_for_output(&header.unwrap_or_default().cluster_id);
     }
     assert!(lease_ids.is_sorted_by(|a, b| a < b), "{lease_ids:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn registration_publishes_its_record_after_a_restore() {
+    let mut cluster = Cluster::start(1).await;
+    let file = cluster.directory.path().join("backup");
+    let client = Client::new(cluster.endpoints().parse().unwrap(), Options::default());
+    let (registration, _) = Registration::start(client.clone(), new_instance("web", "a", 0), None)
+        .await
+        .unwrap();
+    let updated_record = async || {
+        let key = Some(registration.key().clone());
+        let response = client.get(GetRequest { key, read: None }).await.ok()?;
+        response.instance.filter(|instance| instance.version == "2")
+    };
+    run_roster(&cluster.endpoints(), &["snapshot", "save", path_str(&file)]).assert_success();
+    registration.update(|instance| instance.version = "2".into());
+    let before = eventually("the update", &updated_record).await;
+
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    fs::remove_dir_all(&node.data_dir).unwrap();
+    node.flags.push(format!("--restore={}", file.display()));
+    node.start();
+    let after = eventually("the update in the restored cluster", &updated_record).await;
+    assert_eq!(after.lease_id, before.lease_id);
 }

@@ -10,6 +10,9 @@
 //! any state   ──► Failed        the cluster rejected a request permanently
 //! ```
 //!
+//! A cluster that was restored from a backup still has the lease, but may have an older record. The record is therefore
+//! also registered again when a renewal returns another cluster id.
+//!
 //! A `Registration` uses the same incarnation number in all its requests. If two processes register the same instance,
 //! the one with the higher incarnation wins, and the other fails with `FENCED`.
 
@@ -29,7 +32,7 @@ use roster_api::{
     time::{duration_from_proto, duration_to_proto},
     v1::{self, register_request::Hold},
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
@@ -239,6 +242,8 @@ enum RenewalExit {
     Gone,
     /// The application has changed the record.
     RecordChanged,
+    /// The lease was renewed by a cluster that has been restored from a backup.
+    ClusterRestored,
 }
 
 struct RegistrationTask {
@@ -274,7 +279,7 @@ impl RegistrationTask {
                     self.state
                         .send_replace(RegistrationState::Registering { last_error: None });
                 }
-                RenewalExit::RecordChanged => {
+                RenewalExit::RecordChanged | RenewalExit::ClusterRestored => {
                     if let RegistrationState::Registered { valid_until, .. } = *self.state.borrow() {
                         lease_deadline = Some(valid_until);
                     }
@@ -365,17 +370,27 @@ impl RegistrationTask {
             publish_registered(valid_until(registration.sent_at, ttl));
             ttl / 3
         };
+        let cluster_id = response.header.as_ref().map(|header| header.cluster_id.clone());
+        let restored = Notify::new();
         let mut renewer = LeaseRenewer {
             client: self.client.clone(),
             lease_id: instance.lease_id,
-            cluster_id: response.header.as_ref().map(|header| header.cluster_id.clone()),
+            cluster_id: cluster_id.clone(),
             ttl,
             sent_at: registration.sent_at,
             renew_after,
             min_instances: 1,
         };
         let on_event = |event| match event {
-            KeepAliveEvent::Renewed { valid_until, .. } => publish_registered(valid_until),
+            KeepAliveEvent::Renewed { response, valid_until } => {
+                publish_registered(valid_until);
+                if response
+                    .header
+                    .is_some_and(|header| Some(header.cluster_id) != cluster_id)
+                {
+                    restored.notify_one();
+                }
+            }
             event => tracing::debug!(?event, "renewal failed, trying another node"),
         };
         // A lease whose renewal is overdue often still exists, because leases don't expire while the cluster has no
@@ -407,6 +422,7 @@ impl RegistrationTask {
         };
         tokio::select! {
             Ok(()) = self.record.changed() => Ok(RenewalExit::RecordChanged),
+            () = restored.notified() => Ok(RenewalExit::ClusterRestored),
             result = renew_until_gone => result,
         }
     }

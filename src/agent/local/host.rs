@@ -95,6 +95,9 @@ pub(in crate::agent) struct LocalService {
     /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. This
     /// is a counter and not a flag, so that a rewrite requested while a write is in flight isn't lost.
     pub(super) pending_rewrites: u64,
+    /// The cluster that has the service's record, or `None` if the service hasn't been compared with any yet.
+    #[serde(default)]
+    pub(super) cluster_id: Option<String>,
 }
 
 /// Starts the checks in `specs`. If `old` already runs an identical check, that check is reused and keeps its status.
@@ -126,6 +129,7 @@ impl LocalService {
             maintenance: old.and_then(|old| old.maintenance.clone()),
             incarnation,
             is_configured: old.is_some_and(|old| old.is_configured),
+            cluster_id: old.and_then(|old| old.cluster_id.clone()),
         }
     }
 
@@ -187,6 +191,24 @@ impl Host {
             id.clone()
         });
         Some(ids.collect())
+    }
+
+    /// Requests a rewrite of the records that were written to another cluster. Without it, a record from a backup would
+    /// look like an operator's edit, and be kept. Returns true if any service has changed.
+    pub(super) fn move_to_cluster(&mut self, cluster_id: &str) -> bool {
+        let mut has_changed = false;
+        for service in self.services.values_mut() {
+            let mut checks = service.checks.values().chain(self.checks.values());
+            // A rewrite before the first probe would take a healthy instance out of service.
+            if service.cluster_id.as_deref() == Some(cluster_id) || checks.any(Check::is_pending) {
+                continue;
+            }
+            if service.cluster_id.replace(cluster_id.into()).is_some() {
+                service.request_rewrite();
+            }
+            has_changed = true;
+        }
+        has_changed
     }
 
     /// Returns all checks, each with its service.

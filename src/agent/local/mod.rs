@@ -187,6 +187,7 @@ impl LocalState {
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
             let record = snapshot.instance(&key).map(Arc::as_ref);
             let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
+            service.cluster_id.get_or_insert_with(|| snapshot.cluster_id.clone());
             if record.is_none() {
                 // The record doesn't exist yet, so the first write builds it from the definition anyway. Clear the
                 // pending rewrite now, because clearing it after that write would require saving the state to disk

@@ -82,6 +82,7 @@ impl LocalState {
     async fn reconcile_periodically(&self) -> Infallible {
         let warnings = &Throttle::new(WARNING_INTERVAL);
         loop {
+            self.move_to_current_cluster().await;
             let outdated = self.filter_map_services(|snapshot, name, host, service, key| {
                 host.plan(service, key, snapshot.instance(key).map(Arc::as_ref))?;
                 Some((name.to_owned(), service.definition.id.clone()))
@@ -98,6 +99,18 @@ impl LocalState {
                 .for_each_concurrent(WRITE_CONCURRENCY, update)
                 .await;
             sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    async fn move_to_current_cluster(&self) {
+        let snapshot = self.backend.view.wait_until_loaded().await;
+        let mut has_changed = false;
+        for host in self.hosts.lock().values_mut() {
+            has_changed |= host.move_to_cluster(&snapshot.cluster_id);
+        }
+        if has_changed {
+            // `save` logs its own errors. After a failure, a restart only repeats the rewrites.
+            let _ = self.save().await;
         }
     }
 

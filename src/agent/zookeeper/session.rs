@@ -155,6 +155,17 @@ impl Session {
     pub(super) async fn keep_alive(&self, backend: &Backend) -> io::Error {
         loop {
             self.activity.notified().await;
+            // Only the client can create its ephemeral nodes again, and it only does so in a new session.
+            if backend
+                .view
+                .snapshot()
+                .is_ok_and(|view| view.rolled_back_leases.contains(&self.lease_id))
+            {
+                return match backend.revoke(self.lease_id).await {
+                    Ok(()) => io::Error::other("a restore has changed the session's nodes"),
+                    Err(error) => io::Error::other(error),
+                };
+            }
             let deadline = Instant::now() + self.timeout / 3;
             loop {
                 match backend.renew(self.lease_id, self.timeout / 6).await {
