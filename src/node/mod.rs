@@ -112,6 +112,7 @@ struct Inner {
     check_in_requested: Notify,
     role: OnceLock<Option<MemberRole>>,
     started_at: Duration,
+    started_with_data: bool,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -144,6 +145,7 @@ impl Node {
             check_in_requested: Notify::new(),
             role: OnceLock::new(),
             started_at: parts.clock.now(),
+            started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.revision().0 > 0,
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             parts,
@@ -243,6 +245,12 @@ impl Node {
 
     fn now(&self) -> Duration {
         self.0.parts.clock.now()
+    }
+
+    /// Returns false until the node has loaded the registry, from the leader or from its own disk. Before that, its
+    /// state isn't merely stale: it is empty, or only the beginning of the log.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.age().is_some() || (self.0.started_with_data && self.raft().has_applied_own_join())
     }
 
     /// Returns the local state, which may be stale.

@@ -64,6 +64,17 @@ impl Raft {
         self.shared.acknowledgements.is_log_intact(id, last)
     }
 
+    /// Returns true if this node has applied a configuration that lists it. Its state then includes every write from
+    /// before it joined.
+    pub(crate) fn has_applied_own_join(&self) -> bool {
+        let applied = self.shared.hub.view().applied;
+        self.shared.metrics(|metrics| {
+            let committed = &metrics.committed_membership_config;
+            let is_applied = committed.log_id().is_some_and(|log_id| log_id.index() <= applied.0);
+            is_applied && committed.membership().get_node(&metrics.id).is_some()
+        })
+    }
+
     /// Returns true if this node knows that the removal of a member has been committed. A removal is permanent, because
     /// ids are never reused.
     pub fn is_removed(&self, id: NodeId) -> bool {

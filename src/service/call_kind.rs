@@ -37,6 +37,17 @@ impl CallKind {
         matches!(self, Self::Read | Self::Status)
     }
 
+    /// Returns true if a call of this kind to `path` may be answered from the node's copy of the registry. Calls that
+    /// describe the node itself don't count, because operators need them to find out why it has no data.
+    pub(super) fn reads_registry(self, path: &str) -> bool {
+        let method = path.rsplit('/').next().unwrap_or_default();
+        self == Self::Read
+            || matches!(
+                method,
+                "Txn" | "GetSettings" | "GetAuthStatus" | "ListTokens" | "MemberList"
+            )
+    }
+
     pub(super) fn is_write(self) -> bool {
         matches!(self, Self::Registration | Self::Change)
     }

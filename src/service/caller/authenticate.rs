@@ -103,8 +103,8 @@ impl Caller {
         node.hub().view().state.access().is_disabled() && !node.peers().uses_tls()
     }
 
-    /// Catches up with the leader if this node's access rules may be too stale for the call, and then identifies the
-    /// caller again. Fails if the node can't catch up.
+    /// Catches up with the leader if this node's access rules may be too stale for the call, or if the call would read
+    /// a registry that was never loaded. Then identifies the caller again. Fails if the node can't catch up.
     pub(in crate::service) async fn catch_up(
         self,
         kind: CallKind,
@@ -113,6 +113,7 @@ impl Caller {
     ) -> Result<Self, NodeError> {
         let node = &self.0.node;
         let must_catch_up = match self.0.identity {
+            _ if !node.is_loaded() && kind.reads_registry(head.uri.path()) => true,
             Identity::Trusted => false,
             Identity::UnknownToken => true,
             Identity::Anonymous(_) | Identity::Token(_) => kind.is_write() && !self.has_recent_rules(),
