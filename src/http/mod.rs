@@ -98,6 +98,10 @@ impl ClientPort {
         }
     }
 
+    pub(crate) fn api(&self) -> &Api {
+        &self.api
+    }
+
     /// Returns a clone of this service that handles the requests received on `connection`.
     #[must_use]
     pub fn for_connection(&self, connection: Arc<Connection>) -> Self {

@@ -169,7 +169,12 @@ async fn serve_client(
 ) {
     let pacing = PacedInput::new(Arc::clone(client));
     match stop.run_until_cancelled(connection.finish_handshake(pacing)).await {
-        Some(Ok(Handshake::Complete)) => serve_api(connection, Arc::clone(client), service, stop).await,
+        Some(Ok(Handshake::Complete)) => {
+            if let Some(delay) = service.api().connection_delay(connection.address) {
+                tokio::time::sleep(delay).await;
+            }
+            serve_api(connection, Arc::clone(client), service, stop).await;
+        }
         Some(Ok(Handshake::TlsRequired)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
             let executor = SlicedExecutor(Arc::clone(client));
@@ -241,7 +246,7 @@ where
     });
     let result = tokio::select! {
         result = serve => result,
-        () = stop.cancelled() => {
+        _ = stop.run_until_cancelled(client.close_requested()) => {
             connection.as_mut().graceful_shutdown();
             tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
         }

@@ -6,6 +6,7 @@
 
 use std::{
     convert::Infallible,
+    net::IpAddr,
     sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
@@ -41,7 +42,7 @@ use super::{
     shares::Share,
     status, stream_body,
     stream_limits::{reserve_event_stream, reserve_public_stream, reserve_stream},
-    xds::XdsService,
+    xds::{Failover, XdsService},
 };
 use crate::{
     fair_queue::for_client,
@@ -110,6 +111,7 @@ struct Shared {
     router: Router,
     health: HealthReporter,
     requests: Arc<RequestMetrics>,
+    xds_failover: Arc<Failover>,
 }
 
 struct Services {
@@ -174,6 +176,7 @@ impl Default for Api {
                 router: routes.into_axum_router(),
                 health,
                 requests: Arc::default(),
+                xds_failover: Arc::default(),
             }),
             connection: Connection::new(Origin::UNKNOWN_CLIENT),
             authorization: None,
@@ -185,6 +188,7 @@ impl Api {
     /// Starts serving API calls with `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
         let (etcd_kv, etcd_others) = etcd::services();
+        let failover = Arc::clone(&self.shared.xds_failover);
         self.shared.services.get_or_init(|| Services {
             cluster_id: node.cluster_id().to_string(),
             registry: RegistryServer::new(RegistryService)
@@ -193,7 +197,7 @@ impl Api {
             leases: LeasesServer::new(LeasesService)
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
-            xds: XdsServer::new(XdsService).max_decoding_message_size(MESSAGE_MAX_BYTES),
+            xds: XdsServer::new(XdsService { failover }).max_decoding_message_size(MESSAGE_MAX_BYTES),
             etcd_kv,
             etcd_others,
             auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
@@ -222,6 +226,12 @@ impl Api {
 
     pub(crate) fn connection(&self) -> &Arc<Connection> {
         &self.connection
+    }
+
+    /// Returns the time to wait before serving a new connection, if an xDS client at `address` should use another node.
+    pub(crate) fn connection_delay(&self, address: IpAddr) -> Option<Duration> {
+        let age = self.shared.services.get().and_then(|services| services.node.age());
+        self.shared.xds_failover.connection_delay(address, age)
     }
 
     /// Reserves an event stream for the HTTP request's token. The stream counts towards that token's share of `limit`.
@@ -272,10 +282,13 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
         let call = self.shared.requests.start(request.uri().path());
-        let api = self.clone();
-        let response = api
-            .serve(request)
-            .map(|result| Ok(result.unwrap_or_else(Status::into_http)));
+        let xds_api = (split_path(request.uri().path()).0 == XDS_SERVICE).then(|| self.clone());
+        let response = self.clone().serve(request).map(|result| {
+            if let (Some(api), Err(status)) = (xds_api, &result) {
+                api.shared.xds_failover.on_error(&api.connection, status);
+            }
+            Ok(result.unwrap_or_else(Status::into_http))
+        });
         Box::pin(call.measure(response).instrument(span))
     }
 }

@@ -103,6 +103,7 @@ pub struct Connection {
     pub(super) unsent_headers: Mutex<UnsentHeaders>,
     pub(super) unread_input: Mutex<UnreadInput>,
     eviction: CancellationToken,
+    close_request: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -133,6 +134,7 @@ impl Connection {
             unread_input: Mutex::default(),
             unsent_headers: Mutex::default(),
             eviction: CancellationToken::new(),
+            close_request: CancellationToken::new(),
         });
         if let Origin::Client(_) = origin {
             let mut connections = CONNECTIONS.lock();
@@ -188,6 +190,15 @@ impl Connection {
     /// Waits until the connection is evicted. See [`evicted_connections`] for the possible reasons.
     pub async fn evicted(&self) {
         self.eviction.cancelled().await;
+    }
+
+    /// Asks the listener to close the connection gracefully.
+    pub(super) fn request_close(&self) {
+        self.close_request.cancel();
+    }
+
+    pub(crate) async fn close_requested(&self) {
+        self.close_request.cancelled().await;
     }
 
     /// Returns the time slice for the next poll of one of this connection's tasks.

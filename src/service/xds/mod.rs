@@ -4,21 +4,24 @@
 //! a request or a change arrives, the session rebuilds the affected resources from the current state, and the stream
 //! sends those that differ from what the client has. A busy node therefore skips intermediate states.
 //!
-//! Without a quorum, a stream keeps serving the last known state. `docs/xds.md` is the guide for users.
+//! Without a quorum, a stream serves the last known state until [`failover`] ends it. `docs/xds.md` is the guide for
+//! users.
 
 mod endpoints;
+mod failover;
 mod resources;
 mod session;
 mod target;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, future, iter, time::Duration};
+use std::{collections::BTreeSet, future, iter, sync::Arc, time::Duration};
 
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
+pub(super) use self::failover::Failover;
 use self::session::{ChangedServices, Session};
 use super::{
     call::RpcResult,
@@ -51,7 +54,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 /// The queue of jobs that build xDS resources, shared by all streams.
 static BUILD_QUEUE: SerialQueue = SerialQueue::new();
 
-pub(super) struct XdsService;
+pub(super) struct XdsService {
+    pub(super) failover: Arc<Failover>,
+}
 
 #[tonic::async_trait]
 impl AggregatedDiscoveryService for XdsService {
@@ -63,14 +68,18 @@ impl AggregatedDiscoveryService for XdsService {
     ) -> RpcResult<Self::StreamAggregatedResourcesStream> {
         let caller = Caller::of(&requests);
         let node = caller.authorize_any(Role::Read)?.clone();
+        let failover = Arc::clone(&self.failover);
         Ok(respond(
             caller.clone(),
             spawn_stream(caller.clone(), 1, |tx| async move {
                 let stop = node.stopping();
-                let result = stop
-                    .run_until_cancelled(serve(&node, &caller, requests.into_inner(), &tx))
-                    .await;
-                result.unwrap_or_else(|| Err(read_error(NodeError::ShuttingDown)))
+                let result = tokio::select! {
+                    biased;
+                    () = stop.cancelled() => return Err(read_error(NodeError::ShuttingDown)),
+                    status = failover::wait_until_stale(&node) => Err(status),
+                    result = serve(&node, &caller, requests.into_inner(), &tx) => result,
+                };
+                result.inspect_err(|status| failover.on_error(caller.connection(), status))
             }),
         ))
     }
