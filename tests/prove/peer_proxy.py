@@ -269,6 +269,7 @@ class PeerProxy:
         """Closes all listeners and connections, and stops the background thread."""
 
         async def shut_down():
+            self._delayed_markers = {}
             await self._set_cut_links(set())
             for server in self._servers:
                 server.close()

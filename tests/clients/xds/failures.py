@@ -7,14 +7,14 @@ import signal
 import time
 from contextlib import closing
 
-from prove.checks import CheckSkipped, assert_equal, check, require
-from prove.cluster import Cluster, Server, free_port
+from prove.checks import assert_equal, check, require
 
-from ..mesh import TIMEOUT_S, Mesh, can_replace_hosts_file
+from ..mesh import TIMEOUT_S, Mesh
 from .support import (
     add_instance,
     assert_no_failures,
     new_mesh,
+    new_mesh_with_dns_name,
     shared_greeters,
     start_callers,
     update,
@@ -42,31 +42,6 @@ def drain_and_stop_fail_no_call(harness):
         wait_for_greeters(callers, "c")
         assert_no_failures(callers)
         return f"two of three greeters drained and stopped; 0 of {sum(len(c.calls()) for c in callers)} calls failed"
-
-
-class ServerWithOwnHost(Server):
-    """A node with its own IP address. Nodes behind one DNS name need that, because they share a port number."""
-
-    def __init__(self, cluster: Cluster, name: str, host: str, port: int):
-        super().__init__(cluster, name)
-        self.host, self.client_port = host, port
-
-    @property
-    def client_address(self) -> str:
-        return f"{self.host}:{self.client_port}"
-
-
-def new_mesh_with_dns_name(harness) -> Mesh:
-    """Starts a cluster, and returns a mesh whose clients resolve `roster.internal` to all of its nodes."""
-    cluster, port = harness.new_cluster("dns-name"), free_port()
-    for number, name in enumerate(list(cluster.servers), start=1):
-        cluster.servers[name] = ServerWithOwnHost(cluster, name, f"127.0.21.{number}", port)
-    cluster.initial_cluster = ",".join(f"{server.name}=127.0.0.1:{server.peer_port}" for server in cluster)
-    hosts_file = cluster.root / "hosts"
-    hosts_file.write_text("".join(f"{server.host} roster.internal\n" for server in cluster))
-    if not can_replace_hosts_file(hosts_file):
-        raise CheckSkipped("needs permission to create a mount namespace with unshare")
-    return Mesh(harness, cluster.start(), f"roster.internal:{port}", hosts_file)
 
 
 @check("node-and-server-killed")

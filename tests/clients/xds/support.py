@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from prove.checks import assert_equal
+from prove.checks import CheckSkipped, assert_equal
 from prove.client import new_instance, register
+from prove.cluster import Server, free_port
 from prove.stubs import pb
 
-from ..mesh import Caller, Greeter, Mesh
+from ..mesh import Caller, Greeter, Mesh, can_replace_hosts_file
 from ..support import request
 
 CLIENT_PROBLEM_LOG = {
@@ -19,6 +20,31 @@ def new_mesh(harness) -> Mesh:
     """Returns a mesh whose clients use a follower of the shared cluster."""
     cluster = harness.healthy_cluster()
     return Mesh(harness, cluster, cluster.follower().client_address)
+
+
+class ServerWithOwnHost(Server):
+    """A node with its own IP address. Nodes behind one DNS name need that, because they share a port number."""
+
+    def __init__(self, replaced: Server, host: str, port: int):
+        super().__init__(replaced.cluster, replaced.name)
+        self.peer_port, self.advertised_port = replaced.peer_port, replaced.advertised_port
+        self.host, self.client_port = host, port
+
+    @property
+    def client_address(self) -> str:
+        return f"{self.host}:{self.client_port}"
+
+
+def new_mesh_with_dns_name(harness, **options) -> Mesh:
+    """Starts a cluster, and returns a mesh whose clients resolve `roster.internal` to all of its nodes."""
+    cluster, port = harness.new_cluster("dns-name", **options), free_port()
+    for number, name in enumerate(list(cluster.servers), start=1):
+        cluster.servers[name] = ServerWithOwnHost(cluster[name], f"127.0.21.{number}", port)
+    hosts_file = cluster.root / "hosts"
+    hosts_file.write_text("".join(f"{server.host} roster.internal\n" for server in cluster))
+    if not can_replace_hosts_file(hosts_file):
+        raise CheckSkipped("needs permission to create a mount namespace with unshare")
+    return Mesh(harness, cluster.start(), f"roster.internal:{port}", hosts_file)
 
 
 def shared_greeters(harness) -> list[Greeter]:
