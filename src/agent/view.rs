@@ -25,11 +25,13 @@ use crate::{mount::Mounts, throttle::Throttle, wire::v1};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between the round trips that measure the age of the view.
 const AGE_INTERVAL: Duration = Duration::from_millis(500);
-/// The watch fails over to another node if the current node has sent nothing, or has had no contact with a quorum, for
-/// this long.
+/// The watch fails over to another node if the current node has sent nothing for this long.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The watch also fails over if the node's state is older than this. With slow disks and links, a healthy node's age
+/// can reach 4 s.
+const NODE_MAX_AGE: Duration = Duration::from_secs(5);
 /// The maximum time that a write waits for the view to catch up. This is long enough for the watch to fail over once.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// If its view is older than this, the agent warns, and reports that it isn't ready.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -119,7 +121,7 @@ impl View {
             }),
             start: None,
             progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
-            max_age: Some(duration_to_proto(FAILOVER_TIMEOUT)),
+            max_age: Some(duration_to_proto(NODE_MAX_AGE)),
         };
         let watcher = Watcher::new(self.client.clone(), request).with_age_interval(AGE_INTERVAL);
         let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
