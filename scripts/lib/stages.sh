@@ -67,7 +67,7 @@ clients.etcd       keys-put-get-delete keys-transactions leases-revoke watches-p
 clients.keys       kv-values lock-with-etcdctl examples
 clients.redis      hashes sorted-sets redis-cli
 clients.zookeeper  nodes watches-kazoo
-clients.protocols  examples
+clients.protocols  examples restore-stopped-agent slow-link
 CHECKS
   return "$result"
 }
