@@ -67,7 +67,7 @@ impl KeyRange {
     }
 
     /// Returns the mounts that may have keys in this range, each with a selector that covers these keys.
-    fn mounts<'a>(&self, mounts: &'a Mounts) -> impl Iterator<Item = (&'a Mount, Selector)> {
+    pub fn mounts<'a>(&self, mounts: &'a Mounts) -> impl Iterator<Item = (&'a Mount, Selector)> {
         let is_within_bounds = |mount: &&Mount| {
             let prefix = mount.literal_prefix().as_bytes();
             self.start.starts_with(prefix) || self.contains(prefix)
@@ -166,6 +166,23 @@ impl KeyRange {
                 ..event(mount, &key, revision, before.as_ref(), after.as_ref())
             }
         })
+    }
+}
+
+impl Mount {
+    /// Returns the key that a serving record had before `change`, if the record was removed, stopped serving or moved.
+    pub fn vacated_key(&self, change: &Change) -> Option<String> {
+        let before = &change.before.as_ref().filter(|record| record.is_serving())?.spec;
+        let Some(after) = change.after.as_ref().filter(|record| record.is_serving()) else {
+            return self.path_of(before);
+        };
+        // Most updates keep the key, so avoid rendering it.
+        let fields = self.path_fingerprint();
+        if fields(before) == fields(&after.spec) && before.ports == after.spec.ports {
+            return None;
+        }
+        let new_key = self.path_of(&after.spec);
+        self.path_of(before).filter(|key| Some(key) != new_key.as_ref())
     }
 }
 

@@ -112,6 +112,11 @@ impl Mount {
         self.config.adapter
     }
 
+    /// Returns the configuration as JSON. Mounts with the same text show the same keys and values.
+    pub fn config_text(&self) -> String {
+        serde_json::json!(self.config).to_string()
+    }
+
     pub fn expire(&self) -> Expire {
         self.config.expire.unwrap_or(Expire::Key)
     }

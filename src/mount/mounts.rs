@@ -65,9 +65,7 @@ impl Mounts {
 
     /// Returns a short hash of an adapter's mounts, which doesn't depend on their order.
     pub fn hash(&self, adapter: Adapter) -> String {
-        let configs = self
-            .for_adapter(adapter)
-            .map(|mount| serde_json::json!(mount.config).to_string());
+        let configs = self.for_adapter(adapter).map(Mount::config_text);
         let mut configs: Vec<String> = configs.collect();
         configs.sort();
         format!("{:.16x}", Sha256::digest(configs.concat()))

@@ -31,6 +31,7 @@ use crate::{
     model::Revision,
     registry::{SnapshotItem, State},
     storage::{IncomingSnapshot, SnapshotFile, SnapshotStore, is_disk_full},
+    watch::DeletionCheckpoint,
     wire::{
         DecodeError, internal,
         snapshot::{ItemReader, write_item},
@@ -260,8 +261,8 @@ fn encoded_bytes(state: &State) -> u64 {
 pub(crate) struct SnapshotBuilder {
     pub(super) log: Log,
     pub(super) store: SnapshotStore,
-    /// The state to write. `None` after the snapshot has been built.
-    pub(super) state: Option<State>,
+    /// The state and the deletions to write. `None` after the snapshot has been built.
+    pub(super) state: Option<(State, DeletionCheckpoint)>,
     pub(super) meta: SnapshotMeta,
     pub(super) progress: Arc<ApplyProgress>,
 }
@@ -277,10 +278,15 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         self.log.sync().await?;
         // Move the state into the blocking task, because dropping a large state is slow.
         let state = self.state.take();
-        let state = state.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
+        let (state, deletions) = state.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
         let (store, meta) = (self.store.clone(), self.meta.clone());
         let started_at = tokio::time::Instant::now();
-        let (meta, snapshot) = match blocking::run(move || write(&store, &meta, &state)).await? {
+        let task = blocking::run(move || {
+            // Save the deletions first: they are also valid for an older snapshot, but not for a newer one.
+            store.data_dir().save_deletions(&deletions.encode())?;
+            write(&store, &meta, &state)
+        });
+        let (meta, snapshot) = match task.await? {
             Ok(file) => {
                 tracing::info!(index = file.index, bytes = file.size_bytes, "snapshot written");
                 *self.progress.stats.snapshot_duration.lock() = started_at.elapsed();

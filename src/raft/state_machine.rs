@@ -97,6 +97,9 @@ impl StateMachine {
             self.hub.start_history_at(self.registry.state());
         }
         if let Some(covered) = covered {
+            if let Err(error) = self.restore_deletions().await {
+                tracing::warn!(%error, "ignoring the deletions file: older etcd watches may fail as compacted");
+            }
             self.progress
                 .set_applied(covered.index(), || self.registry.state().clone());
         }
@@ -127,6 +130,15 @@ impl StateMachine {
         self.progress.snapshot_finished(file.size_bytes);
         self.progress.set_rejected_snapshot_bytes(0);
         self.current_snapshot = Some((meta.clone(), file.path));
+        Ok(())
+    }
+
+    /// Restores the deletions that were saved along with the snapshot.
+    async fn restore_deletions(&self) -> io::Result<()> {
+        let data_dir = self.snapshots.data_dir().clone();
+        if let Some(saved) = blocking::run(move || data_dir.read_deletions()).await?? {
+            self.hub.restore_deletions(&saved)?;
+        }
         Ok(())
     }
 
@@ -253,7 +265,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         SnapshotBuilder {
             log: self.log.clone(),
             store: self.snapshots.clone(),
-            state: Some(self.registry.state().clone()),
+            state: Some((self.registry.state().clone(), self.hub.checkpoint_deletions())),
             meta: SnapshotMeta {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),

@@ -56,7 +56,7 @@ pub use keys::{KeyChange, Keys};
 pub use rejection::{InvalidFieldReason, Rejection};
 pub use requests::{CachedOutcome, DedupEntry};
 pub use settings::{Format, Settings, SettingsChange};
-pub use snapshot::{InvalidSnapshot, SnapshotItem};
+pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
 pub use txn::{Compare, CompareTarget, EXAMINED_KEYS_MAX, KeyWrite, PutKey, Relation, Txn};

@@ -46,7 +46,7 @@ macro_rules! ensure {
 const REVISION_MAX: Revision = Revision(1 << 62);
 
 /// The number of revisions and lease ids that a restored cluster skips.
-const RESTORE_GAP: u64 = 1_000_000_000;
+pub const RESTORE_GAP: u64 = 1_000_000_000;
 
 /// An item of a snapshot. The variants are in the canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -380,7 +380,7 @@ async fn start_node(
     storage: &NodeStorage,
     peers: Arc<Peers>,
 ) -> Result<(Node, Raft), ServerError> {
-    let hub = Hub::new(HubLimits::default());
+    let hub = Hub::with_mounts(HubLimits::default(), &config.mounts);
     let (log, snapshots) = (storage.log.clone(), storage.snapshots.clone());
     let options = RaftOptions {
         timings: config.timings,

@@ -25,12 +25,14 @@ use crate::model::ADMIN_SOCKET_FILE;
 const REMOVED_FILE: &str = "removed";
 pub(super) const LOCK_FILE: &str = "lock";
 pub(super) const IDENTITY_FILE: &str = "identity";
+pub(super) const DELETIONS_FILE: &str = "deletions";
 const RESERVE_FILE: &str = "reserve";
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const LOG_FORMAT_FILE: &str = "log-format";
 pub(super) const SNAPSHOT_DIR: &str = "snapshots";
 pub(super) const STAGING_DIR: &str = "log-migration";
-const KNOWN_FILE_NAMES: [&str; 9] = [
+const KNOWN_FILE_NAMES: [&str; 10] = [
+    DELETIONS_FILE,
     ADMIN_SOCKET_FILE,
     REMOVED_FILE,
     LOCK_FILE,
@@ -78,7 +80,7 @@ impl DataDir {
         create_directory(&path)?;
         let lock = lock(&path)?;
         rustix::fs::access(&path, Access::WRITE_OK | Access::EXEC_OK | Access::READ_OK).context("write to", &path)?;
-        for name in [IDENTITY_FILE, LOG_FORMAT_FILE] {
+        for name in [IDENTITY_FILE, LOG_FORMAT_FILE, DELETIONS_FILE] {
             let partial = path.join(name).with_extension(durable::PARTIAL_EXTENSION);
             durable::remove_if_exists(&partial).context("remove", &partial)?;
         }

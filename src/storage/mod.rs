@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/                 mode 0700, used by one process at a time
 //!   admin.sock         a Unix socket that serves the API without TLS, while the node runs
+//!   deletions          a summary of deleted keys; optional, and ignored if it is damaged (deletions_file.rs)
 //!   lock               locked with flock while a process uses the directory; contains its process id
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
@@ -28,6 +29,7 @@
 
 mod data_dir;
 mod database;
+mod deletions_file;
 mod deprecated;
 mod durable;
 mod encoding;

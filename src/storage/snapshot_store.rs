@@ -96,6 +96,10 @@ impl SnapshotStore {
         })))
     }
 
+    pub(crate) fn data_dir(&self) -> &DataDir {
+        &self.0.data_dir
+    }
+
     pub fn directory(&self) -> &Path {
         &self.0.directory
     }

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::HubLimits;
+use super::{HubLimits, MountDeletions};
 use crate::{
     model::{Instance, Revision},
     registry::Change,
@@ -78,6 +78,8 @@ pub(super) struct History {
     pub(super) bytes: usize,
     /// The compaction revision. A watch can only resume from this revision or a later one.
     pub(super) compacted_revision: Revision,
+    /// The deletions up to and including `compacted_revision`.
+    pub(super) deletions: MountDeletions,
 }
 
 impl History {
@@ -100,6 +102,23 @@ impl History {
     /// Marks the entire history as compacted. `revision` must be the current revision.
     pub(super) fn compact_all(&mut self, revision: Revision) {
         (self.len, self.bytes, self.compacted_revision) = (0, 0, revision);
+        self.deletions.restart_after(revision);
+    }
+
+    /// Records the deletions of the oldest revision, all of which become unreadable with its first compacted change.
+    fn record_deletions(&mut self, revision: Revision) {
+        let mut deletions = std::mem::take(&mut self.deletions);
+        let changes = (self.end - self.len as u64..self.end).map(|offset| self.get(offset));
+        for change in changes.take_while(|change| change.revision == revision) {
+            deletions.record(change);
+        }
+        self.deletions = deletions;
+    }
+
+    /// Returns all changes after the compaction revision.
+    pub(super) fn uncompacted(&self) -> HistoryRange {
+        let range = self.since(self.compacted_revision);
+        range.expect("no change after the compaction revision is compacted")
     }
 
     /// Compacts the oldest changes until the history is within its limits. Returns the removed segments, so that the
@@ -108,6 +127,9 @@ impl History {
         while self.len > limits.history_changes || self.bytes > limits.history_bytes {
             let oldest = self.entry(self.end - self.len as u64);
             let (revision, bytes) = (oldest.change.revision, oldest.bytes);
+            if revision > self.compacted_revision {
+                self.record_deletions(revision);
+            }
             self.compacted_revision = revision;
             self.bytes -= bytes as usize;
             self.len -= 1;

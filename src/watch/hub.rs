@@ -13,18 +13,22 @@ use std::{
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
+use prost::Message as _;
 use slab::Slab;
 use tokio::sync::Notify;
 
 use super::{
-    Delivery, HubLimits, HubStats, KeyHistory, ResetCounts, ResetReason, Start, WatchError, WatcherCount, filter,
+    DeletionCheckpoint, Delivery, HubLimits, HubStats, KeyHistory, MountDeletions, ResetCounts, ResetReason, Start,
+    WatchError, WatcherCount, filter,
     group::{ChangeRef, ResumePoint, WatcherGroup, WatcherId, WatcherState, key_hash},
     history::{Entry, History, HistoryRange, Offset},
     index::{GroupId, GroupIndex},
+    saved_deletions::SavedDeletions,
 };
 use crate::{
     fair_queue::{FairQueue, with_priority},
     model::{InstanceKey, LogIndex, Revision, Selector},
+    mount::Mounts,
     registry::{AccessRules, Change, KeyChange, State},
 };
 
@@ -39,6 +43,17 @@ pub struct View {
     pub state: State,
     /// The index of the last log entry that was applied to the state.
     pub applied: LogIndex,
+}
+
+/// A consistent copy of all that a node knows about the past of some instances.
+#[derive(Debug)]
+pub struct InstanceHistory {
+    pub compacted_revision: Revision,
+    /// The deletions up to and including `compacted_revision`.
+    pub deletions: MountDeletions,
+    /// The changes between `compacted_revision` and `state`.
+    pub changes: Vec<Change>,
+    pub state: State,
 }
 
 /// Publishes each new version of the registry's state to readers and watches.
@@ -108,6 +123,13 @@ impl Hub {
         })
     }
 
+    /// Creates a hub that also records the deletions in the etcd mounts.
+    pub fn with_mounts(limits: HubLimits, mounts: &Mounts) -> Arc<Self> {
+        let hub = Self::new(limits);
+        hub.lock().history.deletions = MountDeletions::new(mounts);
+        hub
+    }
+
     /// Publishes a state, and wakes the affected watchers that are waiting in [`Watch::next`].
     ///
     /// `changes` and `key_changes` must be all changes since the last published state, in revision order.
@@ -129,6 +151,37 @@ impl Hub {
     pub fn start_history_at(&self, state: &State) {
         self.lock().history.compact_all(state.revision());
         self.key_history.store(Arc::new(KeyHistory::starting_at(state)));
+    }
+
+    /// Returns the deletions to save along with a snapshot of the published state.
+    pub fn checkpoint_deletions(&self) -> DeletionCheckpoint {
+        let history = &self.lock().history;
+        DeletionCheckpoint {
+            revision: self.revision(),
+            keys: self.key_history(),
+            mounts: history.deletions.clone(),
+            instance_changes: history.uncompacted(),
+        }
+    }
+
+    /// Restores an encoded checkpoint, directly after [`Self::start_history_at`]. Ignores a checkpoint that is older
+    /// than the snapshot, which is the case if a leader sent the snapshot or an earlier release wrote it.
+    pub fn restore_deletions(&self, checkpoint: &[u8]) -> Result<(), prost::DecodeError> {
+        let mut saved = SavedDeletions::decode(checkpoint)?;
+        let mut keys = KeyHistory::clone(&self.key_history());
+        if Revision(saved.revision) < keys.compacted_revision() {
+            return Ok(());
+        }
+        if let Some(record) = saved.stored_keys {
+            keys.deletions = record.into_deletions();
+            self.key_history.store(Arc::new(keys));
+        }
+        for (mount, deletions) in &mut self.lock().history.deletions.0 {
+            if let Some(record) = saved.mounts.remove(&mount.config_text()) {
+                *deletions = record.into_deletions();
+            }
+        }
+        Ok(())
     }
 
     /// Publishes the state from an installed snapshot. Clears the history, and delivers the diff from the previous
@@ -361,6 +414,25 @@ impl Hub {
             .map(|(_, change)| change)
             .filter(|change| selector.covers(change.key()));
         Ok((changes.cloned().collect(), view.state.clone()))
+    }
+
+    /// Returns the whole history of the instances that `selector` covers.
+    pub fn instance_history(&self, selector: &Selector) -> InstanceHistory {
+        let inner = self.lock();
+        let range = inner.history.uncompacted();
+        let mut history = InstanceHistory {
+            compacted_revision: inner.history.compacted_revision,
+            deletions: inner.history.deletions.clone(),
+            changes: Vec::new(),
+            state: self.view().state.clone(),
+        };
+        drop(inner);
+        let changes = range.iter().map(|(_, change)| change);
+        history.changes = changes
+            .filter(|change| selector.covers(change.key()))
+            .cloned()
+            .collect();
+        history
     }
 
     /// Returns the approximate number of changes after a revision, or 0 if any of them have been compacted.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, iter, ptr, sync::Arc, time::Duration};
 
 use imbl::OrdMap;
 
-use super::HubLimits;
+use super::{Deletions, HubLimits};
 use crate::{
     model::{KeyRange, LeaseTime, Revision, StoredKey},
     registry::{KeyChange, Keys, State},
@@ -50,6 +50,8 @@ pub struct KeyHistory {
     size_bytes: u64,
     /// The compaction revision. The history retains all changes after this revision.
     compacted_revision: Revision,
+    /// The deletions up to and including `compacted_revision`.
+    pub(super) deletions: Deletions,
 }
 
 impl KeyHistory {
@@ -57,6 +59,7 @@ impl KeyHistory {
         Self {
             keys: state.keys().clone(),
             compacted_revision: state.revision(),
+            deletions: Deletions::starting_after(state.revision()),
             ..Self::default()
         }
     }
@@ -91,9 +94,29 @@ impl KeyHistory {
             }
             let cursor = *cursor;
             self.size_bytes -= retained_bytes(&oldest.change);
+            if cursor.revision > self.compacted_revision {
+                let entries = self.changes.range(..KeyCursor::after(cursor.revision));
+                record_deletions(entries.map(|(_, entry)| entry), &mut self.deletions);
+            }
             self.compacted_revision = cursor.revision;
             self.changes.remove(&cursor);
         }
+    }
+
+    pub fn compacted_revision(&self) -> Revision {
+        self.compacted_revision
+    }
+
+    /// Returns the deletions in the compacted revisions.
+    pub fn deletions(&self) -> &Deletions {
+        &self.deletions
+    }
+
+    /// Returns the deletions in all revisions, compacted or not.
+    pub(super) fn all_deletions(&self) -> Deletions {
+        let mut deletions = self.deletions.clone();
+        record_deletions(self.changes.values(), &mut deletions);
+        deletions
     }
 
     pub fn change_count(&self) -> usize {
@@ -182,6 +205,12 @@ impl KeyHistory {
     /// Returns true if [`Self::range_at`] would visit at most `limit` changes and `limit` keys.
     pub fn is_cheap_to_scan(&self, cursor: KeyCursor, range: &KeyRange, limit: usize) -> bool {
         self.changes.range(cursor..).nth(limit).is_none() && self.keys.range(range).nth(limit).is_none()
+    }
+}
+
+fn record_deletions<'a>(entries: impl Iterator<Item = &'a Entry>, deletions: &mut Deletions) {
+    for Entry { change, .. } in entries.filter(|entry| entry.change.after.is_none()) {
+        deletions.record(change.key(), change.revision);
     }
 }
 
@@ -275,6 +304,22 @@ mod tests {
         let history = history(&limits, vec![vec![put("a", "1"), put("b", "1")], vec![put("a", "2")]]);
         assert_eq!(read(&history, 1, 1), Err(Revision(1)));
         assert_eq!(read(&history, 2, 0).as_deref(), Ok("a=1 b=1"));
+    }
+
+    #[test]
+    fn partly_compacted_revision_records_all_its_deletions() {
+        let limits = HubLimits {
+            history_changes: 2,
+            ..HubLimits::default()
+        };
+        let range = KeyRange::new(b"a", b"c");
+        let delete = KeyWrite::Delete(range.clone());
+        let history = history(
+            &limits,
+            vec![vec![put("a", ""), put("b", "")], vec![delete], vec![put("z", "")]],
+        );
+        let deleted = history.deletions().last_deleted_at(Revision(2), &range);
+        assert_eq!(deleted, Some(vec!["a".into(), "b".into()]));
     }
 
     #[test]

@@ -17,10 +17,11 @@
 //!   between the snapshot and the current state.
 //!
 //! Changes to stored keys are recorded in a separate [`KeyHistory`]. A key watcher only tracks its position in that
-//! history.
+//! history. When either history compacts a revision, it notes the etcd keys that were deleted in [`Deletions`].
 //!
 //! This module has no tasks and no timers, and depends on neither gRPC nor Raft.
 
+mod deletions;
 mod delivery;
 mod deprecated;
 mod filter;
@@ -32,11 +33,16 @@ mod hub;
 mod index;
 mod key_history;
 mod limits;
+mod mount_deletions;
+mod saved_deletions;
 mod stats;
 
+pub use deletions::Deletions;
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
 pub use deprecated::*;
-pub use hub::{Hub, View, Watch};
+pub use hub::{Hub, InstanceHistory, View, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
 pub use limits::{HubLimits, QUEUE_MAX_CHANGES};
+pub use mount_deletions::MountDeletions;
+pub use saved_deletions::DeletionCheckpoint;
 pub use stats::{HubStats, ResetCounts, WatcherCount};

@@ -21,6 +21,8 @@ mod leases;
 mod lists;
 mod members;
 mod observability;
+#[cfg(feature = "etcd-client-tests")]
+mod resumed_watches;
 mod settings;
 mod shares;
 mod smoke;

@@ -58,7 +58,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "watch",
-        imports: &["fair_queue", "model", "registry"],
+        imports: &["fair_queue", "model", "registry", "mount"],
         banned: &["tonic", "openraft", "rocksdb", "tokio::net"],
     },
     Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },

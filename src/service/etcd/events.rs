@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{INLINE_KEYS_MAX, encoded_events::EncodedEvents, error};
+use super::{INLINE_KEYS_MAX, encoded_events::EncodedEvents, error, quiet_range};
 use crate::{
     blocking::SerialQueue,
     model::{KeyRange, Revision},
@@ -16,7 +16,7 @@ use crate::{
         admission::{is_memory_exhausted, wait_for_memory},
         watch::UNTHROTTLED_MESSAGE_MAX_BYTES,
     },
-    watch::KeyCursor,
+    watch::{KeyCursor, KeyHistory},
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
 
@@ -127,6 +127,9 @@ impl EventFilter {
             self.may_have_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
         };
         let queue = match revisions.instances_changed_after {
+            // Getting past compacted revisions takes a scan of the range and of the history.
+            _ if self.may_have_stored_keys && revisions.after < history.compacted_revision() => &BULK_QUEUE,
+            Some(after) if node.hub().is_compacted(after.next()) => &BULK_QUEUE,
             None if !has_more_key_changes_than(INLINE_KEYS_MAX) => {
                 return Ok(self.merged_events(node, revisions, max_bytes));
             }
@@ -158,7 +161,12 @@ impl EventFilter {
         };
         if self.may_have_stored_keys {
             let (history, mut last) = (node.hub().key_history(), after);
-            let changes = history.candidate_changes(KeyCursor::after(after), &self.range);
+            if after < history.compacted_revision() {
+                last = after.next();
+                events = self.compacted_key_events(node, &history, last, max_bytes)?;
+            }
+            let cursor = KeyCursor::after(after.max(history.compacted_revision()));
+            let changes = history.candidate_changes(cursor, &self.range);
             for change in changes.map_err(BatchError::compacted)? {
                 if change.revision > reached {
                     break;
@@ -190,6 +198,30 @@ impl EventFilter {
         Ok((events, reached))
     }
 
+    /// Returns the events of the stored keys from `start` through the compaction revision, if the range is quiet.
+    fn compacted_key_events(
+        &self,
+        node: &Node,
+        history: &KeyHistory,
+        start: Revision,
+        max_bytes: usize,
+    ) -> Result<EncodedEvents, BatchError> {
+        let mut events = EncodedEvents::default();
+        for event in quiet_range::stored_events(history, &self.range, start)? {
+            let is_hidden = event
+                .kv
+                .as_ref()
+                .is_some_and(|kv| node.mounts().is_mounted_key(&kv.key));
+            if self.wants_event(&event) && !is_hidden {
+                events.push(&event);
+            }
+            if events.as_bytes().len() > max_bytes {
+                return Err(BatchError::TooLarge { revision: start });
+            }
+        }
+        Ok(events)
+    }
+
     fn wants(&self, is_put: bool) -> bool {
         if is_put { self.with_puts } else { self.with_deletes }
     }
@@ -210,7 +242,11 @@ impl EventFilter {
     fn mounted_events(&self, node: &Node, after: Revision, end: Revision, max_bytes: usize) -> EventBatch<Vec<Event>> {
         let range = &self.range;
         let history = node.hub().changes_after(after, &range.selector(node.mounts()));
-        let (changes, state) = history.map_err(BatchError::compacted)?;
+        let Ok((changes, state)) = history else {
+            let (mut events, compacted) = quiet_range::mounted_events(node, range, after.next(), max_bytes)?;
+            events.retain(|event| self.wants_event(event));
+            return Ok((events, compacted.min(end)));
+        };
         let has_key = range.key_filter(node.mounts());
         let (mut count, mut bytes) = (0, 0);
         let due = &changes[..changes.partition_point(|change| change.revision <= end)];

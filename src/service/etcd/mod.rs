@@ -11,6 +11,7 @@ mod lease;
 mod mounted_txn;
 mod mounted_write;
 mod nested;
+mod quiet_range;
 mod range;
 mod stored_txn;
 mod watch;

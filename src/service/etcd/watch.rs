@@ -1,8 +1,8 @@
 //! etcd's Watch service.
 //!
 //! Each watch tracks a position in the node's instance and key histories. The hub only signals that there are new
-//! revisions. If a history no longer contains those revisions, the watch is canceled as compacted, and the client reads
-//! the keys again.
+//! revisions. If a history no longer contains those revisions and the range may have changed in them, the watch is
+//! canceled as compacted, and the client reads the keys again.
 
 use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 

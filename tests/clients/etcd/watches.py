@@ -84,6 +84,7 @@ def compacted_watch_is_canceled(harness):
     cluster = start_cluster(harness, "compacted", size=1)
     client = connect(cluster["n1"])
     first = put(client, "compacted", 1)
+    quiet = put(client, "compacted", 3) + 1
     # The history holds 64 MiB.
     records = [new_instance("filler", str(id), metadata=dict.fromkeys("abc", "x" * 4000)) for id in range(60)]
     for version in range(100):
@@ -100,8 +101,9 @@ def compacted_watch_is_canceled(harness):
     require(first < oldest <= last, f"compact_revision is {oldest}, want {first + 1} to {last}")
     compacted = "etcdserver: mvcc: required revision has been compacted"
     expect_error("get", lambda: get_range(client, key=key("compacted", 1), revision=first), "OUT_OF_RANGE", compacted)
-    # Clients may resume at compact_revision.
-    with WatchStream(client, **prefix("/services/compacted/"), start_revision=oldest) as watch:
-        watch.expect(("PUT", key("compacted", 2)))
+    # Clients may resume at compact_revision, or earlier if they have missed nothing.
+    for start in (oldest, quiet):
+        with WatchStream(client, **prefix("/services/compacted/"), start_revision=start) as watch:
+            watch.expect(("PUT", key("compacted", 2)))
     cluster.close()
     return f"a watch from revision {first} is told to resume at {oldest}"

@@ -51,7 +51,14 @@ fn find_problem(
     received.sort_by_key(|change| (change.revision, &change.key));
     let changes = input.replay.keys.changes(position + 1, response.revision).iter();
     let expected: Vec<&KeyChange> = changes.filter(|change| watch.range.contains(&change.key)).collect();
-    let at = (0..received.len().max(expected.len())).find(|at| received.get(*at) != expected.get(*at))?;
+    let differs = |at: &usize| match (received.get(*at), expected.get(*at)) {
+        // The events of a compacted start revision have no previous pairs.
+        (Some(got), Some(want)) if got.revision == watch.start_revision && got.before.is_none() => {
+            (got.revision, &got.key, &got.after) != (want.revision, &want.key, &want.after)
+        }
+        (got, want) => got != want,
+    };
+    let at = (0..received.len().max(expected.len())).find(differs)?;
     Some(format!(
         "received {:?} instead of {:?}",
         received.get(at),
