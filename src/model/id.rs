@@ -49,8 +49,8 @@ u64_newtype! {
     Revision
 }
 u64_newtype! {
-    /// A lease's id. The state machine assigns ids in sequence from 1 and never reuses them. Callers may choose ids
-    /// starting at [`LeaseId::FIRST_CALLER_CHOSEN`].
+    /// A lease's id. The state machine assigns ids in sequence and never reuses them. Each cluster starts the sequence
+    /// at a random point. Callers may choose ids starting at [`LeaseId::FIRST_CALLER_CHOSEN`].
     LeaseId
 }
 u64_newtype! {
@@ -102,6 +102,12 @@ impl ClusterId {
     #[must_use]
     pub fn descendant(self, random: NonZeroU32) -> Self {
         Self::new(self.0.get() ^ u64::from(random.get())).unwrap_or(Self(NonZeroU64::MAX))
+    }
+
+    /// Returns the number of lease ids that a new cluster skips, so that it doesn't assign the ids of another cluster.
+    /// The ids stay well below 2^53, so clients can still hold them in a double.
+    pub fn lease_id_offset(self) -> u64 {
+        self.0.get() % (1 << 52)
     }
 
     pub fn as_u64(self) -> u64 {

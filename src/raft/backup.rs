@@ -26,6 +26,9 @@ use crate::{
 
 /// The number of bytes of log entries to read at a time.
 const READ_BATCH_BYTES: usize = 2 << 20;
+/// The limit on the random number of lease ids that a restored cluster skips, so that two restores of one backup assign
+/// different ids. The skips of successive restores add up, and 15 of them stay below 2^53.
+const SKIPPED_LEASE_IDS_MAX: u64 = 1 << 48;
 
 /// A copy of a cluster's registry as of one log index.
 pub struct Backup {
@@ -148,7 +151,8 @@ impl Backup {
     pub fn into_initial_state(self) -> io::Result<State> {
         let wall_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
         let state = self.state.for_new_cluster(wall_us.try_into().unwrap_or_default());
-        state.map_err(io::Error::other)
+        let skipped = rand::random_range(0..SKIPPED_LEASE_IDS_MAX);
+        Ok(state.map_err(io::Error::other)?.skip_lease_ids(skipped))
     }
 }
 

@@ -119,7 +119,10 @@ impl StateMachine {
         let fatal = self.log.fatal.clone();
         let (file, mut state) = blocking::run(move || snapshot.install(&fatal)).await??;
         self.check_format(&state)?;
-        tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
+        // Every cluster starts from a snapshot at index 0, which doesn't mean that this node was behind.
+        if file.index > 0 {
+            tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
+        }
 
         state.account_for_replaced_state(self.registry.state());
         self.registry = Registry::from_state(state);

@@ -109,6 +109,10 @@ impl Leases {
         self.next_id
     }
 
+    pub(super) fn skip_ids(&mut self, count: u64) {
+        self.next_id = LeaseId(self.next_id.0.saturating_add(count)).min(LeaseId::FIRST_CALLER_CHOSEN);
+    }
+
     pub(super) fn len(&self) -> usize {
         self.keys.len()
     }

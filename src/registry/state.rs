@@ -181,6 +181,13 @@ impl State {
         Err(Rejection::invalid_field("instance", reason))
     }
 
+    /// Leaves the next `count` lease ids unused. Only for the initial state of a cluster, before it is replicated.
+    #[must_use]
+    pub fn skip_lease_ids(mut self, count: u64) -> Self {
+        self.leases.skip_ids(count);
+        self
+    }
+
     /// Drops the stored keys, the tombstones and the deduplication table, which lists and watches don't need.
     #[must_use]
     pub fn trim_for_listing(self) -> Self {

@@ -142,10 +142,10 @@ impl RunningNode {
         }
 
         // Join the cluster.
-        let (identity, mut initial_members) = obtain_identity(config, &bootstrap, &addresses, &peers).await?;
+        let (identity, initial_members) = obtain_identity(config, &bootstrap, &addresses, &peers).await?;
         let requires_tls = config.tls.as_ref().is_some_and(|tls| !tls.is_optional);
-        if let Some(members) = initial_members.take_if(|_| backup.is_some() || (requires_tls && !has_log)) {
-            store_first_snapshot(backup, &members, &storage)?;
+        if let Some(members) = &initial_members {
+            store_first_snapshot(backup, &identity, requires_tls, members, &storage)?;
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
@@ -158,8 +158,8 @@ impl RunningNode {
             consensus: Arc::new(raft.clone()),
             forwards: Arc::new(node.clone()),
         });
-        if let Some(members) = initial_members {
-            raft.initialize(&members).await?;
+        if initial_members.is_some() {
+            raft.elect_if_no_leader();
         }
 
         // Start the background tasks, and open the API to clients.
@@ -345,15 +345,27 @@ async fn obtain_identity(
 }
 
 /// Stores the first snapshot of a new cluster. The snapshot contains the state from `backup` if given, and otherwise an
-/// empty state that requires all callers to present a token. Blocks on disk I/O.
-fn store_first_snapshot(backup: Option<Backup>, members: &[Member], storage: &NodeStorage) -> Result<(), ServerError> {
+/// empty state with the cluster's first lease id. Blocks on disk I/O.
+fn store_first_snapshot(
+    backup: Option<Backup>,
+    identity: &Identity,
+    requires_tokens: bool,
+    members: &[Member],
+    storage: &NodeStorage,
+) -> Result<(), ServerError> {
     let store = |state| store_initial_state(&state, members, &storage.snapshots);
     let Some(backup) = backup else {
-        store(State::with_tokens_required()).map_err(ServerError::system("cannot store the initial state"))?;
-        tracing::info!(
-            "this cluster requires tokens: create the first with `roster auth token create NAME --admin --data-dir DIR`"
-        );
-        return Ok(());
+        let state = if requires_tokens {
+            tracing::info!(
+                "this cluster requires tokens: create the first with \
+                 `roster auth token create NAME --admin --data-dir DIR`"
+            );
+            State::with_tokens_required()
+        } else {
+            State::default()
+        };
+        let state = state.skip_lease_ids(identity.cluster_id.lease_id_offset());
+        return store(state).map_err(ServerError::system("cannot store the initial state"));
     };
     let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());
     let (instances, keys) = (backup.state.instance_count(), backup.state.keys().count());

@@ -375,6 +375,9 @@ pub struct NodeHash {
     pub revision: i64,
     /// The hash, in hex.
     pub hash: String,
+    /// The id of the cluster, which determines its first lease id. `None` if the ids start at 1, as in the simulation.
+    #[serde(default)]
+    pub cluster_id: Option<String>,
 }
 
 /// A change in how much of a node's log would survive a power cut. It is recorded before the node can act on the

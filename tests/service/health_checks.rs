@@ -2,7 +2,13 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use roster::wire::v1::{Instance, instance::Status};
+use roster::{
+    model::ClusterId,
+    raft::{Backup, store_initial_state},
+    registry::State,
+    storage::{DataDir, LogStore, SnapshotStore},
+    wire::v1::{Instance, instance::Status},
+};
 use roster_client::{Client, Options};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -228,6 +234,23 @@ async fn drain_survives_an_outage_longer_than_the_ttl() {
     assert_eq!(fixture.wait_for_record(Status::Draining, None).await, drained);
 }
 
+/// Replaces a stopped node's cluster with an empty one that assigns the same lease ids, as earlier releases did.
+fn recreate_with_same_lease_ids(path: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
+    let old = Backup::from_data_dir(path)?;
+    let mut identity = DataDir::open(path)?.identity().ok_or("no identity")?.clone();
+    identity.cluster_id = ClusterId::new(!old.cluster_id.as_u64()).ok_or("invalid cluster id")?;
+    fs::remove_dir_all(path)?;
+    let data_dir = DataDir::open(path)?;
+    LogStore::open(&data_dir, |_| {})?;
+    data_dir.save_identity(&identity)?;
+    let state = State::default().skip_lease_ids(old.cluster_id.lease_id_offset());
+    Ok(store_initial_state(
+        &state,
+        &old.members(),
+        &SnapshotStore::open(&data_dir)?,
+    )?)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_of_a_new_cluster_is_not_mistaken_for_the_old_one() {
     let mut fixture = Fixture::start().await;
@@ -240,7 +263,7 @@ async fn lease_of_a_new_cluster_is_not_mistaken_for_the_old_one() {
         .send_signal(Signal::STOP);
     let node = &mut fixture.cluster.nodes[0];
     node.terminate().await;
-    fs::remove_dir_all(&node.data_dir).expect("the data directory exists");
+    recreate_with_same_lease_ids(&node.data_dir).expect("the data directory is writable");
     node.start();
     node.wait_ready().await;
     let other = run_roster(&fixture.endpoint, &["register", "other/a", "--ttl=1h"]).assert_success();

@@ -14,6 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     harness::processes::Cluster,
+    subprocess::run_roster,
     support::{error_detail, next_message, proto_duration},
 };
 
@@ -136,4 +137,31 @@ async fn too_many_lease_ids_are_rejected() {
         .into_inner();
     let rejected = next_message(&mut responses).await.expect_err("there are too many ids");
     assert_eq!(error_detail(&rejected).violations[0].0, "lease_ids");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_and_restored_clusters_assign_distant_lease_ids() {
+    let source = Cluster::start(1).await;
+    let backup = source.directory.path().join("backup").display().to_string();
+    run_roster(&source.endpoints(), &["snapshot", "save", &backup]).assert_success();
+    let mut clusters = vec![source, Cluster::start(1).await];
+    for _ in 0..2 {
+        let mut restored = Cluster::stopped(1);
+        restored.nodes[0].flags.push(format!("--restore={backup}"));
+        restored.nodes[0].start();
+        restored.nodes[0].wait_ready().await;
+        clusters.push(restored);
+    }
+    let mut ids = Vec::new();
+    for cluster in &clusters {
+        let request = GrantLeaseRequest {
+            ttl: Some(proto_duration(Duration::from_secs(30))),
+            ..Default::default()
+        };
+        let response = cluster.nodes[0].leases().await.grant_lease(request).await;
+        ids.push(response.unwrap().into_inner().lease.unwrap().lease_id);
+    }
+    ids.sort_unstable();
+    assert!(ids.is_sorted_by(|a, b| b - a > 10_000_000), "{ids:?}");
+    assert!(ids[3] < 1 << 53, "a double can't hold {ids:?}");
 }

@@ -17,7 +17,7 @@ use std::{
 use super::{CheckInput, Findings, options::ns};
 use crate::{
     description::Description,
-    history::{Configuration, History, Payload},
+    history::{Configuration, History, Member, Payload},
 };
 
 /// The cluster must leave a joint configuration within this time after the last fault (M4).
@@ -27,23 +27,41 @@ pub const REMOVED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a voter that restarts without its data must vote again (M7).
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct ConfigurationEntry<'a> {
+struct ConfigurationEntry {
     index: u64,
     term: u64,
-    configuration: &'a Configuration,
+    configuration: Configuration,
 }
 
 /// Returns the committed configurations in log order.
-fn configurations(history: &History) -> Vec<ConfigurationEntry<'_>> {
+fn configurations(history: &History) -> Vec<ConfigurationEntry> {
     let mut entries = BTreeMap::new();
     for entry in &history.logs {
         if let Payload::Membership(configuration) = &entry.payload {
             entries.entry(entry.index).or_insert(ConfigurationEntry {
                 index: entry.index,
                 term: entry.term,
-                configuration,
+                configuration: configuration.clone(),
             });
         }
+    }
+    // Server processes keep the first configuration in a snapshot instead of the log.
+    if let Some(view) = history.views.first()
+        && history.hashes.iter().any(|hash| hash.cluster_id.is_some())
+    {
+        let member = |name: &str| Member {
+            name: name.into(),
+            peer_address: String::new(),
+        };
+        let configuration = Configuration {
+            voters: view.voters.clone(),
+            members: view.nodes.iter().map(|(name, id)| (*id, member(name))).collect(),
+        };
+        entries.entry(0).or_insert(ConfigurationEntry {
+            index: 0,
+            term: 0,
+            configuration,
+        });
     }
     entries.into_values().collect()
 }
@@ -52,7 +70,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let entries = configurations(input.history);
     let mut removed = BTreeSet::new();
     for pair in entries.windows(2) {
-        let (previous, next) = (pair[0].configuration, pair[1].configuration);
+        let (previous, next) = (&pair[0].configuration, &pair[1].configuration);
         let mut check = |checker, is_valid: bool, problem: String| {
             findings.count_checked(checker, 1);
             if !is_valid {
@@ -86,7 +104,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-fn describe(problem: String, entries: &[ConfigurationEntry<'_>]) -> Description {
+fn describe(problem: String, entries: &[ConfigurationEntry]) -> Description {
     entries.iter().fold(Description::new(problem), |description, entry| {
         description.line(format!("index {}: {:?}", entry.index, entry.configuration))
     })
@@ -96,12 +114,12 @@ fn describe(problem: String, entries: &[ConfigurationEntry<'_>]) -> Description 
 pub fn count_membership_changes(history: &History) -> BTreeMap<&'static str, usize> {
     let mut counts = BTreeMap::new();
     for pair in configurations(history).windows(2) {
-        let (previous, next) = (pair[0].configuration, pair[1].configuration);
+        let (previous, next) = (&pair[0].configuration, &pair[1].configuration);
         let (voters, learners): (Vec<u64>, Vec<u64>) = previous
             .members_missing_from(next)
             .partition(|id| previous.is_voter(*id));
         let moved = next.members.iter().filter(|(id, member)| {
-            let before = previous.members.get(id);
+            let before = previous.members.get(id).filter(|it| !it.peer_address.is_empty());
             before.is_some_and(|before| before.peer_address != member.peer_address)
         });
         let is_interrupted = previous.is_joint() && pair[0].term != pair[1].term;

@@ -30,7 +30,7 @@ mod tests;
 use std::{collections::BTreeMap, sync::Arc};
 
 use roster::{
-    model::RequestId,
+    model::{ClusterId, RequestId},
     registry::{CommandReply, Rejection, RemoveReason, RenewalOutcome},
 };
 
@@ -179,7 +179,12 @@ impl LogReplay {
             .iter()
             .map(|hash: &NodeHash| hash.applied_index)
             .collect();
-        replayer::replay_log(&log, &hash_indexes, options, &mut replay);
+        let cluster_id = history
+            .hashes
+            .iter()
+            .find_map(|hash| ClusterId::parse(hash.cluster_id.as_ref()?));
+        let lease_id_offset = cluster_id.map_or(0, ClusterId::lease_id_offset);
+        replayer::replay_log(&log, lease_id_offset, &hash_indexes, options, &mut replay);
         replay
     }
 

@@ -51,14 +51,17 @@ struct EntryProgress {
 /// Replays the log, computing the content hash at each of `hash_indexes`.
 pub(super) fn replay_log(
     log: &[&NodeLogEntry],
+    lease_id_offset: u64,
     hash_indexes: &BTreeSet<u64>,
     options: ReplayOptions,
     replay: &mut LogReplay,
 ) {
+    let mut naive = NaiveModel::new(Settings::default());
+    naive.next_id += lease_id_offset;
     let mut replayer = Replayer {
         replay,
-        registry: Registry::new(),
-        naive: Some(NaiveModel::new(Settings::default())),
+        registry: Registry::from_state(State::default().skip_lease_ids(lease_id_offset)),
+        naive: Some(naive),
         naive_steps_left: options.max_naive_steps,
         leases: LeaseModel::default(),
         dedup: DedupTable::default(),

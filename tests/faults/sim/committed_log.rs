@@ -73,6 +73,7 @@ pub(super) fn record_samples(machines: &[Machine], now: Duration, recorder: &Rec
             applied_index: view.applied.0,
             revision: view.state.revision().as_i64(),
             hash: hex(&state_hash(&view.state)),
+            cluster_id: None,
         }));
     }
 }

@@ -558,6 +558,7 @@ fn run_final_reads(config: &SimulationConfig, cluster: &mut SimCluster, recorder
                 applied_index: u64::try_from(answer.applied_index)?,
                 revision: answer.header.map_or(0, |header| header.revision),
                 hash: hex(&answer.hash),
+                cluster_id: None,
             }));
         }
         Ok(())

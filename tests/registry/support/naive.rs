@@ -44,7 +44,7 @@ impl Lease {
 pub struct NaiveModel {
     revision: Revision,
     clock: LeaseTime,
-    next_id: u64,
+    pub next_id: u64,
     format: u32,
     settings: Settings,
     records: BTreeMap<InstanceKey, Arc<Instance>>,

@@ -218,11 +218,12 @@ fn corruption_targets(data: &Path) -> io::Result<Vec<CorruptionTarget>> {
     Ok(targets)
 }
 
-/// Returns the newest complete snapshot.
+/// Returns the newest complete snapshot, other than the one with which the cluster started.
 fn newest_snapshot(data: &Path) -> Option<PathBuf> {
     let all = fs::read_dir(data.join("snapshots")).ok()?.flatten();
     all.map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "snapshot"))
+        .filter(|path| !path.ends_with("00000000000000000000-state.snapshot"))
         .max()
 }
 

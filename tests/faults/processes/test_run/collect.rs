@@ -98,6 +98,7 @@ impl TestRun {
                         applied_index: hash.applied_index.cast_unsigned(),
                         revision: hash.header.as_ref().map_or(0, |header| header.revision),
                         hash: hex(&hash.hash),
+                        cluster_id: hash.header.as_ref().map(|header| header.cluster_id.clone()),
                     }));
                 }
             }
