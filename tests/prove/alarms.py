@@ -27,17 +27,23 @@ from .stubs import pb
 
 TIMEOUT_S = 30.0
 STUCK_AFTER_S = 60.0
+REPLACEMENT_STUCK_AFTER_S = 300
 SNAPSHOT_FOOTER_BYTES = 24
-# The cluster of `stuck_cluster` keeps logging while the other checks run.
-STUCK_LOGS = {**NO_QUORUM_LOGS, "alarm raised kind=MEMBERSHIP_CHANGE_STUCK": "a check leaves a change incomplete"}
+# The clusters of `stuck_cluster` and `unrepaired_cluster` keep logging while the other checks run.
+STUCK_LOGS = {
+    **NO_QUORUM_LOGS,
+    "alarm raised kind=MEMBERSHIP_CHANGE_STUCK": "a check leaves a change incomplete",
+    "alarm raised kind=REPLACEMENT_STUCK": "a check leaves a repair incomplete",
+}
 TESTED_KINDS: set = set()
 
 
-def alarm_check(name: str, *kinds: str, expected_logs: dict | None = None):
+def alarm_check(name: str, *kinds: str, expected_logs: dict | None = None, timeout_s: int = 180):
     """Registers a check that raises alarms of the given kinds."""
     TESTED_KINDS.update(kinds)
     own_logs = {f"alarm raised kind={kind}": "the check raises this alarm" for kind in kinds}
-    return check(f"alarms-{name}", timeout_s=180, expected_logs={**STUCK_LOGS, **own_logs, **(expected_logs or {})})
+    all_logs = {**STUCK_LOGS, **own_logs, **(expected_logs or {})}
+    return check(f"alarms-{name}", timeout_s=timeout_s, expected_logs=all_logs)
 
 
 def find_alarm(server, kind: str):
@@ -114,9 +120,25 @@ def stuck_cluster(harness):
     return harness.fixture("stuck", create)
 
 
+def unrepaired_cluster(harness):
+    """Returns a cluster in which the replacement of a wiped voter has died before its promotion. Like `stuck_cluster`,
+    it is created long before it is inspected."""
+
+    def create():
+        cluster = harness.new_cluster("unrepaired").start()
+        cluster.lost = cluster.follower()
+        cluster.lost.kill()
+        shutil.rmtree(cluster.lost.data_dir)
+        cluster.join(cluster.lost).kill()
+        return cluster
+
+    return harness.fixture("unrepaired", create)
+
+
 @alarm_check("for-lost-voters", "MEMBER_UNREACHABLE", "NO_QUORUM")
 def lost_voters(harness):
     stuck_cluster(harness)
+    unrepaired_cluster(harness)
     with closing(harness.new_cluster("lost").start()) as cluster:
         expect_healthy(cluster)
         leader = cluster.leader()
@@ -352,6 +374,38 @@ def different_versions(harness):
         expect_cleared(leader, "UPGRADE_INCOMPLETE")
 
 
+@alarm_check("for-a-slow-link", "LINK_SLOW")
+def slow_link(harness):
+    with closing(harness.new_cluster("link", proxied=True).start()) as cluster:
+        cluster.proxy.round_trip_s = 0.25
+        reporters = poll("a link is reported", lambda: [s for s in cluster if find_alarm(s, "LINK_SLOW")], TIMEOUT_S)
+        expect_raised(reporters[0], "LINK_SLOW", "a round trip between")
+        cluster.proxy.round_trip_s = 0
+        expect_cleared(reporters[0], "LINK_SLOW")
+
+
+@alarm_check("for-another-cluster", "OTHER_CLUSTER")
+def another_cluster(harness):
+    """A wiped founder starts a second cluster, because the other members are paused and its lists don't name them."""
+    with closing(harness.new_cluster("second", size=1).start()) as cluster:
+        founder = cluster["n1"]
+        others = [cluster.join(cluster.add(name)) for name in ("n2", "n3")]
+        cluster.cli("cluster", "promote", "n2", "n3")
+        for server in others:
+            server.pause()
+        founder.kill()
+        shutil.rmtree(founder.data_dir)
+        founder.start()
+        cluster.wait_ready(["n1"])
+        for server in others:
+            server.resume()
+            cluster.forget(server)
+        expect_raised(founder, "OTHER_CLUSTER", "is in contact with cluster")
+        for server in others:
+            server.kill()
+        expect_cleared(founder, "OTHER_CLUSTER")
+
+
 @alarm_check("for-a-stuck-change", "MEMBERSHIP_CHANGE_STUCK", expected_logs=REMOVAL_LOGS)
 def stuck_change(harness):
     cluster = stuck_cluster(harness)
@@ -362,6 +416,18 @@ def stuck_change(harness):
         expect_cleared(server, "MEMBERSHIP_CHANGE_STUCK")
     finally:
         harness.close_fixture("stuck")
+
+
+@alarm_check("for-a-stuck-replacement", "REPLACEMENT_STUCK", timeout_s=2 * REPLACEMENT_STUCK_AFTER_S)
+def stuck_replacement(harness):
+    cluster = unrepaired_cluster(harness)
+    try:
+        server, text = cluster.others(cluster.lost.name)[0], f"{cluster.lost.name} has lost its data"
+        expect_raised(server, "REPLACEMENT_STUCK", text, REPLACEMENT_STUCK_AFTER_S + TIMEOUT_S)
+        cluster.lost.start()
+        expect_cleared(server, "REPLACEMENT_STUCK")
+    finally:
+        harness.close_fixture("unrepaired")
 
 
 @alarm_check("are-all-tested")
