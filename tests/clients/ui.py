@@ -20,7 +20,7 @@ from playwright.sync_api import expect
 from prove.checks import assert_equal, check, poll, require
 from prove.client import batch_register, grant_lease, new_instance
 from prove.cluster import Server
-from prove.logs import OPEN_CLUSTER_LOGS
+from prove.logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS
 
 from . import ui_keys, ui_tokens  # noqa: F401 - importing a module registers its checks
 from .etcd_keys import Keys
@@ -253,7 +253,7 @@ def new_leader(harness):
     return f"{within(1, 'shown', attempt)} from the election, {since_kill[-1] * 1000:.0f} ms from the kill"
 
 
-@check("no-quorum")
+@check("no-quorum", expected_logs=NO_QUORUM_LOGS)
 def no_quorum(harness):
     def attempt():
         cluster = scratch_cluster(harness)
