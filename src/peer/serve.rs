@@ -209,7 +209,10 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        let handlers = self.handlers(ClusterId::parse(&request.get_ref().cluster_id), request.metadata())?;
+        // A caller without a log is no sign of a running cluster. It may just have got its identity before this node.
+        let has_log = request.get_ref().last_log_index > 0;
+        let caller = ClusterId::parse(&request.get_ref().cluster_id).filter(|_| has_log);
+        let handlers = self.handlers(caller, request.metadata())?;
         let response = handlers.forwards.handle_join(request.into_inner()).await?;
         Ok(Response::new(response))
     }

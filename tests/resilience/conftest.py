@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from operating import slow_down_syncs
 from prove.runner import REPO_ROOT, Harness
 from prove.stubs import generate_stubs, pb
 
@@ -24,11 +25,16 @@ def new_cluster(tmp_path, slow_sync_library):
         generate_stubs(REPO_ROOT / "proto", tmp_path / "stubs")
     with closing(Harness(os.environ["ROSTER_BIN"], tmp_path, seed=1)) as harness:
 
-        def start(flags=(), **options):
+        def start(flags=(), sync_ms=0, **options):
             cluster = harness.new_cluster("cluster", **options)
+            cluster.root.mkdir(parents=True, exist_ok=True)
             for server in cluster:
-                server.flags.update(flags, join=",".join(other.peer_address for other in cluster))
+                server.flags.update({"join": ",".join(other.peer_address for other in cluster), **dict(flags)})
                 server.env = {"LD_PRELOAD": str(slow_sync_library), "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
-            return cluster.start()
+                slow_down_syncs([server], sync_ms)
+                server.start()
+            # Creating a data directory takes many syncs.
+            cluster.wait_ready(timeout_s=120)
+            return cluster
 
         yield start

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from operating import alarms, assert_unchanged, cli, instances, slow_down_syncs, wait, write
+from operating import alarms, assert_unchanged, cli, instances, roles, slow_down_syncs, wait, write
 from prove.client import batch_register, grant_lease, new_instance
 
 full = pytest.mark.full
@@ -127,3 +127,12 @@ def test_transfer_waits_for_the_election_on_slow_disks(new_cluster):
     write(cluster.leader(), "a", ttl=600)
     target = cluster.follower()
     assert cluster.cli("cluster", "transfer", target.name) == f"{target.name} is the leader"
+
+
+@pytest.mark.parametrize(
+    ("size", "milliseconds", "join"),
+    [(3, 400, False), pytest.param(5, 700, True, marks=full), pytest.param(3, 1_500, False, marks=full)],
+)
+def test_cluster_forms_on_slow_disks(new_cluster, size, milliseconds, join):
+    cluster = new_cluster(size=size, sync_ms=milliseconds, flags={} if join else {"join": None})
+    assert roles(cluster["n1"]) == [(server.name, "VOTER") for server in cluster]
