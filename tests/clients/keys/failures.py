@@ -124,12 +124,18 @@ def lose_response(listener: socket.socket, port: int, marker: bytes, is_applied)
                 while (data := node.recv(65536)) and not is_muted.is_set():
                     client.sendall(data)
 
-        threading.Thread(target=forward_responses, daemon=True).start()
-        while not is_muted.is_set() and (data := client.recv(65536)):
-            if marker in data:
-                is_muted.set()
-            node.sendall(data)
-        poll("the write is applied", is_applied, TIMEOUT_S)
+        def forward_requests():
+            # The end of the request may arrive after the marker.
+            with suppress(OSError):
+                while data := client.recv(65536):
+                    if marker in data:
+                        is_muted.set()
+                    node.sendall(data)
+
+        for forward in (forward_requests, forward_responses):
+            threading.Thread(target=forward, daemon=True).start()
+        poll("the write is applied", lambda: is_muted.is_set() and is_applied(), TIMEOUT_S)
+        client.shutdown(socket.SHUT_RDWR)
 
 
 @check("unknown-outcome")
