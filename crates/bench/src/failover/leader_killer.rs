@@ -79,8 +79,11 @@ impl<B: Backend> LeaderKiller<B> {
         self.schedule
             .wait_until(Instant::now() + self.settle_time.max(2 * ACK_AGE_MAX))
             .await;
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        while self.write_gaps.since_last_ack() > ACK_AGE_MAX || self.renewal_gaps.since_last_ack() > ACK_AGE_MAX {
+        let settled_at = Instant::now();
+        let deadline = settled_at + RECOVERY_TIMEOUT;
+        // On slow disks, writes and renewals may never be acknowledged at about the same time.
+        let has_resumed = |gaps: &GapTracker| gaps.since_last_ack() <= settled_at.elapsed() + ACK_AGE_MAX;
+        while !has_resumed(&self.write_gaps) || !has_resumed(&self.renewal_gaps) {
             if !self.schedule.is_running() {
                 return Ok(None);
             }
