@@ -89,7 +89,7 @@ stage_other_builds() { scripts/check --other-builds; }
 define_stage rust-full full 6 "the ignored Rust tests: floods, latencies, mutations and regression seeds"
 stage_rust_full() { scripts/check --ignored-tests; }
 
-define_stage prove full 15 "each guarantee from end to end, and the runbooks for Compose"
+define_stage prove full 18 "each guarantee from end to end, and the runbooks for Compose"
 stage_prove() { scripts/prove; }
 
 define_stage clients full 12 "all checks of the protocols and the web UI"
@@ -107,7 +107,7 @@ stage_demos() { scripts/demo && scripts/demo-clients; }
 define_stage upgrade full 2 "upgrades from earlier releases, and a rollback"
 stage_upgrade() { run_pytest -m full tests/releases; }
 
-define_stage resilience full 5 "slow disks and links with their time limits, and repairs that must not happen"
+define_stage resilience full 7 "slow disks and links with their time limits, and repairs that must not happen"
 stage_resilience() { run_pytest -m full tests/resilience; }
 
 define_stage scenarios full 10 "19 fault scenarios, with their time limits"
