@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use roster::wire::v1::{GetStateHashRequest, cluster_client::ClusterClient};
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,9 @@ use super::{ClientKind, Options, Target, final_reads, run_client};
 use crate::{
     check::{CheckOptions, check},
     harness::processes::{Cluster, Node},
-    history::{Call, CallResult, Event, Fault, History, Overview, RenewOutcome, Reply, Request, Run, Start},
+    history::{
+        Call, CallResult, Event, Fault, History, NodeHash, Overview, RenewOutcome, Reply, Request, Run, Start, hex,
+    },
     processes::committed_log,
     recorder::Recorder,
 };
@@ -123,6 +126,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
         ended.unwrap();
     }
     assert_eq!(final_reads(target, options, recorder.clone()).await, [""; 0]);
+    record_state_hash(&cluster.nodes[0], &recorder).await;
     record_logs(cluster, &recorder).await;
     recorder.finish().unwrap()
 }
@@ -131,6 +135,21 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
 fn missing_events<'a>(event_counts: &BTreeMap<String, usize>, expected: &[&'a str]) -> Vec<&'a str> {
     let absent = expected.iter().filter(|&&name| !event_counts.contains_key(name));
     absent.copied().collect()
+}
+
+/// Records a node's state hash with the cluster id, from which the replay derives the first lease id.
+async fn record_state_hash(node: &Node, recorder: &Recorder) {
+    let mut client = ClusterClient::new(node.channel().await);
+    let response = client.get_state_hash(GetStateHashRequest::default()).await;
+    let response = response.unwrap().into_inner();
+    let header = response.header.unwrap();
+    recorder.record(Event::StateHash(NodeHash {
+        node: node.name.clone(),
+        applied_index: response.applied_index.unsigned_abs(),
+        revision: header.revision,
+        hash: hex(&response.hash),
+        cluster_id: Some(header.cluster_id),
+    }));
 }
 
 /// Kills the nodes and records their committed logs, so that the history can be checked.
