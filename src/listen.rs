@@ -9,6 +9,11 @@ use tokio::net::{TcpListener, TcpSocket};
 const BACKLOG: u32 = 4_096;
 
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    start_listening(bind(address)?)
+}
+
+/// Fails if the port is in use. Connections are refused until [`start_listening`] is called.
+pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -16,7 +21,11 @@ pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Let a restarted process bind while the previous one's connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address).map_err(add_hint)?;
-    socket.listen(BACKLOG)
+    Ok(socket)
+}
+
+pub(crate) fn start_listening(socket: TcpSocket) -> io::Result<TcpListener> {
+    socket.listen(BACKLOG).map_err(add_hint)
 }
 
 fn add_hint(error: io::Error) -> io::Error {

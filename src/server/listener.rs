@@ -13,7 +13,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use roster_api::transport::ByteStream;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
 use tower::{Service, service_fn};
@@ -23,7 +23,7 @@ use crate::{
     config::PortConfig,
     file_limit,
     http::ClientPort,
-    listen::listen,
+    listen,
     quota::{AddressQuota, Quota},
     service::{self, EvictionQueue, Origin, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
     throttle::Throttle,
@@ -69,27 +69,38 @@ impl ClientQuotas {
     }
 }
 
-pub(super) struct Listener {
-    pub(super) socket: TcpListener,
+/// A port that refuses connections until [`BoundPort::listen`] is called.
+pub(super) struct BoundPort {
+    socket: TcpSocket,
+    error_context: String,
     /// The advertised address.
     pub(super) address: String,
 }
 
-impl Listener {
+impl BoundPort {
     /// Binds a port. Rejects non-loopback addresses unless `allows_remote` is set.
     pub(super) async fn bind(config: &PortConfig, allows_remote: bool) -> Result<Self, ServerError> {
-        let to_error = || ServerError::system(format!("cannot listen on --{} {}", config.setting, config.listen));
+        let error_context = format!("cannot listen on --{} {}", config.setting, config.listen);
+        let to_error = || ServerError::system(&error_context);
         let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in tokio::net::lookup_host(&config.listen).await.map_err(to_error())? {
             config.check_loopback(address, allows_remote)?;
-            result = result.or_else(|_| listen(address));
+            result = result.or_else(|_| listen::bind(address));
         }
         let socket = result.map_err(to_error())?;
         // If the configured port is 0, advertise the port that the OS assigned.
         let port = socket.local_addr().map_err(to_error())?.port();
         let (host, _) = config.listen.rsplit_once(':').unwrap_or_default();
         let address = config.advertise.clone().unwrap_or_else(|| format!("{host}:{port}"));
-        Ok(Self { socket, address })
+        Ok(Self {
+            socket,
+            error_context,
+            address,
+        })
+    }
+
+    pub(super) fn listen(self) -> Result<TcpListener, ServerError> {
+        listen::start_listening(self.socket).map_err(ServerError::system(self.error_context))
     }
 }
 

@@ -15,7 +15,7 @@ use super::{
     ServerError, admin_socket, alarms,
     bootstrap::{self, Bootstrap},
     disk,
-    listener::{self, ClientQuotas, Listener},
+    listener::{self, BoundPort, ClientQuotas},
     metrics, monitoring,
     node_storage::NodeStorage,
     watchdog,
@@ -68,11 +68,11 @@ impl Ports {
     /// `NOT_READY`, and the peer port serves only the bootstrap RPCs.
     async fn serve(
         config: &Config,
-        (clients, peer): (Vec<Listener>, Listener),
+        (clients, peer): (Vec<BoundPort>, BoundPort),
         sources: metrics::Sources,
         peer_service: PeerService,
         raft_runtime: &Handle,
-    ) -> Self {
+    ) -> Result<Self, ServerError> {
         let ports = Self {
             api: Api::default(),
             monitored_node: Arc::default(),
@@ -96,16 +96,17 @@ impl Ports {
         let stop = ports.stop_client_port.clone();
         let admin_server = admin_socket::serve(storage.data_dir, service.clone(), stop.clone());
         ports.tasks.spawn(admin_server);
-        for Listener { socket, .. } in clients {
+        for port in clients {
+            let socket = port.listen()?;
             let (quotas, service) = (quotas.clone(), service.clone());
             ports
                 .tasks
                 .spawn(listener::serve(socket, quotas, tls.clone(), service, stop.clone()));
         }
         let shutdown = ports.stop_peer_port.clone().cancelled_owned();
-        let peer_server = peer::serve(peer.socket, tls, ports.peer_service.clone(), shutdown);
+        let peer_server = peer::serve(peer.listen()?, tls, ports.peer_service.clone(), shutdown);
         raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer listener failed")));
-        ports
+        Ok(ports)
     }
 }
 
@@ -132,7 +133,7 @@ impl RunningNode {
             ClientQuotas::new(config.connections_per_address),
             tls.clone(),
         );
-        let ports = Ports::serve(config, listeners, sources.clone(), peer_service, raft_runtime).await;
+        let ports = Ports::serve(config, listeners, sources.clone(), peer_service, raft_runtime).await?;
         if let Some(tls) = tls {
             let peers = peers.clone();
             let reload = tls.reload_periodically(move || peers.reconnect());
@@ -266,14 +267,15 @@ fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Pe
     }
 }
 
-/// Binds the client ports and the peer port.
-async fn bind(config: &Config) -> Result<((Vec<Listener>, Listener), Addresses), ServerError> {
+/// Binds the client ports and the peer port, without listening. Opening a slow or full disk takes long, and a client
+/// whose connection is refused meanwhile tries another node at once.
+async fn bind(config: &Config) -> Result<((Vec<BoundPort>, BoundPort), Addresses), ServerError> {
     let mut clients = Vec::new();
     for port in [&config.client].into_iter().chain(&config.extra_client_ports) {
-        clients.push(Listener::bind(port, config.allows_remote).await?);
+        clients.push(BoundPort::bind(port, config.allows_remote).await?);
     }
     let client = &clients[0];
-    let peer = Listener::bind(&config.peer, config.allows_remote).await?;
+    let peer = BoundPort::bind(&config.peer, config.allows_remote).await?;
     tracing::info!(
         node = %config.name,
         client_addr = %client.address,

@@ -1,5 +1,6 @@
 """With the default timings, a cluster works on slow disks and links, and says that they are slow."""
 
+import socket
 import time
 
 import pytest
@@ -37,6 +38,18 @@ def test_slow_follower_builds_up_no_backlog(new_cluster):
     fast.kill()
     write(leader, "last")
     assert slow.metric("roster_log_syncs_total") - syncs < 15
+
+
+def test_node_refuses_connections_while_it_opens_its_disk(new_cluster):
+    server = new_cluster(size=1, flags={"join": None})["n1"]
+    server.kill()
+    slow_down_syncs([server], 600_000)
+    logged = len(server.output())
+    server.start()
+    wait("the ports are bound", lambda: "starting" in server.output()[logged:])
+    for address in (server.client_address, server.peer_address):
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address.rsplit(":", 1)).close()
 
 
 @full
