@@ -121,12 +121,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .extern_path(".roster.v1", "crate::wire::v1")
         .compile_fds(internal)?;
 
+    let adapters = protox::compile(["envoy/xds.proto", "etcd/rpc.proto"], ["proto"])?;
+    fs::write(out.join("adapters.bin"), adapters.encode_to_vec())?;
     tonic_prost_build::configure()
         .out_dir(out)
         .codec_path("crate::wire::codec::LenientCodec")
         .bytes(".etcdserverpb.KeyValue.value")
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
-        .compile_fds(protox::compile(["envoy/xds.proto", "etcd/rpc.proto"], ["proto"])?)?;
+        .compile_fds(adapters)?;
     Ok(())
 }

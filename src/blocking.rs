@@ -28,6 +28,7 @@ pub(crate) fn run<T: Send + 'static>(
 
 /// A queue for CPU-heavy work that clients can trigger. It runs one job at a time, so the work occupies at most one
 /// thread regardless of the number of clients. Clients take turns.
+#[derive(Default)]
 pub(crate) struct SerialQueue(FairQueue);
 
 impl SerialQueue {

@@ -88,6 +88,11 @@ impl FairQueue {
         }
     }
 
+    /// Creates a queue that admits one task of each client at a time.
+    pub(crate) const fn per_client() -> Self {
+        Self::new(GROUP_COUNT)
+    }
+
     /// Waits for the current client's turn. All work without an associated client is queued under one shared key.
     pub(crate) async fn turn(&self) -> Turn<'_> {
         let client_key = CLIENT_KEY.try_with(|key| match key {

@@ -5,6 +5,8 @@
 pub mod agent;
 pub mod allowed_hosts;
 mod blocking;
+#[doc(hidden)]
+pub mod budget;
 pub mod cli;
 #[deprecated = "use the `roster-client` crate; docs/compatibility.md lists the new names"]
 #[allow(deprecated, reason = "the module uses the other names of its release")]

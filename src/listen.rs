@@ -1,12 +1,15 @@
-//! Opens the TCP ports of nodes and agents.
+//! Opens the TCP ports of nodes and agents, and accepts their connections.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, time::Duration};
 
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
 /// restart. A dropped SYN is retransmitted after 1, 3 and 7 s, which is long enough for short leases to expire.
 const BACKLOG: u32 = 4_096;
+/// The backoff after a failed accept. Such failures typically mean that the process has run out of file descriptors or
+/// memory.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     start_listening(bind(address)?)
@@ -26,6 +29,24 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
 
 pub(crate) fn start_listening(socket: TcpSocket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG).map_err(add_hint)
+}
+
+/// Returns the next connection that `configure` accepts. After each failure, calls `on_error` and backs off.
+pub(crate) async fn accept(
+    listener: &TcpListener,
+    configure: fn(TcpStream) -> io::Result<TcpStream>,
+    on_error: impl Fn(io::Error),
+) -> (TcpStream, SocketAddr) {
+    loop {
+        let result = listener.accept().await;
+        match result.and_then(|(stream, address)| Ok((configure(stream)?, address))) {
+            Ok(accepted) => return accepted,
+            // The runtime is shutting down and will drop this task.
+            Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => std::future::pending().await,
+            Err(error) => on_error(error),
+        }
+        tokio::time::sleep(ACCEPT_BACKOFF).await;
+    }
 }
 
 fn add_hint(error: io::Error) -> io::Error {

@@ -1,42 +1,34 @@
 //! Limits the concurrent use of a resource, such as the number of open connections.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::net::IpAddr;
 
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use crate::budget::{Budget, Rule, Share};
 
 /// A limit, and its current usage. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Quota {
-    permits: Arc<Semaphore>,
-    limit: usize,
-}
+pub struct Quota(Budget);
 
 impl Quota {
     pub fn new(limit: usize) -> Self {
-        Self {
-            permits: Arc::new(Semaphore::new(limit)),
-            limit,
-        }
+        Self(Budget::new(limit))
     }
 
     pub(crate) fn limit(&self) -> usize {
-        self.limit
+        self.0.capacity()
     }
 
     pub(crate) fn used(&self) -> usize {
-        self.limit - self.permits.available_permits()
+        self.0.used()
     }
 
     /// Returns a permit, which counts towards the limit until it is dropped, or `None` if the limit is reached.
-    pub(crate) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.permits).try_acquire_owned().ok()
+    pub(crate) fn try_acquire(&self) -> Option<Share> {
+        self.0.try_acquire(None, 1).ok()
     }
 
     /// Waits until a permit is available.
-    pub(crate) async fn acquire(&self) -> OwnedSemaphorePermit {
-        let permit = Arc::clone(&self.permits).acquire_owned().await;
-        permit.expect("the semaphore is never closed")
+    pub(crate) async fn acquire(&self) -> Share {
+        self.0.acquire(None, 1).await
     }
 }
 
@@ -45,40 +37,23 @@ impl Quota {
 /// Loopback addresses have no limit, because all clients of a local proxy appear to come from the same address.
 #[derive(Clone, Debug)]
 pub(crate) struct AddressQuota {
-    used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    budget: Budget<IpAddr>,
     limit: usize,
 }
 
-/// A permit that counts towards an IP address's limit while it is held.
-pub(crate) struct AddressPermit(AddressQuota, IpAddr);
-
 impl AddressQuota {
     pub(crate) fn new(limit: usize) -> Self {
-        let used = Arc::default();
-        Self { used, limit }
+        let budget = Budget::per_holder(Rule::Fixed(limit.max(1)));
+        Self { budget, limit }
     }
 
     pub(crate) fn limit(&self) -> usize {
         self.limit
     }
 
-    pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<AddressPermit> {
-        let mut used = self.used.lock();
-        if used.get(&address).is_some_and(|count| *count >= self.limit) && !address.is_loopback() {
-            return None;
-        }
-        *used.entry(address).or_default() += 1;
-        Some(AddressPermit(self.clone(), address))
-    }
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let Self(quota, address) = self;
-        let mut used = quota.used.lock();
-        if let Some(count @ 2..) = used.remove(address) {
-            used.insert(*address, count - 1);
-        }
+    pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<Share<IpAddr>> {
+        let holder = Some(address).filter(|address| !address.is_loopback());
+        self.budget.try_acquire(holder, 1).ok()
     }
 }
 
@@ -98,6 +73,6 @@ mod tests {
         permits.extend((0..3).filter_map(|_| acquire("127.0.0.1")));
         assert_eq!(permits.len(), 5);
         drop(permits);
-        assert!(quota.used.lock().is_empty());
+        assert_eq!(quota.budget.used(), 0);
     }
 }

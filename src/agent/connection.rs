@@ -12,12 +12,12 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     task::JoinSet,
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::memory;
-use crate::{file_limit, throttle::Throttle};
+use crate::{file_limit, listen, throttle::Throttle};
 
 pub(super) const REQUEST_MAX_BYTES: usize = 256 << 10;
 /// The maximum time from the first byte of a request to its last.
@@ -31,7 +31,6 @@ const TCP_USER_TIMEOUT_MS: u32 = 300_000;
 /// limit.
 const CONNECTIONS_MAX: usize = 4_096;
 const READ_CHUNK_BYTES: usize = 1 << 10;
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cancellation tokens of the connections that haven't sent a valid request yet, oldest first.
@@ -120,21 +119,13 @@ where
 {
     let (candidates, warnings) = (EvictionQueue::default(), Throttle::new(WARNING_INTERVAL));
     let (mut tasks, mut count) = (JoinSet::new(), 0);
+    let log_error = |error| {
+        if warnings.allow() {
+            tracing::warn!(adapter, %error, "cannot accept a connection");
+        }
+    };
     loop {
-        let (stream, peer) = match listener
-            .accept()
-            .await
-            .and_then(|(stream, peer)| Ok((configure(stream)?, peer)))
-        {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                if warnings.allow() {
-                    tracing::warn!(adapter, %error, "cannot accept a connection");
-                }
-                sleep(ACCEPT_BACKOFF).await;
-                continue;
-            }
-        };
+        let (stream, peer) = listen::accept(&listener, configure, log_error).await;
         while tasks.try_join_next().is_some() {}
         if tasks.len() >= limit {
             let Some((_, oldest)) = candidates.lock().pop_first() else {

@@ -1,7 +1,10 @@
-//! The errors that a request to the agent can return. Each adapter translates them to its own protocol.
+//! The errors of the agent. Each adapter translates those of a request to its own protocol.
+
+use std::{io, net::SocketAddr, path::PathBuf};
 
 use tonic::Code;
 
+use super::config::Protocol;
 use crate::wire::{Reason, WriteOutcome};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -71,4 +74,25 @@ impl Error {
         let detail = error.detail().filter(|detail| detail.reason == Reason::Fenced)?;
         detail.metadata.get("incarnation")?.parse::<i64>().ok()?.checked_add(1)
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("cannot listen on --{} {address}: {error}", protocol.name())]
+    Listen {
+        protocol: Protocol,
+        address: SocketAddr,
+        #[source]
+        error: io::Error,
+    },
+    #[error("--data-dir {}: {error}", path.display())]
+    DataDir {
+        path: PathBuf,
+        #[source]
+        error: io::Error,
+    },
+    #[error("{0}")]
+    InvalidService(String),
+    #[error("cannot start the agent's threads: {0}")]
+    Threads(#[source] io::Error),
 }

@@ -1,10 +1,11 @@
 //! Limits the total memory that the agent's clients can hold. Small amounts are exempt, so that a client that exhausts
 //! a limit doesn't make the small requests of other clients fail.
 
-use std::io;
+use std::{io, sync::LazyLock};
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::budget::{Budget, Share};
 
 const UNREAD_MAX_BYTES: usize = 256 << 20;
 const SMALL_RESPONSE_MAX_BYTES: usize = 64 << 10;
@@ -18,23 +19,22 @@ const WATCHES_MAX_BYTES: usize = 256 << 20;
 const EXEMPT_WATCHES: usize = 64;
 const WATCH_OVERHEAD_BYTES: usize = 128;
 
-static UNREAD_BYTES: Semaphore = Semaphore::const_new(UNREAD_MAX_BYTES);
-static WATCH_BYTES: Semaphore = Semaphore::const_new(WATCHES_MAX_BYTES);
+static UNREAD_BYTES: LazyLock<Budget> =
+    LazyLock::new(|| Budget::new(UNREAD_MAX_BYTES).with_exempt_size(SMALL_RESPONSE_MAX_BYTES));
+static WATCH_BYTES: LazyLock<Budget> = LazyLock::new(|| Budget::new(WATCHES_MAX_BYTES));
 
 /// A memory reservation, which counts towards a limit until it is dropped.
-pub(super) type Reservation = SemaphorePermit<'static>;
+pub(super) type Reservation = Share;
 
 /// Reserves memory for a response. Hold the reservation until the client has read the response.
 pub(super) fn reserve_response(bytes: usize) -> io::Result<Reservation> {
-    let counted = if bytes > SMALL_RESPONSE_MAX_BYTES { bytes } else { 0 };
-    let reserve = if bytes > MEDIUM_RESPONSE_MAX_BYTES {
-        MEDIUM_RESERVE_BYTES
+    let reservation = if bytes > MEDIUM_RESPONSE_MAX_BYTES {
+        let with_reserve = UNREAD_BYTES.try_acquire(None, bytes + MEDIUM_RESERVE_BYTES);
+        with_reserve.and_then(|mut share| UNREAD_BYTES.try_resize(&mut share, bytes).map(|()| share))
     } else {
-        0
+        UNREAD_BYTES.try_acquire(None, bytes)
     };
-    acquire(&UNREAD_BYTES, counted + reserve)
-        .and_then(|mut permit| permit.split(counted))
-        .ok_or_else(|| io::Error::other("clients have left too many large responses unread"))
+    reservation.map_err(|_| io::Error::other("clients have left too many large responses unread"))
 }
 
 /// Like [`reserve_response`], but attaches the reservation to an HTTP body. The reservation is released when hyper
@@ -58,23 +58,21 @@ impl AsRef<[u8]> for ReservedBody {
 /// Reserves memory for a new watch. `existing` is the number of watches that are already set on the connection.
 pub(super) fn reserve_watch(path: &str, existing: usize) -> Option<Reservation> {
     let bytes = path.len() + WATCH_OVERHEAD_BYTES;
-    acquire(&WATCH_BYTES, if existing < EXEMPT_WATCHES { 0 } else { bytes })
+    WATCH_BYTES
+        .try_acquire(None, if existing < EXEMPT_WATCHES { 0 } else { bytes })
+        .ok()
 }
 
 /// Reserves memory for the watches that a reconnecting client restores, and for the events that they may fire. If there
 /// isn't enough memory, keeps only the first `EXEMPT_WATCHES` watches.
 pub(super) fn reserve_or_truncate<T>(watches: &mut Vec<T>) -> Option<Reservation> {
     let counted = watches.len().saturating_sub(EXEMPT_WATCHES);
-    let reservation = acquire(&WATCH_BYTES, counted * WATCH_OVERHEAD_BYTES);
+    let reservation = WATCH_BYTES.try_acquire(None, counted * WATCH_OVERHEAD_BYTES).ok();
     if reservation.is_none() {
         watches.truncate(EXEMPT_WATCHES);
         watches.shrink_to_fit();
     }
     reservation
-}
-
-fn acquire(budget: &'static Semaphore, bytes: usize) -> Option<Reservation> {
-    budget.try_acquire_many(bytes.try_into().ok()?).ok()
 }
 
 #[cfg(test)]
@@ -91,7 +89,7 @@ mod tests {
         drop((unread, medium));
         assert!(reserve_response(RESPONSE_MAX_BYTES).is_ok());
 
-        let _watches = acquire(&WATCH_BYTES, WATCHES_MAX_BYTES).unwrap();
+        let _watches = WATCH_BYTES.try_acquire(None, WATCHES_MAX_BYTES).unwrap();
         assert!(reserve_watch("/a", EXEMPT_WATCHES - 1).is_some());
         assert!(reserve_watch("/a", EXEMPT_WATCHES).is_none());
         let mut restored = vec![0; 65_000];

@@ -17,6 +17,7 @@ mod backend;
 mod config;
 mod connection;
 pub mod consul;
+mod context;
 pub mod dns;
 mod error;
 mod local;
@@ -28,7 +29,7 @@ mod threads;
 mod view;
 pub mod zookeeper;
 
-use std::{convert::Infallible, io, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc};
 
 use futures_util::FutureExt as _;
 use roster_client::Client;
@@ -37,45 +38,15 @@ use tokio::{
     runtime::Handle,
 };
 
-use self::{backend::Backend, local::LocalState, threads::BackgroundRuntime, view::View};
+use self::{backend::Backend, context::Context, local::LocalState, threads::BackgroundRuntime, view::View};
 pub use self::{
     config::{Config, Protocol, Settings},
+    error::StartError,
     snapshot::Snapshot,
 };
-use crate::{blocking::SerialQueue, listen::listen};
+use crate::listen::listen;
 
 const THREADS_PER_ADAPTER: usize = 2;
-
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("cannot listen on --{} {address}: {error}", protocol.name())]
-    Listen {
-        protocol: Protocol,
-        address: SocketAddr,
-        #[source]
-        error: io::Error,
-    },
-    #[error("--data-dir {}: {error}", path.display())]
-    DataDir {
-        path: PathBuf,
-        #[source]
-        error: io::Error,
-    },
-    #[error("{0}")]
-    InvalidService(String),
-    #[error("cannot start the agent's threads: {0}")]
-    Threads(#[source] io::Error),
-}
-
-/// The state that all connections share.
-struct Context {
-    config: Config,
-    backend: Arc<Backend>,
-    local: LocalState,
-    sessions: zookeeper::Sessions,
-    /// The runtime that runs the tasks for the view and the local services.
-    main_runtime: Handle,
-}
 
 /// The sockets of an adapter, and the threads that serve them.
 struct Listener {
@@ -205,13 +176,6 @@ impl Agent {
             never = log_readiness(&context) => never,
         }
     }
-}
-
-/// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they
-/// don't block the protocol adapters.
-async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> error::Result<T> {
-    static SCANS: SerialQueue = SerialQueue::new();
-    Ok(SCANS.run(work).await?)
 }
 
 async fn renew_leases(context: Arc<Context>) -> Infallible {

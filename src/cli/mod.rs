@@ -31,6 +31,7 @@ mod process;
 mod register;
 mod resolve;
 mod run;
+mod runtime;
 mod select;
 #[cfg(feature = "server")]
 mod server;
@@ -48,7 +49,7 @@ use std::{env, ffi::OsString, io, process::ExitCode};
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 
 use self::{
     cluster::ClusterCommand,
@@ -62,6 +63,7 @@ use self::{
     register::RegisterArgs,
     resolve::ResolveArgs,
     run::RunArgs,
+    runtime::{block_on, build_runtime},
     session::{GlobalArgs, Session},
     wait::WaitArgs,
     watch::WatchArgs,
@@ -276,21 +278,6 @@ impl Command {
         }?;
         Ok(ExitCode::SUCCESS)
     }
-}
-
-/// Runs a command to completion. Uses worker threads, so that lease renewals continue while the main thread is blocked
-/// writing to the terminal.
-fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = build_runtime(Builder::new_multi_thread().worker_threads(2))?;
-    let result = runtime.block_on(command);
-    // A DNS lookup that timed out may still be running on a blocking thread. Don't wait for it.
-    runtime.shutdown_background();
-    result
-}
-
-fn build_runtime(builder: &mut Builder) -> Result<Runtime, Failure> {
-    let result = builder.enable_all().build();
-    result.map_err(|error| Failure::Other(format!("cannot start the tokio runtime: {error}")))
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use http::{StatusCode, header::AUTHORIZATION, request::Parts};
 
 use super::{
     error::{Error, Result},
-    grpc, media_type,
+    grpc,
+    media_types::media_type,
 };
 use crate::{
     allowed_hosts::{AllowedHosts, host_name, requested_host},

@@ -1,16 +1,20 @@
 //! An HTTP request to a REST endpoint (under `/v1/`), with shared helpers that convert its parameters to gRPC request
 //! fields.
 
+use std::sync::LazyLock;
+
 use axum::response::Response;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use prost::{Message, Name};
+use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 use super::{
     error::{Error, Result},
     grpc,
-    params::{self, Query},
-    routes::Action,
+    json::json_response,
+    params::{self, Param, Query},
 };
 use crate::{
     mount::Mounts,
@@ -22,6 +26,13 @@ use crate::{
         v1::{self, read_options::Consistency, selector::Scope},
     },
 };
+
+pub(super) const HTTP_PACKAGE: &str = "roster.http";
+/// The descriptors of the `roster.v1` and `roster.http` packages, including their source comments.
+pub(super) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    let encoded: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/http/descriptors.bin"));
+    DescriptorPool::decode(encoded).expect("the build generates a valid descriptor set")
+});
 
 pub(super) const REQUEST_ID_HEADER: &str = "Idempotency-Key";
 
@@ -42,7 +53,7 @@ impl Call {
     pub(super) async fn respond(&self, request: &impl Message) -> Result<Response> {
         let response = grpc::call_encoded(&self.api, self.action.rpc, request.encode_to_vec().into(), None).await?;
         let json = grpc::to_json(grpc::method(self.action.rpc).output(), response).await?;
-        Ok(grpc::json_response(json))
+        Ok(json_response(json))
     }
 
     pub(super) async fn body<M: Name + Default>(&self) -> Result<M> {
@@ -127,4 +138,23 @@ impl Call {
 /// Parses `KEY:VALUE` or `KEY`. Also accepts `KEY=VALUE`, as on the command line. Splits at the first separator.
 fn parse_meta(text: &str) -> Result<v1::Match, String> {
     parse_metadata_match(&text.replacen([':', '='], "=", 1))
+}
+
+/// A gRPC method, the handler that calls it, and the parameters that the handler reads.
+pub(super) struct Action {
+    /// The name of the method, such as `Registry/List`. etcd's methods include the package: `etcdserverpb.KV/Range`.
+    pub(super) rpc: &'static str,
+    /// The name of the response message in `roster.http`, or `None` if the URL returns the gRPC method's response.
+    pub(super) response: Option<&'static str>,
+    pub(super) handler: fn(Call) -> BoxFuture<'static, Result<Response>>,
+    pub(super) params: &'static [&'static [Param]],
+}
+
+/// Returns the message that an action responds with.
+pub(super) fn response_message(action: &Action) -> MessageDescriptor {
+    let Some(name) = action.response else {
+        return grpc::method(action.rpc).output();
+    };
+    let message = DESCRIPTORS.get_message_by_name(&format!("{HTTP_PACKAGE}.{name}"));
+    message.expect("the package defines the message")
 }

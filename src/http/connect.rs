@@ -15,7 +15,9 @@ use super::{
     browser,
     call::REQUEST_ID_HEADER,
     error::{Error, Result},
-    grpc, media_type,
+    grpc,
+    json::json_response,
+    media_types::media_type,
 };
 use crate::{service::Api, wire::text::parse_digits};
 
@@ -57,7 +59,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
     }
     let response = grpc::call_encoded(&api, name, request, timeout).await?;
     if is_json {
-        return grpc::to_json(method.output(), response).await.map(grpc::json_response);
+        return grpc::to_json(method.output(), response).await.map(json_response);
     }
     Ok(([(header::CONTENT_TYPE, PROTOBUF)], response).into_response())
 }

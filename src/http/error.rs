@@ -10,7 +10,7 @@ use roster_api::error::code_name;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::grpc::{json_response, to_json_line};
+use super::json::{json_response, to_json_line};
 use crate::wire::{ApiError, FieldErrors, Path, WriteOutcome, json::ErrorObject};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;

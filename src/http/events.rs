@@ -15,7 +15,9 @@ use prost_reflect::{DynamicMessage, MessageDescriptor};
 use super::{
     call::Call,
     error::{Error, Result},
-    grpc, params,
+    grpc,
+    json::to_json_line,
+    params,
 };
 use crate::{
     fair_queue::for_client,
@@ -113,5 +115,5 @@ fn position(message: &DynamicMessage) -> Option<v1::Position> {
 }
 
 fn event(first_line: &str, data: &impl serde::Serialize) -> Vec<u8> {
-    [first_line.as_bytes(), b"data: ", &grpc::to_json_line(data), b"\n"].concat()
+    [first_line.as_bytes(), b"data: ", &to_json_line(data), b"\n"].concat()
 }

@@ -2,14 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::response::{IntoResponse as _, Response};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::stream;
-use http::{HeaderMap, header, uri::PathAndQuery};
+use http::{HeaderMap, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
-use serde::Serialize;
 use tonic::{
     Code, Request, Status,
     body::Body,
@@ -18,7 +16,10 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
-use super::error::{Error, Result};
+use super::{
+    error::{Error, Result},
+    json::to_json_line,
+};
 use crate::{
     blocking::SerialQueue,
     service::{Api, Connection},
@@ -180,16 +181,6 @@ pub(super) async fn convert<T: Send + 'static>(
             .into()
     };
     CONVERSIONS.run(work).await.map_err(shutting_down)
-}
-
-pub(super) fn to_json_line(value: &impl Serialize) -> Vec<u8> {
-    let mut line = serde_json::to_vec(value).expect("the node's own values can be serialized");
-    line.push(b'\n');
-    line
-}
-
-pub(super) fn json_response(json: impl Into<Bytes>) -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], json.into()).into_response()
 }
 
 /// A codec for messages that are already encoded.

@@ -12,6 +12,7 @@
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
 //! | `body` | request bodies, their limits and their compression |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
+//! | `json`, `media_types` | JSON responses, and the media types of a request |
 //! | `error` | errors and their HTTP statuses |
 //! | `browser` | protection against requests from foreign web pages |
 //! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
@@ -24,7 +25,9 @@ mod drains;
 mod error;
 mod events;
 mod grpc;
+mod json;
 mod keys;
+mod media_types;
 mod openapi;
 mod params;
 mod prometheus;
@@ -53,7 +56,11 @@ use http_body::Body as _;
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
-use self::error::{Error, Result};
+use self::{
+    error::{Error, Result},
+    json::json_response,
+    media_types::{accepts, media_type},
+};
 use crate::{
     allowed_hosts::AllowedHosts,
     fair_queue::for_dynamic_client,
@@ -145,7 +152,7 @@ impl ClientPort {
             "/" | "/v1/openapi.json" if !is_get => Err(Error::method_not_allowed(&[Method::GET])),
             "/" if accepts(&head.headers, "text/html") => Ok(Redirect::to("/ui/").into_response()),
             "/" => Ok(routes::index().into_response()),
-            "/v1/openapi.json" => Ok(grpc::json_response(openapi::document())),
+            "/v1/openapi.json" => Ok(json_response(openapi::document())),
             "/ui" if is_get => Ok(Redirect::to("/ui/").into_response()),
             path => match path.strip_prefix("/ui/") {
                 Some(name) if is_get => ui::file(name).await,
@@ -188,24 +195,4 @@ fn declares_small_body(headers: &HeaderMap) -> bool {
     let length = headers.get(header::CONTENT_LENGTH);
     let bytes = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     !is_encoded && bytes.is_some_and(|bytes| bytes <= UNAUTHENTICATED_BODY_MAX_BYTES)
-}
-
-/// Returns the content type of a request without its parameters, or `""` if there is none.
-fn media_type(headers: &HeaderMap) -> &str {
-    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    without_parameters(value.unwrap_or_default())
-}
-
-/// Returns true if the `Accept` header names the media type explicitly.
-fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
-    let values = headers
-        .get_all(header::ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    let mut accepted = values.flat_map(|value| value.split(',')).map(without_parameters);
-    accepted.any(|accepted| accepted.eq_ignore_ascii_case(media_type))
-}
-
-fn without_parameters(media_type: &str) -> &str {
-    media_type.split_once(';').map_or(media_type, |(name, _)| name).trim()
 }

@@ -4,36 +4,21 @@ use std::{collections::BTreeMap, sync::LazyLock};
 
 use bytes::Bytes;
 use http::Method;
-use prost_reflect::{DescriptorPool, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::{
-    call::REQUEST_ID_HEADER,
+    call::{DESCRIPTORS, HTTP_PACKAGE, REQUEST_ID_HEADER, response_message},
     events, grpc,
+    json::to_json_line,
     params::{self, Param},
-    routes::{Action, PROMETHEUS_PATH, ROUTES, Route},
+    routes::{PROMETHEUS_PATH, ROUTES, Route},
 };
 
-const HTTP_PACKAGE: &str = "roster.http";
 const PACKAGES: [&str; 2] = ["roster.v1", HTTP_PACKAGE];
 
-/// The descriptors of the `roster.v1` and `roster.http` packages, including their source comments.
-static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let encoded: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/http/descriptors.bin"));
-    DescriptorPool::decode(encoded).expect("the build generates a valid descriptor set")
-});
-
-/// Returns the message that an action responds with.
-pub(super) fn response_message(action: &Action) -> MessageDescriptor {
-    let Some(name) = action.response else {
-        return grpc::method(action.rpc).output();
-    };
-    let message = DESCRIPTORS.get_message_by_name(&format!("{HTTP_PACKAGE}.{name}"));
-    message.expect("the package defines the message")
-}
-
 pub(super) fn document() -> Bytes {
-    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| grpc::to_json_line(&generate()).into());
+    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| to_json_line(&generate()).into());
     DOCUMENT.clone()
 }
 

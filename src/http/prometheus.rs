@@ -10,7 +10,9 @@ use serde::Serialize;
 use super::{
     call::Call,
     error::{Error, Result},
-    grpc, params,
+    grpc,
+    json::{json_response, to_json_line},
+    params,
 };
 use crate::{model::limits::PAGE_SIZE_MAX, wire::v1};
 
@@ -46,7 +48,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
                 .into_iter()
                 .filter_map(|instance| target_group(instance, port_name.as_deref()));
             (
-                groups.map(|group| grpc::to_json_line(&group)).collect::<Vec<_>>(),
+                groups.map(|group| to_json_line(&group)).collect::<Vec<_>>(),
                 page.next_page_token,
             )
         });
@@ -64,7 +66,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
         groups.extend(page);
         if next_page_token.is_empty() {
             let json = [b"[", groups.join(&b',').as_slice(), b"]\n"].concat();
-            return Ok(grpc::json_response(json));
+            return Ok(json_response(json));
         }
         request.page_token = next_page_token;
     }

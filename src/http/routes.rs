@@ -2,17 +2,17 @@
 //! the `GET /` response and the OpenAPI document.
 
 use axum::{body::Body, response::Response};
-use futures_util::future::BoxFuture;
 use http::{Method, StatusCode, request::Parts};
 
 use super::{
-    ClientPort, accepts,
+    ClientPort,
     body::read_body,
     browser,
-    call::Call,
+    call::{Action, Call},
     drains,
     error::{Error, Result},
     events, keys,
+    media_types::accepts,
     params::{self, *},
     prometheus, reads, writes,
 };
@@ -41,16 +41,6 @@ pub(super) struct Route {
     pub(super) body: Option<&'static str>,
     /// The action to use instead of `action` if the client accepts server-sent events.
     pub(super) stream: Option<Action>,
-}
-
-/// A gRPC method, the handler that calls it, and the parameters that the handler reads.
-pub(super) struct Action {
-    /// The name of the method, such as `Registry/List`. etcd's methods include the package: `etcdserverpb.KV/Range`.
-    pub(super) rpc: &'static str,
-    /// The name of the response message in `roster.http`, or `None` if the URL returns the gRPC method's response.
-    pub(super) response: Option<&'static str>,
-    handler: fn(Call) -> BoxFuture<'static, Result<Response>>,
-    pub(super) params: &'static [&'static [Param]],
 }
 
 macro_rules! action {

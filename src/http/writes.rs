@@ -6,7 +6,9 @@ use sha2::{Digest as _, Sha256};
 use super::{
     call::{Call, REQUEST_ID_HEADER},
     error::{Error, Result},
-    grpc, params,
+    grpc,
+    json::{json_response, to_json_line},
+    params,
 };
 use crate::{
     model::Namespace,
@@ -161,7 +163,7 @@ pub(super) async fn renew_lease(call: Call) -> Result<Response> {
     };
     let response: v1::RenewResponse = grpc::call(&call.api, call.action.rpc, &request).await?;
     match response.results.first().map(v1::RenewResult::outcome) {
-        Some(Outcome::Renewed) => Ok(grpc::json_response(grpc::to_json_line(&Json::new(&response)))),
+        Some(Outcome::Renewed) => Ok(json_response(to_json_line(&Json::new(&response)))),
         Some(Outcome::NotFound) => Err(Error::rejected(ApiError {
             resource: Some(("lease".into(), lease_id.to_string())),
             ..ApiError::new(

@@ -1,8 +1,7 @@
 //! The kinds of alarms, and the alarms that a node currently reports. `server::alarms` raises and clears them.
 
-use std::{sync::Arc, time::SystemTime};
+use std::time::SystemTime;
 
-use super::Node;
 use crate::model::NodeName;
 
 /// Defines [`AlarmKind`] from a table of variants, names and advice.
@@ -94,16 +93,6 @@ pub(crate) struct Health {
     /// The raised alarms, the most urgent first.
     pub(crate) alarms: Vec<Alarm>,
     pub(crate) disk_free_bytes: Option<u64>,
-}
-
-impl Node {
-    pub(crate) fn health(&self) -> Arc<Health> {
-        self.0.health.load_full()
-    }
-
-    pub(crate) fn set_health(&self, health: Health) {
-        self.0.health.store(Arc::new(health));
-    }
 }
 
 #[cfg(test)]

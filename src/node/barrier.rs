@@ -74,7 +74,7 @@ impl Node {
     pub(super) async fn read_barrier(&self, deadline: Instant) -> Result<(), NodeError> {
         let (reply, response) = oneshot::channel();
         let sent = self.0.barrier.reads.send(WaitingRead { reply });
-        sent.map_err(|failure| failure.into_error("reads", None))?;
+        sent.map_err(|failure| NodeError::from_failure(failure, "reads", None))?;
         let _stage = Stage::ReadIndex.start();
         match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(result)) => result,

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use crate::{
+    model::{NodeName, Revision},
+    registry::Rejection,
+};
+
 /// The reason why one attempt to call the leader failed. After `Unknown` or `Unspecified`, the call may still be
 /// applied. All other variants guarantee that it won't be.
 pub(super) use crate::wire::internal::forward_failure::Kind as Failure;
-use crate::{
-    model::{NodeName, Revision},
-    raft::{ProposeError, ReadIndexError},
-    registry::Rejection,
-};
 
 /// An error from a call to a node. Each variant maps to one documented API error, and determines whether a write may
 /// have taken effect.
@@ -79,37 +79,16 @@ fn describe_age(age: Option<Duration>) -> String {
     age.map_or_else(|| "of unknown age".to_owned(), |age| format!("up to {age:?} old"))
 }
 
-impl Failure {
+impl NodeError {
     /// Converts the failure to a client error. `call_kind` appears in the message, for example "writes".
-    pub(super) fn into_error(self, call_kind: &'static str, leader: Option<NodeName>) -> NodeError {
-        match self {
-            Self::NotLeader if leader.is_none() => NodeError::NoLeader,
-            Self::NotLeader | Self::NoQuorum => NodeError::NoQuorum { leader },
-            Self::Overloaded => NodeError::Overloaded { call_kind },
-            Self::ShuttingDown => NodeError::ShuttingDown,
-            Self::DiskFull => NodeError::DiskFull,
-            Self::Unknown | Self::Unspecified => NodeError::LeaderChanged,
-        }
-    }
-}
-
-impl From<ProposeError> for Failure {
-    fn from(error: ProposeError) -> Self {
-        match error {
-            ProposeError::NotLeader => Self::NotLeader,
-            ProposeError::NoQuorum => Self::NoQuorum,
-            ProposeError::Unknown => Self::Unknown,
-            ProposeError::ShuttingDown => Self::ShuttingDown,
-        }
-    }
-}
-
-impl From<ReadIndexError> for Failure {
-    fn from(error: ReadIndexError) -> Self {
-        match error {
-            ReadIndexError::NotLeader => Self::NotLeader,
-            ReadIndexError::NoQuorum => Self::NoQuorum,
-            ReadIndexError::ShuttingDown => Self::ShuttingDown,
+    pub(super) fn from_failure(failure: Failure, call_kind: &'static str, leader: Option<NodeName>) -> Self {
+        match failure {
+            Failure::NotLeader if leader.is_none() => Self::NoLeader,
+            Failure::NotLeader | Failure::NoQuorum => Self::NoQuorum { leader },
+            Failure::Overloaded => Self::Overloaded { call_kind },
+            Failure::ShuttingDown => Self::ShuttingDown,
+            Failure::DiskFull => Self::DiskFull,
+            Failure::Unknown | Failure::Unspecified => Self::LeaderChanged,
         }
     }
 }

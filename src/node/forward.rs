@@ -7,14 +7,17 @@
 //! write could be applied after the caller's next write and undo it. To prevent this, the follower doesn't report the
 //! failure until the leader can no longer accept the write.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{fmt::Display, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::Either;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
-use super::{Node, NodeError, clock::nanos, detach::DetachOnDrop, error::Failure, proposer::RenewalResults};
+use super::{
+    CALL_TIMEOUT, Guard, Node, NodeError, QUORUM_WAIT_TIMEOUT, clock::nanos, detach::DetachOnDrop, error::Failure,
+    proposer::RenewalResults,
+};
 use crate::{
     metrics::Stage,
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
@@ -32,11 +35,6 @@ use crate::{
     },
 };
 
-/// The timeout for finding a leader with a quorum. It is long enough to ride out an election, but short enough to leave
-/// most callers time to try another node.
-pub(super) const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The maximum duration of a call that needs a quorum, regardless of its deadline.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a retry. If the leadership changes, the call is retried immediately.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
@@ -49,8 +47,6 @@ const FORWARD_GRACE_PERIOD: Duration = Duration::from_millis(500);
 const REJECTION_MARGIN: Duration = Duration::from_millis(50);
 
 type CommandResult = Result<(Revision, Outcome), NodeError>;
-/// An opaque guard, such as a permit, that counts a pending write towards a limit until the guard is dropped.
-type Guard = Arc<dyn Send + Sync>;
 
 /// The current leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

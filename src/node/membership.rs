@@ -52,16 +52,6 @@ pub enum StopReason {
     Duplicate(String),
 }
 
-impl From<MembershipError> for JoinError {
-    fn from(error: MembershipError) -> Self {
-        match error {
-            MembershipError::NameTakenByLearner(_) => Self::Conflict(error.to_string()),
-            MembershipError::NameTakenByVoter(_) | MembershipError::TooManyMembers => Self::Rejected(error.to_string()),
-            _ => Self::Unavailable(error.to_string()),
-        }
-    }
-}
-
 // Methods that contact other nodes to confirm this node's membership and report its addresses.
 impl Node {
     /// Checks in with the other nodes whenever this node needs to confirm its membership or update its addresses.

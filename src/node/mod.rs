@@ -24,6 +24,7 @@ mod pins;
 mod promotion;
 mod proposer;
 mod renewals;
+mod start;
 mod status;
 pub(crate) mod usage;
 
@@ -39,23 +40,19 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub use self::deprecated::*;
-pub(crate) use self::{
-    alarms::{Alarm, AlarmKind, Health},
-    forward::CALL_TIMEOUT,
-};
+pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
 use self::{
-    barrier::{Barrier, BarrierHandle},
+    barrier::BarrierHandle,
     batch::Sender,
     clock::LeaderClock,
     error::Failure,
-    forward::QUORUM_WAIT_TIMEOUT,
-    proposer::{Proposer, ProposerHandle},
-    renewals::{ClientRenewals, RenewalBatcher, RenewalCounts},
+    proposer::ProposerHandle,
+    renewals::{ClientRenewals, RenewalCounts},
     usage::Usage,
 };
 pub use self::{
     clock::{Clock, SystemClock},
+    deprecated::*,
     error::NodeError,
     format::FORMAT_UPGRADE_DELAY,
     membership::{JoinReply, StopReason},
@@ -72,6 +69,15 @@ use crate::{
     watch::{Hub, Start, Watch, WatchError},
     wire::request::{Consistency, ReadOptions},
 };
+
+/// An opaque guard, such as a permit, that counts a pending write towards a limit until the guard is dropped.
+type Guard = Arc<dyn Send + Sync>;
+
+/// The timeout for finding a leader with a quorum. It is long enough to ride out an election, but short enough to leave
+/// most callers time to try another node.
+const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The maximum duration of a call that needs a quorum, regardless of its deadline.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for each shutdown phase: transferring leadership and draining in-flight calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -127,40 +133,6 @@ pub enum Freshness {
 }
 
 impl Node {
-    /// Starts the node's tasks.
-    pub fn start(parts: NodeParts) -> Self {
-        let (proposer_task, proposer) = Proposer::new(parts.raft.clone(), parts.clock.clone(), parts.quorum_timeout);
-        let (renewal_queue, renewals) = RenewalBatcher::queue();
-        let (read_queue, barrier) = Barrier::queue();
-        let node = Self(Arc::new(Inner {
-            leadership: parts.raft.leadership(),
-            leader_clock: LeaderClock::default(),
-            proposer,
-            renewals,
-            renewal_counts: RenewalCounts::default(),
-            barrier,
-            health: ArcSwap::default(),
-            pins: Arc::default(),
-            usage: Usage::default(),
-            check_in_requested: Notify::new(),
-            role: OnceLock::new(),
-            started_at: parts.clock.now(),
-            started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.revision().0 > 0,
-            stop: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-            parts,
-        }));
-        let (tasks, pins, hub) = (&node.0.tasks, node.0.pins.clone(), node.hub().clone());
-        let evict_pins = async move { pins.evict_periodically(|| hub.view().state.clone()).await };
-        tasks.spawn(proposer_task.run(node.stopping()));
-        tasks.spawn(RenewalBatcher::run(node.clone(), renewal_queue));
-        tasks.spawn(Barrier::run(node.clone(), read_queue));
-        tasks.spawn(node.stopping().run_until_cancelled_owned(format::upgrade(node.clone())));
-        tasks.spawn(node.stopping().run_until_cancelled_owned(promotion::run(node.clone())));
-        tasks.spawn(node.stopping().run_until_cancelled_owned(evict_pins));
-        node
-    }
-
     /// Returns a point-in-time view of the registry that is as fresh as `options` require.
     pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<(State, Freshness), NodeError> {
         let deadline = quorum_deadline(deadline);
@@ -297,7 +269,7 @@ impl Node {
 
     /// Returns the client error for a failure that won't be retried.
     fn to_node_error(&self, failure: Failure) -> NodeError {
-        failure.into_error("writes", self.leader().map(|leader| leader.name.clone()))
+        NodeError::from_failure(failure, "writes", self.leader().map(|leader| leader.name.clone()))
     }
 
     pub fn position(&self, revision: Revision) -> Position {
@@ -345,6 +317,14 @@ impl Node {
         if tokio::time::timeout(DRAIN_TIMEOUT, self.0.tasks.wait()).await.is_err() {
             tracing::warn!("timed out waiting for calls in flight");
         }
+    }
+
+    pub(crate) fn health(&self) -> Arc<Health> {
+        self.0.health.load_full()
+    }
+
+    pub(crate) fn set_health(&self, health: Health) {
+        self.0.health.store(Arc::new(health));
     }
 }
 

@@ -6,13 +6,10 @@
 
 use std::time::Duration;
 
-use tokio::{
-    sync::{OwnedSemaphorePermit, oneshot},
-    time::Instant,
-};
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    CALL_TIMEOUT, Node, NodeError,
+    CALL_TIMEOUT, Guard, Node, NodeError,
     batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     error::Failure,
     proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, outcomes_for},
@@ -47,7 +44,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct ClientRenewals {
     ids: Vec<LeaseId>,
     reply: oneshot::Sender<RenewalResults>,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<Guard>,
 }
 
 impl Call for ClientRenewals {
@@ -99,13 +96,13 @@ impl Node {
     pub(crate) async fn renew_with_permit(
         &self,
         ids: Vec<LeaseId>,
-        _permit: Option<OwnedSemaphorePermit>,
+        _permit: Option<Guard>,
     ) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
         let count = ids.len() as u64;
         let deadline = Instant::now() + self.renewal_timeout(&ids);
         let (reply, response) = oneshot::channel();
         let sent = self.0.renewals.send(ClientRenewals { ids, reply, _permit });
-        sent.map_err(|failure| failure.into_error("renewals", None))?;
+        sent.map_err(|failure| NodeError::from_failure(failure, "renewals", None))?;
         let (counts, _stage) = (self.renewal_counts(), Stage::Renewal.start());
         let mut pending = PendingRenewals { counts, count };
         let Ok(Ok((outcomes, revision))) = tokio::time::timeout_at(deadline, response).await else {

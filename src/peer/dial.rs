@@ -17,7 +17,7 @@ use tonic::{
 };
 
 use super::{
-    ForwardReply, OtherClusters, PEER_MESSAGE_MAX_BYTES,
+    ForwardReply, OtherClusters,
     forward::ForwardConnection,
     idle_timeout::{IdleTimeout, PING_TIMEOUT},
     metadata,
@@ -30,6 +30,10 @@ use crate::{
         HelloRequest, HelloResponse, forward_request, peer_client::PeerClient,
     },
 };
+
+/// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of log entries, or a single
+/// larger entry.
+pub const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time added to [`CONNECT_TIMEOUT`] for the TLS handshake, which takes two round trips.

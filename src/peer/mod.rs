@@ -20,7 +20,7 @@ mod serve;
 
 pub use deprecated::*;
 pub(crate) use dial::ConnectionClass;
-pub use dial::{PeerError, Peers};
+pub use dial::{PEER_MESSAGE_MAX_BYTES, PeerError, Peers};
 pub use forward::ForwardReply;
 pub use join::{Addresses, JoinError};
 pub(crate) use other_clusters::OtherClusters;
@@ -28,7 +28,3 @@ pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, ResponseFuture, serve,
     serve_connections,
 };
-
-/// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of log entries, or a single
-/// larger entry.
-pub const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;

@@ -21,8 +21,8 @@ use tonic::{
 };
 
 use super::{
-    OtherClusters, PEER_MESSAGE_MAX_BYTES,
-    dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    OtherClusters,
+    dial::{CONNECTION_WINDOW_BYTES, PEER_MESSAGE_MAX_BYTES, STREAM_WINDOW_BYTES},
     forward::IN_FLIGHT_MAX,
     idle_timeout::{IdleTimeout, PING_TIMEOUT},
     metadata::{check_metadata, cluster_id, sender_address},

@@ -13,7 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RaftStats, leadership::TermStart, log_retention::LogRetention};
+use super::{RaftStats, log_retention::LogRetention, types::TermStart};
 use crate::{
     model::{LeaseTime, LogIndex, Term},
     registry::{Registry, State},

@@ -5,10 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use openraft::Instant as _;
 
 use super::{
-    Metrics, Raft, codec,
-    membership::{ID_OFFSET, is_joint},
+    Raft, codec,
+    types::{Metrics, StoredMembership},
 };
-use crate::model::{LogIndex, Member, NodeId};
+use crate::model::{LogIndex, Member, NodeId, limits::VOTERS_MAX};
+
+/// A new member's id is the log index of the preceding configuration plus this offset, which skips the ids of the
+/// initial members. Each configuration has at most one committed successor, so no id is ever used twice.
+pub(super) const ID_OFFSET: u64 = VOTERS_MAX as u64 + 1;
 
 /// The newest configuration in a node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,4 +117,8 @@ pub(super) fn since_contact(metrics: &Metrics, id: u64) -> Option<Duration> {
         return Some(Duration::ZERO);
     }
     Some(metrics.heartbeat.as_ref()?.get(&id)?.as_ref()?.elapsed())
+}
+
+pub(super) fn is_joint(configuration: &StoredMembership) -> bool {
+    configuration.membership().get_joint_config().len() > 1
 }

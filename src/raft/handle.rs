@@ -1,6 +1,6 @@
 //! The handle through which other modules use Raft.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use openraft::{
@@ -11,43 +11,24 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, Semaphore, mpsc, oneshot, watch},
+    sync::{oneshot, watch},
     time::Instant,
 };
-use tokio_util::{
-    sync::CancellationToken,
-    task::{AbortOnDropHandle, TaskTracker},
-};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    Core, DiskSpace, Metrics, Timings,
-    apply_progress::ApplyProgress,
-    codec,
-    disk_space::{self, DiskSpaceTracker},
-    failover::{self, LeaderContact},
-    leadership::{self, Leadership},
-    log::Log,
-    membership::{self, ChangeState},
-    network::Network,
-    options::{self, RaftOptions},
-    presence,
-    quarantine::Acknowledgements,
-    read_index::{self, is_quorum},
-    snapshot,
-    state_machine::StateMachine,
-    types::{CommittedLeader, SharedEntry, TypeConfig},
+    DiskSpace, Timings, codec, leadership,
+    options::StartError,
+    shared::{SharedState, is_quorum},
+    stats::RaftStats,
+    types::{CommittedLeader, Leadership, SharedEntry, TypeConfig},
 };
 use crate::{
-    model::{LeaseTime, LogIndex, Member, NodeId, Term},
-    peer::Peers,
+    model::{LeaseTime, LogIndex, Member, Term},
     registry::{ApplyResult, State},
-    storage::{LogStorage, Marker, SnapshotStore},
-    watch::Hub,
     wire::log::Proposal,
 };
 
-const ACK_PERSIST_INTERVAL: Duration = Duration::from_secs(1);
-const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum time that a shutdown waits for the tasks that call into openraft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -57,62 +38,7 @@ pub struct Raft {
     pub(super) shared: Arc<SharedState>,
     /// The background tasks. They aren't stored in [`SharedState`], because each task holds a reference to that state,
     /// which would create a reference cycle.
-    tasks: Arc<Mutex<Vec<AbortOnDropHandle<()>>>>,
-}
-
-/// The state shared by the handles, the background tasks and the RPC handlers.
-pub(super) struct SharedState {
-    pub(super) node_id: NodeId,
-    pub(super) options: RaftOptions,
-    pub(super) core: Core,
-    pub(super) log: Log,
-    pub(super) snapshots: SnapshotStore,
-    pub(super) peers: Arc<Peers>,
-    pub(super) acknowledgements: Arc<Acknowledgements>,
-    pub(super) leader_contact: LeaderContact,
-    /// Ensures that the node receives one snapshot at a time.
-    pub(super) snapshot_semaphore: Semaphore,
-    /// Notified when a member starts up, including this node.
-    pub(super) member_started: Notify,
-    /// Cancelled when the node stops serving other nodes.
-    pub(super) stopping: CancellationToken,
-    /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
-    pub(super) core_tasks: TaskTracker,
-    pub(super) hub: Arc<Hub>,
-    pub(super) disks: Arc<DiskSpaceTracker>,
-    pub(super) progress: Arc<ApplyProgress>,
-    pub(super) read_sender: mpsc::Sender<read_index::ReadIndexSender>,
-    pub(super) leadership: watch::Receiver<Leadership>,
-    /// Held for the whole of a membership change, so that only one runs at a time.
-    pub(super) change_lock: Arc<tokio::sync::Mutex<ChangeState>>,
-}
-
-impl SharedState {
-    /// Calls `read` with openraft's current metrics. `read` must be quick, because openraft can't update the metrics
-    /// while it runs.
-    pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
-        read(&self.core.metrics().borrow_watched())
-    }
-
-    /// Asks `target` to take over the leadership, and returns the next leader if one is elected within `timeout`. Once
-    /// the transfer starts, this node accepts no more proposals in its term, so the caller should choose a target that
-    /// is responsive and up to date.
-    pub(super) async fn transfer_leadership(&self, target: u64, timeout: Duration) -> Option<NodeId> {
-        self.core.trigger().transfer_leader(target).await.ok()?;
-        let new_leader = |metrics: &Metrics| metrics.current_leader.filter(|leader| *leader != metrics.id);
-        self.wait_for(Instant::now() + timeout, new_leader).await.map(NodeId)
-    }
-
-    /// Polls the metrics until `check` returns a value, or until `deadline`.
-    pub(super) async fn wait_for<T>(&self, deadline: Instant, check: impl Fn(&Metrics) -> Option<T>) -> Option<T> {
-        loop {
-            let result = self.metrics(&check);
-            if result.is_some() || Instant::now() >= deadline {
-                return result;
-            }
-            tokio::time::sleep(METRICS_POLL_INTERVAL).await;
-        }
-    }
+    pub(super) tasks: Arc<Mutex<Vec<AbortOnDropHandle<()>>>>,
 }
 
 /// An entry that has been committed and applied.
@@ -121,24 +47,6 @@ pub struct CommittedEntry {
     pub index: LogIndex,
     /// The results of applying the entry. Its `changes` are empty, because they have been moved to the watch hub.
     pub applied: ApplyResult,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("invalid Raft timings: {0}")]
-    Timings(String),
-    #[error("cannot restore the log and the latest snapshot: {0}")]
-    Restore(String),
-    /// The process must exit, because the disk failed or because the log or the latest snapshot was written by a newer
-    /// version of Roster.
-    #[error("{0}")]
-    Fatal(String),
-    /// The list of members is empty, or this node isn't in it.
-    #[error("invalid initial configuration: {0}")]
-    Members(String),
-    /// The node is shutting down, or has failed.
-    #[error("the node is shutting down")]
-    ShuttingDown,
 }
 
 /// The reason why a proposal failed, or why its outcome is unknown.
@@ -159,97 +67,6 @@ pub enum ProposeError {
 }
 
 impl Raft {
-    /// Restores the state from the latest snapshot and the log, and starts Raft. Publishes the restored state to `hub`,
-    /// and sets this node's identity and the members' addresses in `peers`.
-    pub async fn start(
-        options: RaftOptions,
-        log: impl LogStorage,
-        snapshots: SnapshotStore,
-        hub: Arc<Hub>,
-        peers: Arc<Peers>,
-    ) -> Result<Self, StartError> {
-        let runtime = options.runtime.clone();
-        let task = runtime.spawn(Self::start_on_runtime(options, Arc::new(log), snapshots, hub, peers));
-        task.await.map_err(|_| StartError::ShuttingDown)?
-    }
-
-    async fn start_on_runtime(
-        options: RaftOptions,
-        log: Arc<dyn LogStorage>,
-        snapshots: SnapshotStore,
-        hub: Arc<Hub>,
-        peers: Arc<Peers>,
-    ) -> Result<Self, StartError> {
-        let node_id = options.identity.node_id;
-        peers.set_identity(options.identity.cluster_id, node_id);
-        let log = Log::new(log, options.fatal.clone());
-        let progress = Arc::new(ApplyProgress::new(options.snapshot_after_bytes));
-        let acknowledgements = Acknowledgements::from_bytes(&log.marker(Marker::Acknowledged).unwrap_or_default());
-        let network = Network {
-            node_id,
-            peers,
-            acknowledgements: Arc::new(acknowledgements.map_err(|error| StartError::Restore(error.to_string()))?),
-            disks: Arc::new(DiskSpaceTracker::new(options.timings.liveness_timeout())),
-            quiet_periods: Arc::default(),
-            log: log.clone(),
-            timings: options.timings,
-        };
-        let (config, format) = (options::config(&options)?, options.format);
-        let restore_error = |error: &dyn Display| match options.fatal.reason() {
-            Some(reason) => StartError::Fatal(reason),
-            None => StartError::Restore(error.to_string()),
-        };
-        let mut machine = StateMachine::new(hub.clone(), snapshots.clone(), log.clone(), progress.clone(), format);
-        machine.restore().await.map_err(|error| restore_error(&error))?;
-        let core = Core::new(node_id.0, config, network.clone(), log.clone(), machine).await;
-        let core = core.map_err(|error| restore_error(&error))?;
-        network.quiet_periods.attach(&core);
-        wait_for_members(&core).await?;
-
-        let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let (leader_contact, closed_connections) = LeaderContact::new();
-        let (read_sender, read_receiver) = mpsc::channel(read_index::QUEUE_CAPACITY);
-        let shared = Arc::new(SharedState {
-            node_id,
-            options,
-            core,
-            log,
-            snapshots,
-            peers: network.peers,
-            acknowledgements: network.acknowledgements,
-            leader_contact,
-            snapshot_semaphore: Semaphore::new(1),
-            member_started: Notify::new(),
-            stopping: CancellationToken::new(),
-            core_tasks: TaskTracker::new(),
-            hub,
-            disks: network.disks,
-            progress,
-            read_sender,
-            leadership,
-            change_lock: Arc::default(),
-        });
-        let tasks = [
-            failover::handle_started_members(shared.clone()).boxed(),
-            failover::handle_closed_connections(shared.clone(), closed_connections).boxed(),
-            presence::call_members_while_leaderless(shared.clone()).boxed(),
-            snapshot::take_snapshots(shared.clone()).boxed(),
-            disk_space::handle_low_space(shared.clone()).boxed(),
-            shared.clone().serve_read_indexes(read_receiver).boxed(),
-            persist_acknowledgements(shared.clone()).boxed(),
-            membership::complete_interrupted_changes(shared.clone()).boxed(),
-        ];
-        let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
-        let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
-        // This task keeps running after openraft has stopped, so that it can report the reason.
-        tasks.push(tokio::spawn(leadership::track_leadership(
-            shared.clone(),
-            leadership_sender,
-        )));
-        let tasks = Arc::new(Mutex::new(tasks.into_iter().map(AbortOnDropHandle::new).collect()));
-        Ok(Self { shared, tasks })
-    }
-
     /// Writes the cluster's initial configuration to the log and requests an election. Must be called on one node only.
     /// It is a no-op if the log is already initialized, so it can be retried after a crash.
     pub async fn initialize(&self, members: &[Member]) -> Result<(), StartError> {
@@ -435,6 +252,10 @@ impl Raft {
             let _ = task.await;
         }
     }
+
+    pub fn stats(&self) -> &RaftStats {
+        &self.shared.progress.stats
+    }
 }
 
 fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<CommittedEntry, ProposeError> {
@@ -454,40 +275,5 @@ fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<Committ
             | ClientWriteError::ChangeMembershipError(_)
             | ClientWriteError::PreconditionFailed(_),
         ) => Err(ProposeError::Unknown),
-    }
-}
-
-/// Waits until openraft's metrics reflect the membership in the log, because [`Raft::members`] reads the metrics.
-async fn wait_for_members(core: &Core) -> Result<(), StartError> {
-    let membership_log_id = core
-        .with_raft_state(|state| *state.membership_state.effective().log_id())
-        .await;
-    let membership_log_id = membership_log_id.map_err(|_| StartError::ShuttingDown)?;
-    let mut metrics = core.metrics();
-    while *metrics.borrow_and_update().membership_config.log_id() != membership_log_id {
-        metrics.changed().await.map_err(|_| StartError::ShuttingDown)?;
-    }
-    Ok(())
-}
-
-/// Periodically stores which log entries each peer has acknowledged. The data becomes durable with the next fsync.
-async fn persist_acknowledgements(raft: Arc<SharedState>) {
-    loop {
-        tokio::time::sleep(ACK_PERSIST_INTERVAL).await;
-        let (effective, committed) = raft.metrics(|metrics| {
-            (
-                metrics.membership_config.clone(),
-                metrics.committed_membership_config.clone(),
-            )
-        });
-        let is_member = |id| {
-            [&effective, &committed]
-                .iter()
-                .any(|config| config.membership().get_node(&id).is_some())
-        };
-        raft.acknowledgements.retain(is_member);
-        if let Some(bytes) = raft.acknowledgements.encode_if_changed() {
-            raft.log.store.set_marker(Marker::Acknowledged, bytes, None);
-        }
     }
 }

@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{network::RpcResult, types::TypeConfig};
+use super::types::{RpcResult, TypeConfig};
 
 /// Half of the streams that a peer accepts on a connection, which leaves room for votes.
 const IN_FLIGHT_MAX: usize = 32;

@@ -9,34 +9,14 @@ use openraft::{
 use tokio::sync::watch;
 
 use super::{
-    DiskSpace, Metrics, codec,
-    handle::SharedState,
-    types::{LogId, TypeConfig, Vote},
+    DiskSpace, codec,
+    shared::SharedState,
+    types::{Leadership, LogId, Metrics, TypeConfig, Vote},
 };
-use crate::model::{LeaseTime, Member, NodeId, Term};
+use crate::model::{Member, NodeId, Term};
 
 /// A voter that lags by at most this many entries is considered caught up for a leadership transfer.
 const SUCCESSOR_LAG_MAX: u64 = 1_000;
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
-    pub term: Term,
-    /// The leader of `term`, if known.
-    pub leader: Option<NodeId>,
-    /// The leader's name and addresses. They are cached here because every response header includes the leader.
-    pub leader_member: Option<Arc<Member>>,
-    /// Set while this node is the leader and has applied the first entry of its term. The node must not propose entries
-    /// before it has applied that entry, because it doesn't yet know the current value of the replicated lease clock.
-    pub lead: Option<TermStart>,
-}
-
-/// The start of a term, recorded when this node applies the term's first entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TermStart {
-    pub term: Term,
-    /// The time on the replicated lease clock as of the term's first entry.
-    pub base: LeaseTime,
-}
 
 /// The part of openraft's server metrics that determines [`Leadership`] and the members. On a follower, the rest changes
 /// with every append.

@@ -28,21 +28,17 @@ use tokio::{
 };
 
 use super::{
-    DiskSpace, Metrics, Raft, ReadIndexError, codec,
-    configuration::{acknowledged_end, lag, log_end, since_contact},
-    handle::SharedState,
+    DiskSpace, Raft, ReadIndexError, codec,
+    configuration::{ID_OFFSET, acknowledged_end, is_joint, lag, log_end, since_contact},
     leadership::best_successor,
-    read_index::is_quorum,
-    types::{CommittedLeader, LogId, NodeAddress, StoredMembership, TypeConfig, Vote},
+    shared::{ChangeState, SharedState, is_quorum},
+    types::{CommittedLeader, LogId, Metrics, NodeAddress, StoredMembership, TypeConfig, Vote},
 };
 use crate::model::{
     Member, MemberRole, NodeId, NodeName, Term,
     limits::{MEMBERS_MAX, VOTERS_MAX},
 };
 
-/// A new member's id is the log index of the preceding configuration plus this offset, which skips the ids of the
-/// initial members. Each configuration has at most one committed successor, so no id is ever used twice.
-pub(super) const ID_OFFSET: u64 = VOTERS_MAX as u64 + 1;
 /// A joining node may replace a member with the same name once that member has been unresponsive for this long.
 const REPLACE_AFTER: Duration = Duration::from_secs(5);
 /// The longest time that one call waits for members to catch up. The caller can try again.
@@ -111,14 +107,6 @@ impl From<ReadIndexError> for MembershipError {
             ReadIndexError::NoQuorum => Self::NoQuorum,
         }
     }
-}
-
-/// The state that is carried over from one membership change to the next.
-#[derive(Debug, Default)]
-pub(super) struct ChangeState {
-    /// The time of the first name conflict between a joining node and an existing member that has never responded to
-    /// this leader. The time is only valid for the term and configuration stored alongside it.
-    first_name_conflict: Option<((Term, Option<LogId>), Instant)>,
 }
 
 /// The exclusive right to make one membership change.
@@ -477,10 +465,6 @@ impl MembershipChange {
             },
         ]
     }
-}
-
-pub(super) fn is_joint(configuration: &StoredMembership) -> bool {
-    configuration.membership().get_joint_config().len() > 1
 }
 
 /// On the leader, moves from a joint configuration to the final configuration if the change that began the transition

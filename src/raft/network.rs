@@ -34,10 +34,9 @@ use super::{
     log::Log,
     quarantine::Acknowledgements,
     quiet_periods::QuietPeriods,
-    serve::APPENDS_IN_FLIGHT_MAX,
-    snapshot::SnapshotData,
+    snapshot::{Snapshot, SnapshotData},
     term_limit,
-    types::{NodeAddress, Snapshot, TypeConfig, Vote},
+    types::{NodeAddress, RpcResult, TypeConfig, Vote},
 };
 use crate::{
     blocking,
@@ -45,6 +44,9 @@ use crate::{
     peer::{ConnectionClass, PeerError, Peers},
     wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
+
+/// The maximum number of unacknowledged appends per stream.
+pub(super) const APPENDS_IN_FLIGHT_MAX: usize = 16;
 
 /// The timeout for a call that may have to wait for the other node's disk. A broken connection fails the call sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +62,6 @@ const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
 /// retries.
 const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 
-pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type VoteResult = RpcResult<VoteResponse<TypeConfig>>;
 type AppendResponses<'s> = BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>;
 

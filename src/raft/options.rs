@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use openraft::{Config, SnapshotPolicy};
 use tokio::runtime::Handle;
 
-use super::{FatalErrorSlot, LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, StartError, Timings};
+use super::{FatalErrorSlot, LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings};
 use crate::{storage::Identity, wire::FORMAT};
 
 /// The minimum number of entries per purge. Each purge is a range deletion, which is too expensive to run often.
@@ -78,4 +78,22 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         .validate()
         .map(Arc::new)
         .map_err(|error| StartError::Timings(error.to_string()))
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("invalid Raft timings: {0}")]
+    Timings(String),
+    #[error("cannot restore the log and the latest snapshot: {0}")]
+    Restore(String),
+    /// The process must exit, because the disk failed or because the log or the latest snapshot was written by a newer
+    /// version of Roster.
+    #[error("{0}")]
+    Fatal(String),
+    /// The list of members is empty, or this node isn't in it.
+    #[error("invalid initial configuration: {0}")]
+    Members(String),
+    /// The node is shutting down, or has failed.
+    #[error("the node is shutting down")]
+    ShuttingDown,
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::Instant as _;
 
-use super::{Metrics, handle::SharedState};
+use super::{shared::SharedState, types::Metrics};
 use crate::model::NodeId;
 
 /// Runs until the node stops.

@@ -12,7 +12,11 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Core, Metrics, Timings, types::TypeConfig};
+use super::{
+    Timings,
+    state_machine::Core,
+    types::{Metrics, TypeConfig},
+};
 
 /// The minimum duration of a quiet period, and of the time between two.
 const PERIOD_MIN: Duration = Duration::from_millis(2_000);

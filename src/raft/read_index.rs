@@ -24,7 +24,7 @@ use tokio::{
 
 use super::{
     Raft,
-    handle::SharedState,
+    shared::{ReadIndexError, ReadIndexSender, SharedState, is_quorum},
     types::{LogId, Membership, Vote},
 };
 use crate::{
@@ -41,19 +41,6 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 const OVERLAP_DELAY: Duration = Duration::from_millis(100);
 /// The delay before the leader hedges by asking the remaining voters to confirm its leadership.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReadIndexError {
-    #[error("this node isn't the leader")]
-    NotLeader,
-    #[error("leadership was not confirmed by a quorum")]
-    NoQuorum,
-    /// The node is shutting down, or has failed.
-    #[error("the node is shutting down")]
-    ShuttingDown,
-}
-
-pub(super) type ReadIndexSender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
 impl Raft {
     /// Returns a read index for all reads that arrived before this call. Fails if a quorum of voters doesn't confirm
@@ -235,14 +222,6 @@ impl CoreState<'_> {
         (is_leader && in_current_term && is_quorum(self.membership.get_joint_config(), confirmations))
             .then(|| LogIndex(committed.index()))
     }
-}
-
-/// Returns true if `nodes` contains a majority of the voters. A joint configuration requires a majority of both the old
-/// and the new voters.
-pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
-    voter_sets
-        .iter()
-        .all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
 }
 
 #[cfg(test)]

@@ -12,12 +12,13 @@ use tonic::Status;
 use super::{
     DiskSpace, Raft,
     codec::{self, CodecError},
-    failover::Leader,
     fatal::FatalErrorSlot,
-    handle::SharedState,
-    snapshot::{self, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
+    leader_contact::Leader,
+    network::APPENDS_IN_FLIGHT_MAX,
+    shared::SharedState,
+    snapshot::{self, SNAPSHOT_HEADROOM_BYTES, Snapshot, SnapshotData},
     term_limit,
-    types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
+    types::{SnapshotMeta, TypeConfig, Vote},
 };
 use crate::{
     blocking,
@@ -30,8 +31,6 @@ use crate::{
     },
 };
 
-/// The maximum number of unacknowledged appends per stream.
-pub(super) const APPENDS_IN_FLIGHT_MAX: usize = 16;
 /// The timeout for receiving the next snapshot chunk, so that a stalled transfer can't block new ones. It is long
 /// enough for a 1 MiB chunk even on a very slow connection.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);

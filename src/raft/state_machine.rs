@@ -15,10 +15,9 @@ use openraft::{
 use super::{
     apply_progress::ApplyProgress,
     codec::CodecError,
-    leadership::TermStart,
     log::Log,
-    snapshot::{self, SnapshotBuilder, SnapshotData},
-    types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
+    snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData},
+    types::{LogId, SnapshotMeta, StoredMembership, TermStart, TypeConfig},
 };
 use crate::{
     blocking,
@@ -27,6 +26,8 @@ use crate::{
     storage::SnapshotStore,
     watch::Hub,
 };
+
+pub(super) type Core = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The maximum number of entries that are published together.
 const BATCH_MAX_ENTRIES: usize = 64;

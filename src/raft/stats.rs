@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::Raft;
 use crate::{
     metrics::Histogram,
     model::LeaseTime,
@@ -37,11 +36,5 @@ impl RaftStats {
                 self.expiry_delays.observe(now.since(deadline.unwrap_or(now)));
             }
         }
-    }
-}
-
-impl Raft {
-    pub fn stats(&self) -> &RaftStats {
-        &self.shared.progress.stats
     }
 }

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use openraft::ServerState;
 
-use super::{Metrics, Raft, types::LogId};
+use super::{
+    Raft,
+    types::{LogId, Metrics},
+};
 use crate::model::{LogIndex, NodeId, Term};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,9 +16,9 @@ use super::{
     codec,
     fatal::FatalErrorSlot,
     log::Log,
-    snapshot::{self, SnapshotBuilder, SnapshotData},
+    snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData},
     state_machine::StateMachine,
-    types::{LogEntry, LogId, SharedEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id},
+    types::{LogEntry, LogId, SharedEntry, SnapshotMeta, StoredMembership, TypeConfig, log_id},
 };
 use crate::{
     model::{LeaseId, LeaseTime},

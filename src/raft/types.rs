@@ -8,14 +8,15 @@ use std::{
 use bytes::Bytes;
 use openraft::{
     RaftTypeConfig,
+    errors::RPCError,
     raft::responder::Responder,
-    type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf},
+    type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf},
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::snapshot::SnapshotData;
 use crate::{
+    model::{LeaseTime, Member, NodeId, Term},
     registry::{ApplyResult, Entry},
     wire::{internal, log::Proposal},
 };
@@ -49,7 +50,8 @@ pub(super) type LogEntry = EntryOf<TypeConfig>;
 pub(super) type Membership = openraft::Membership<u64, NodeAddress>;
 pub(super) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
-pub(super) type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
+pub(super) type Metrics = openraft::RaftMetrics<TypeConfig>;
+pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 /// A member's name and addresses. openraft keeps the member's id as the map key, so `node_id` is always 0 here.
 pub(super) type NodeAddress = internal::NodeInfo;
 
@@ -122,4 +124,24 @@ impl<T: Send + 'static> Responder<TypeConfig, T> for oneshot::Sender<T> {
     fn on_complete(self, result: T) {
         let _ = self.send(result);
     }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Leadership {
+    pub term: Term,
+    /// The leader of `term`, if known.
+    pub leader: Option<NodeId>,
+    /// The leader's name and addresses. They are cached here because every response header includes the leader.
+    pub leader_member: Option<Arc<Member>>,
+    /// Set while this node is the leader and has applied the first entry of its term. The node must not propose entries
+    /// before it has applied that entry, because it doesn't yet know the current value of the replicated lease clock.
+    pub lead: Option<TermStart>,
+}
+
+/// The start of a term, recorded when this node applies the term's first entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TermStart {
+    pub term: Term,
+    /// The time on the replicated lease clock as of the term's first entry.
+    pub base: LeaseTime,
 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{InvalidFieldReason, Outcome, Rejection, State, apply::Applier};
-use crate::model::{Grant, LeaseId, LeaseOwner, Role, SecretHash, Token, TokenName, Ttl, limits::TOKENS_MAX};
+use super::{InvalidFieldReason, Rejection};
+use crate::model::{LeaseId, LeaseOwner, Role, SecretHash, Token, TokenName, limits::TOKENS_MAX};
 
 #[derive(Clone, Debug)]
 pub struct AccessRules {
-    anonymous: Option<Role>,
-    by_name: OrdMap<TokenName, Arc<Token>>,
-    by_secret: OrdMap<SecretHash, Arc<Token>>,
+    pub(super) anonymous: Option<Role>,
+    pub(super) by_name: OrdMap<TokenName, Arc<Token>>,
+    pub(super) by_secret: OrdMap<SecretHash, Arc<Token>>,
 }
 
 impl Default for AccessRules {
@@ -46,7 +46,7 @@ impl AccessRules {
         self.anonymous == Some(Role::Admin) && self.by_name.is_empty()
     }
 
-    fn insert(&mut self, token: Arc<Token>) -> Result<(), Rejection> {
+    pub(super) fn insert(&mut self, token: Arc<Token>) -> Result<(), Rejection> {
         let (field, reason) = if self.by_name.contains_key(&token.name) {
             ("name", InvalidFieldReason::TokenExists)
         } else if self.by_secret.contains_key(&token.secret_hash) {
@@ -79,132 +79,12 @@ pub enum AccessItem {
     LeaseOwner(LeaseId, LeaseOwner),
 }
 
-impl State {
-    /// Returns the initial state of a cluster that denies all access to callers without a token.
-    pub fn with_tokens_required() -> Self {
-        let mut state = Self::default();
-        Arc::make_mut(&mut state.access).anonymous = None;
-        state
-    }
-
-    /// Returns the access rules. Each change allocates a new `Arc`, so comparing pointers detects changes.
-    pub fn access(&self) -> &Arc<AccessRules> {
-        &self.access
-    }
-
-    pub fn lease_owner(&self, id: LeaseId) -> Option<LeaseOwner> {
-        self.lease_owners.get(&id).copied()
-    }
-
-    /// Returns the number of leases that a token owns.
-    pub fn count_leases_of(&self, owner: LeaseOwner) -> u64 {
-        self.lease_counts_by_owner.get(&owner).copied().unwrap_or(0)
-    }
-
-    fn set_lease_owner(&mut self, id: LeaseId, owner: LeaseOwner) {
-        self.remove_lease_owner(id);
-        self.lease_owners.insert(id, owner);
-        *self.lease_counts_by_owner.entry(owner).or_default() += 1;
-    }
-
-    pub(super) fn remove_lease_owner(&mut self, id: LeaseId) {
-        if let Some(owner) = self.lease_owners.remove(&id)
-            && let Some(count @ 2..) = self.lease_counts_by_owner.remove(&owner)
-        {
-            self.lease_counts_by_owner.insert(owner, count - 1);
-        }
-    }
-
-    pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
-        let anonymous = Some(self.access.anonymous).filter(|role| *role != Some(Role::Admin));
-        let tokens = self.access.tokens().cloned().map(AccessItem::Token);
-        let owners = self.lease_owners.iter();
-        let owners = owners.map(|(id, owner)| AccessItem::LeaseOwner(*id, *owner));
-        anonymous
-            .map(AccessItem::Anonymous)
-            .into_iter()
-            .chain(tokens)
-            .chain(owners)
-    }
-
-    /// Restores a snapshot item. Returns false if the item is out of order or conflicts with an earlier item.
-    pub(super) fn restore_access_item(&mut self, item: AccessItem) -> bool {
-        let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
-        match item {
-            AccessItem::Anonymous(role) => {
-                let is_first = rules.is_disabled() && owners.is_empty();
-                rules.anonymous = role;
-                is_first && role != Some(Role::Admin)
-            }
-            AccessItem::Token(token) => {
-                let is_in_order = rules.by_name.get_max().is_none_or(|(last, _)| *last < token.name);
-                is_in_order && owners.is_empty() && rules.insert(token).is_ok()
-            }
-            AccessItem::LeaseOwner(id, owner) => {
-                let is_in_order = owners.get_max().is_none_or(|(last, _)| *last < id);
-                self.set_lease_owner(id, owner);
-                is_in_order
-            }
-        }
-    }
-}
-
-impl Applier<'_> {
-    pub(super) fn change_access(&mut self, change: &AccessChange) -> Result<Outcome, Rejection> {
-        let mut rules = AccessRules::clone(&self.state.access);
-        let changed = match change {
-            AccessChange::CreateToken(token) => {
-                let existing = rules.token(&token.secret_hash);
-                let is_new = existing.is_none_or(|it| it.name != token.name || it.grants != token.grants);
-                if is_new {
-                    rules.insert(Arc::new(Token {
-                        created_at_ms: self.wall_ms,
-                        ..token.clone()
-                    }))?;
-                }
-                is_new
-            }
-            // Even the last admin token may be revoked, because it may have been stolen. The admin socket still works.
-            AccessChange::RevokeToken(name) => {
-                let token = rules.by_name.remove(name);
-                token.is_some_and(|token| rules.by_secret.remove(&token.secret_hash).is_some())
-            }
-            AccessChange::SetAnonymous(role) => {
-                if *role < rules.anonymous && !rules.tokens().any(|token| token.grants.contains(&Grant::Admin)) {
-                    return Err(Rejection::invalid_field("role", InvalidFieldReason::NoAdminToken));
-                }
-                std::mem::replace(&mut rules.anonymous, *role) != *role
-            }
-        };
-        if changed {
-            self.state.revision = self.next_revision();
-            self.state.access = Arc::new(rules);
-        }
-        Ok(Outcome::AccessChanged { changed })
-    }
-
-    /// Grants a lease to `owner`. If the lease already exists, its owner doesn't change.
-    pub(super) fn grant_owned_lease(
-        &mut self,
-        lease_id: Option<LeaseId>,
-        ttl: Ttl,
-        owner: LeaseOwner,
-    ) -> Result<Outcome, Rejection> {
-        let is_new = lease_id.is_none_or(|id| self.state.lease(id).is_none());
-        let lease = self.grant_lease(lease_id, ttl)?;
-        if is_new {
-            self.state.set_lease_owner(lease.lease_id, owner);
-        }
-        Ok(Outcome::Granted(lease))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        model::LeaseTime,
-        registry::{Command, Entry, InvalidSnapshot, Registry, SnapshotItem},
+        model::{Grant, LeaseTime, Ttl},
+        registry::{Command, Entry, InvalidSnapshot, Outcome, Registry, SnapshotItem, State},
     };
 
     fn apply(registry: &mut Registry, command: Command) -> Result<Outcome, Rejection> {

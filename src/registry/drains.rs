@@ -8,8 +8,7 @@ use std::{iter, ops::Bound::Unbounded, time::Duration};
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    Outcome, Rejection, State,
-    apply::Applier,
+    State,
     sort_key::{SortKey, lower_bound},
 };
 use crate::model::{InstanceKey, LeaseTime, Namespace, ServiceKey, ServiceName};
@@ -107,7 +106,7 @@ impl Drains {
     }
 
     /// Removes the drain for `key`. Returns true if the drain existed.
-    fn remove(&mut self, key: &InstanceKey) -> bool {
+    pub(super) fn remove(&mut self, key: &InstanceKey) -> bool {
         let removed = self.by_key.remove(key);
         if let Some(Some(expires_at)) = removed {
             self.by_expiry.remove(&(expires_at, key.clone()));
@@ -169,35 +168,6 @@ impl State {
                 key: key.clone(),
                 remaining: expires_at.map(|time| time.since(self.clock)),
             })
-    }
-}
-
-impl Applier<'_> {
-    pub(super) fn drain(&mut self, key: &InstanceKey) -> Result<Outcome, Rejection> {
-        let changed = !self.state.drains.contains(key);
-        match (self.state.instance(key).is_some(), changed) {
-            (true, true) => {
-                self.state.revision = self.next_revision();
-                self.update_marks(key, |marks| marks.drained = true);
-            }
-            (true, false) => {}
-            // A mistyped key must not look like a successful drain.
-            (false, true) => return Err(Rejection::InstanceNotFound(key.clone())),
-            // Restart the retention period. Like a lease renewal, this creates no revision.
-            (false, false) => self.state.drains.remember(key, self.state.clock),
-        }
-        Ok(Outcome::DrainChanged { changed })
-    }
-
-    pub(super) fn undrain(&mut self, key: &InstanceKey) -> Result<Outcome, Rejection> {
-        let changed = self.state.drains.remove(key);
-        if changed {
-            self.state.revision = self.next_revision();
-            self.update_marks(key, |marks| marks.drained = false);
-        } else if self.state.instance(key).is_none() {
-            return Err(Rejection::InstanceNotFound(key.clone()));
-        }
-        Ok(Outcome::DrainChanged { changed })
     }
 }
 

@@ -14,8 +14,8 @@ use std::{
     time::Duration,
 };
 
-use super::{REMOVALS_PER_ENTRY, State, apply::Applier};
-use crate::model::{Instance, InstanceKey, LeaseId, LeaseTime, Namespace, ServiceKey, ServiceName, Ttl};
+use super::{REMOVALS_PER_ENTRY, State, apply::Applier, settings::ExpiryGuard};
+use crate::model::{Instance, InstanceKey, LeaseId, LeaseTime, ServiceKey};
 
 /// The guard's budget of instances to examine per log entry. Once the budget is spent, leases whose services haven't
 /// been examined yet are postponed to a later entry. This is also the maximum number of instances sampled from one
@@ -30,18 +30,6 @@ const EXAMINED_INSTANCES_HARD_LIMIT: usize = 2 * EXAMINED_INSTANCES_SOFT_LIMIT;
 /// could cause the `kept` mark to be set and cleared on all of the lease's records every second. A longer cooldown
 /// would leave leases with ordinary TTLs unprotected on a flapping link.
 const COOLDOWN: Duration = Duration::from_secs(5);
-
-/// The namespace and service that a guard applies to. If the service is `None`, the guard is the namespace's default,
-/// and applies to each service that has no guard of its own.
-pub type GuardScope = (Namespace, Option<ServiceName>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExpiryGuard {
-    /// The percentage of a service's instances that may expire together, from 1 to 100.
-    pub max_percent: u32,
-    /// The longest time for which a lease is kept after its deadline.
-    pub keep_for: Ttl,
-}
 
 /// Caches, for the current log entry, whether each examined service is undergoing a mass expiry.
 #[derive(Debug, Default)]

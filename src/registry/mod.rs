@@ -35,6 +35,7 @@ pub(crate) mod invariants;
 mod keys;
 mod lease_map;
 mod leases;
+mod limits;
 mod query;
 mod rejection;
 mod requests;
@@ -47,19 +48,19 @@ mod tombstones;
 mod txn;
 
 pub use access::{AccessChange, AccessItem, AccessRules};
-pub use apply::{REMOVALS_PER_ENTRY, Registry};
+pub use apply::Registry;
 pub use command::*;
 pub use deprecated::*;
 pub use drains::{DrainScope, DrainSummary};
-pub use expiry_guard::{ExpiryGuard, GuardScope};
 pub use keys::{KeyChange, Keys};
+pub use limits::{EXAMINED_KEYS_MAX, REMOVALS_PER_ENTRY};
 pub use rejection::{InvalidFieldReason, Rejection};
 pub use requests::{CachedOutcome, DedupEntry};
-pub use settings::{Format, Settings, SettingsChange};
+pub use settings::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
-pub use txn::{Compare, CompareTarget, EXAMINED_KEYS_MAX, KeyWrite, PutKey, Relation, Txn};
+pub use txn::{Compare, CompareTarget, KeyWrite, PutKey, Relation, Txn};
 
 #[cfg(test)]
 mod tests {

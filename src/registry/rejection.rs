@@ -3,7 +3,7 @@
 //! Rejections are stored to deduplicate retries, so they are part of the replicated state. They hold structured data
 //! rather than message strings, so that rewording an error in a new release can't make nodes diverge.
 
-use super::{EXAMINED_KEYS_MAX, requests::DEDUP_RETENTION};
+use super::{EXAMINED_KEYS_MAX, limits::DEDUP_RETENTION};
 use crate::model::{
     Incarnation, InstanceKey, LeaseId, Namespace, Revision, Ttl,
     limits::{METADATA_ENTRIES_MAX, RECORD_MAX_BYTES, SETTING_SCOPES_MAX, TAGS_MAX, TOKENS_MAX},

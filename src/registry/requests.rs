@@ -3,21 +3,13 @@
 use std::{
     collections::HashMap,
     sync::{Arc, OnceLock},
-    time::Duration,
 };
 
 use imbl::Vector;
 
-use super::{
-    BatchRegister, Command, CommandReply, InvalidFieldReason, Outcome, Register, RegisterEffect, Rejection, Request,
-    State, apply::Applier,
-};
-use crate::model::{Instance, LeaseId, LeaseMode, LeaseTime, Marks, RequestId, Revision, Ttl};
+use super::{Command, CommandReply, Outcome, RegisterEffect, Rejection, Request, State, limits::DEDUP_RETENTION};
+use crate::model::{Instance, LeaseId, LeaseTime, Marks, RequestId, Revision, Ttl};
 
-/// The time for which a request's outcome is cached, measured on the replicated clock that expires leases. The API
-/// guarantees deduplication for 60 s. The extra 5 s cover a retry that arrives at the end of the 60 s and then waits
-/// for up to 2.5 s to be proposed.
-pub(super) const DEDUP_RETENTION: Duration = Duration::from_secs(65);
 /// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
 /// are evicted, but their requests are still deduplicated.
 pub(super) const CACHED_RECORDS_MAX_BYTES: u64 = 64 << 20;
@@ -69,13 +61,13 @@ pub(super) struct DedupTable {
     /// The sequence number of the oldest entry that may still hold an instance record. Record eviction resumes here.
     first_record_seq: u64,
     /// The sequence number of `entries[0]`, which equals the number of evicted entries.
-    first_seq: u64,
+    pub(super) first_seq: u64,
 }
 
 /// Maps request ids to their sequence numbers in the [`DedupTable`]. The index can be rebuilt from the table, so it
 /// isn't replicated. Request ids are already SHA-256 hashes, so a fast hash function with a random seed is enough.
 #[derive(Debug, Default)]
-pub(super) struct DedupIndex(HashMap<RequestId, u64, foldhash::fast::RandomState>);
+pub(super) struct DedupIndex(pub(super) HashMap<RequestId, u64, foldhash::fast::RandomState>);
 
 impl DedupTable {
     pub(super) fn iter(&self) -> impl Iterator<Item = &DedupEntry> {
@@ -146,14 +138,14 @@ impl DedupIndex {
         Self(entries.map(|(request, seq)| (request.id, seq)).collect())
     }
 
-    fn find<'a>(&self, requests: &'a DedupTable, id: RequestId) -> Option<&'a DedupEntry> {
+    pub(super) fn find<'a>(&self, requests: &'a DedupTable, id: RequestId) -> Option<&'a DedupEntry> {
         let offset = self.0.get(&id)? - requests.first_seq;
         requests.entries.get(usize::try_from(offset).ok()?)
     }
 }
 
 impl DedupEntry {
-    fn new(id: RequestId, checksum: u32, applied_at: LeaseTime, reply: &CommandReply) -> Self {
+    pub(super) fn new(id: RequestId, checksum: u32, applied_at: LeaseTime, reply: &CommandReply) -> Self {
         let outcome = match &reply.result {
             Ok(Outcome::Registered { instance, effect }) => CachedOutcome::Registered {
                 effect: *effect,
@@ -180,7 +172,7 @@ impl DedupEntry {
     }
 
     /// Rebuilds the original reply. Returns `None` if `request` reuses the id for a different command.
-    fn reply(&self, request: &Request, state: &State) -> Option<CommandReply> {
+    pub(super) fn reply(&self, request: &Request, state: &State) -> Option<CommandReply> {
         if request.checksum != self.checksum {
             return None;
         }
@@ -242,66 +234,13 @@ impl DedupEntry {
     }
 }
 
-impl Applier<'_> {
-    /// Returns the original reply if `request` is a retry, or `None` if it is a first attempt.
-    pub(super) fn cached_reply(&mut self, request: &Request) -> Option<CommandReply> {
-        let first = self.dedup_index.find(&self.state.requests, request.id?)?;
-        let Some(reply) = first.reply(request, self.state) else {
-            return Some(CommandReply {
-                revision: self.state.revision,
-                result: Err(Rejection::invalid_field(
-                    "request_id",
-                    InvalidFieldReason::RequestIdReused,
-                )),
-            });
-        };
-        self.renew_on_retry(&request.command, &reply);
-        Some(reply)
-    }
-
-    /// Caches the reply for retries, if the request has an id.
-    pub(super) fn cache_reply(&mut self, request: &Request, reply: &CommandReply) {
-        let Some(id) = request.id else { return };
-        let requests = &mut self.state.requests;
-        let seq = requests.first_seq + requests.len() as u64;
-        self.dedup_index.0.insert(id, seq);
-        requests.push(DedupEntry::new(id, request.checksum, self.state.clock, reply));
-    }
-
-    /// Renews the lease of a retried command, if the lease still exists. The client measures the TTL from the time it
-    /// sent the retry, so without this renewal the lease would expire earlier than the client expects.
-    fn renew_on_retry(&mut self, command: &Command, first: &CommandReply) {
-        let named = match command {
-            Command::Register(Register { lease_mode, .. })
-            | Command::BatchRegister(BatchRegister { lease_mode, .. }) => match *lease_mode {
-                LeaseMode::Shared { lease_id } => Some(lease_id),
-                LeaseMode::Dedicated { .. } | LeaseMode::Permanent => None,
-            },
-            Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => *lease_id,
-            _ => None,
-        };
-        let lease_id = match &first.result {
-            Ok(Outcome::Registered { instance, .. }) => instance.lease_id(),
-            Ok(Outcome::Granted(lease)) => Some(lease.lease_id),
-            Ok(Outcome::BatchRegistered { .. }) => named,
-            _ => None,
-        };
-        // Another client may have reused a caller-chosen lease id since the first attempt. Renew such a lease only if
-        // the retried request specifies the lease id, because only then has the caller's access to the lease been
-        // checked.
-        let lease_id = lease_id.filter(|id| !id.is_caller_chosen() || named == Some(*id));
-        self.state.leases.renew(lease_id.as_slice(), self.state.clock);
-        self.stop_keeping(lease_id.as_slice());
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        model::{Revision, limits::REMEMBERED_REQUESTS_MAX_DEFAULT},
+        model::{LeaseMode, Revision, limits::REMEMBERED_REQUESTS_MAX_DEFAULT},
         registry::{
-            Entry, Registry, Update,
+            Entry, Register, Registry, Update,
             fixture::{RegistryHarness, dedicated_lease, deregister, key, spec, ttl, update},
         },
     };

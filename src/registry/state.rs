@@ -5,10 +5,10 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    AccessRules, Format, InvalidFieldReason, Keys, Rejection, Settings, drains::Drains, leases::Leases,
-    requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones,
+    AccessRules, Format, InvalidFieldReason, Keys, Rejection, Settings, access::AccessItem, drains::Drains,
+    leases::Leases, requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones,
 };
-use crate::model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision};
+use crate::model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
@@ -204,6 +204,76 @@ impl State {
 /// cached encoding.
 fn estimated_bytes(record: &Instance) -> u64 {
     RECORD_OVERHEAD_BYTES + 2 * record.spec.encoded_bytes() as u64
+}
+
+impl State {
+    /// Returns the initial state of a cluster that denies all access to callers without a token.
+    pub fn with_tokens_required() -> Self {
+        let mut state = Self::default();
+        Arc::make_mut(&mut state.access).anonymous = None;
+        state
+    }
+
+    /// Returns the access rules. Each change allocates a new `Arc`, so comparing pointers detects changes.
+    pub fn access(&self) -> &Arc<AccessRules> {
+        &self.access
+    }
+
+    pub fn lease_owner(&self, id: LeaseId) -> Option<LeaseOwner> {
+        self.lease_owners.get(&id).copied()
+    }
+
+    /// Returns the number of leases that a token owns.
+    pub fn count_leases_of(&self, owner: LeaseOwner) -> u64 {
+        self.lease_counts_by_owner.get(&owner).copied().unwrap_or(0)
+    }
+
+    pub(super) fn set_lease_owner(&mut self, id: LeaseId, owner: LeaseOwner) {
+        self.remove_lease_owner(id);
+        self.lease_owners.insert(id, owner);
+        *self.lease_counts_by_owner.entry(owner).or_default() += 1;
+    }
+
+    pub(super) fn remove_lease_owner(&mut self, id: LeaseId) {
+        if let Some(owner) = self.lease_owners.remove(&id)
+            && let Some(count @ 2..) = self.lease_counts_by_owner.remove(&owner)
+        {
+            self.lease_counts_by_owner.insert(owner, count - 1);
+        }
+    }
+
+    pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
+        let anonymous = Some(self.access.anonymous).filter(|role| *role != Some(Role::Admin));
+        let tokens = self.access.tokens().cloned().map(AccessItem::Token);
+        let owners = self.lease_owners.iter();
+        let owners = owners.map(|(id, owner)| AccessItem::LeaseOwner(*id, *owner));
+        anonymous
+            .map(AccessItem::Anonymous)
+            .into_iter()
+            .chain(tokens)
+            .chain(owners)
+    }
+
+    /// Restores a snapshot item. Returns false if the item is out of order or conflicts with an earlier item.
+    pub(super) fn restore_access_item(&mut self, item: AccessItem) -> bool {
+        let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
+        match item {
+            AccessItem::Anonymous(role) => {
+                let is_first = rules.is_disabled() && owners.is_empty();
+                rules.anonymous = role;
+                is_first && role != Some(Role::Admin)
+            }
+            AccessItem::Token(token) => {
+                let is_in_order = rules.by_name.get_max().is_none_or(|(last, _)| *last < token.name);
+                is_in_order && owners.is_empty() && rules.insert(token).is_ok()
+            }
+            AccessItem::LeaseOwner(id, owner) => {
+                let is_in_order = owners.get_max().is_none_or(|(last, _)| *last < id);
+                self.set_lease_owner(id, owner);
+                is_in_order
+            }
+        }
+    }
 }
 
 #[cfg(test)]

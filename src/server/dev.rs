@@ -14,7 +14,7 @@ use roster_api::transport::Connector;
 use roster_client::{Client, Endpoint, Options, Token};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use super::{RunningNode, ServerError, parse_log_filter, run_process};
+use super::{RunningNode, error::ServerError, parse_log_filter, run_process};
 use crate::{
     agent::{self, Agent},
     config::{Config, ConfigError, PortConfig, Settings},

@@ -18,14 +18,14 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
 use tower::{Service, service_fn};
 
-use super::{ServerError, paced_input::PacedInput};
+use super::error::ServerError;
 use crate::{
     config::PortConfig,
     file_limit,
     http::ClientPort,
     listen,
     quota::{AddressQuota, Quota},
-    service::{self, EvictionQueue, Origin, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
+    service::{self, EvictionQueue, Origin, PacedInput, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
     throttle::Throttle,
     transport::{Acceptor, Connection, FrameLimits, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, Tls},
 };

@@ -7,11 +7,11 @@ mod alarms;
 mod bootstrap;
 mod dev;
 mod disk;
+mod error;
 mod listener;
 mod metrics;
 mod monitoring;
 mod node_storage;
-mod paced_input;
 mod running_node;
 mod watchdog;
 
@@ -23,16 +23,19 @@ use tokio::{
 };
 use tracing_subscriber::EnvFilter;
 
-pub use self::dev::{DevCluster, DevOptions, run_dev};
 use self::running_node::RunningNode;
+pub use self::{
+    dev::{DevCluster, DevOptions, run_dev},
+    error::ServerError,
+};
 use crate::{
     config::{Config, ConfigError, Settings},
     file_limit,
-    raft::{Backup, BackupError},
+    raft::Backup,
     service,
-    storage::{DataDir, Identity},
+    storage::DataDir,
     telemetry,
-    transport::{Tls, TlsError},
+    transport::Tls,
 };
 
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
@@ -74,54 +77,6 @@ pub struct ServerOptions {
     /// Check the configuration and exit
     #[arg(long)]
     pub check: bool,
-}
-
-/// An error that stops a server, or prevents it from starting.
-#[derive(Debug, thiserror::Error)]
-pub enum ServerError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// An operating system call failed, for example while starting a thread or creating a directory.
-    #[error("{context}: {error}")]
-    System {
-        context: String,
-        #[source]
-        error: std::io::Error,
-    },
-    #[error(transparent)]
-    Data(#[from] crate::storage::OpenError),
-    #[error("--data-dir {}: the directory belongs to node {} of cluster {}: check --name and --data-dir",
-        path.display(), owner.name, owner.cluster_id)]
-    WrongDataDir { path: PathBuf, owner: Identity },
-    /// The node can't join its cluster.
-    #[error("{0}")]
-    Bootstrap(String),
-    #[error(
-        "cluster {cluster_id} is already running on {node}, but this node has no data. Restore this node's data \
-         directory. If the data is lost, start the node with --join, and the cluster repairs it"
-    )]
-    AlreadyRunning { cluster_id: String, node: String },
-    #[error(
-        "this node was removed from its cluster; to add it again, start it with --join and an empty data directory"
-    )]
-    Removed,
-    #[error("cannot start the agent: {0}; to use other ports, pass --port 0, or set them in a --config file")]
-    Agent(#[from] crate::agent::StartError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    #[error("--restore: {0}")]
-    Restore(#[from] BackupError),
-    #[error(transparent)]
-    Raft(#[from] crate::raft::StartError),
-    #[error("the node stopped: {0}")]
-    Fatal(String),
-}
-
-impl ServerError {
-    fn system(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
-        let context = context.into();
-        move |error| Self::System { context, error }
-    }
 }
 
 /// Runs a node, blocking until the process receives SIGTERM or SIGINT.

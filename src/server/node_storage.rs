@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use super::{ServerError, disk::DiskStatus};
+use super::{disk::DiskStatus, error::ServerError};
 use crate::{
     config::Config,
     raft::FatalErrorSlot,

@@ -12,9 +12,10 @@ use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    ServerError, admin_socket, alarms,
-    bootstrap::{self, Bootstrap},
+    admin_socket, alarms,
+    bootstrap::{Bootstrap, checks::check_peer_cluster_ids},
     disk,
+    error::ServerError,
     listener::{self, BoundPort, ClientQuotas},
     metrics, monitoring,
     node_storage::NodeStorage,
@@ -150,7 +151,7 @@ impl RunningNode {
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
-            let check = bootstrap::check_peer_cluster_ids(&identity, raft.members(), &config.initial_cluster, &peers);
+            let check = check_peer_cluster_ids(&identity, raft.members(), &config.initial_cluster, &peers);
             timeout(CLUSTER_ID_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
         }
         ports.peer_service.set_handlers(PeerHandlers {

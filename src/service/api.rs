@@ -17,8 +17,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
 use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
-use tokio::time::{Instant, timeout};
-use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
+use tonic::{Status, body::Body, server::NamedService as _, service::Routes};
 use tonic_health::{
     ServingStatus::{NotServing, Serving},
     pb::health_server::HealthServer,
@@ -28,31 +27,26 @@ use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use super::{
-    admission::{self, Lane},
-    auth::AuthService,
-    call::{caller_time_left, deduct_wait, time_left, with_caller_deadline},
-    call_kind::CallKind,
+    call::{PUBLIC_REQUEST_MAX_BYTES, bearer_token},
+    call_kind::{Access, Lane, service_name},
     caller::Caller,
-    cluster::ClusterService,
-    connection::{Connection, Origin},
     etcd::{self, EtcdApi},
-    leases::LeasesService,
-    registry::RegistryService,
-    request_body::{Admission, READ_TIMEOUT, RequestBody},
-    shares::Share,
-    status, stream_body,
-    stream_limits::{reserve_event_stream, reserve_public_stream, reserve_stream},
+    incoming_call::{ETCD_KV_SERVICE, IncomingCall, add_error_details},
+    limits::{
+        connection::{Connection, Origin},
+        shares::Share,
+    },
+    status,
+    v1::{auth::AuthService, cluster::ClusterService, leases::LeasesService, registry::RegistryService},
     xds::{Failover, XdsService},
 };
 use crate::{
-    fair_queue::for_client,
     metrics::RequestMetrics,
     model::{Token, limits::MESSAGE_MAX_BYTES},
-    node::{CALL_TIMEOUT, Node},
+    node::Node,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
         etcd::kv_server::KvServer,
-        etcd_errors,
         server_stubs::{
             auth_server::AuthServer, cluster_server::ClusterServer, leases_server::LeasesServer,
             registry_server::RegistryServer,
@@ -61,31 +55,11 @@ use crate::{
     },
 };
 
-/// The size limit for requests to the services that don't require a token. Such requests contain only a name or a
-/// password.
-pub(super) const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
-/// The timeout for reads and for all etcd KV calls. These calls need a timeout because they keep an old state in memory
-/// while they are queued. The value exceeds [`READ_TIMEOUT`], so that a request that arrives too slowly hits that
-/// timeout first and fails with a more specific error.
-const HANDLER_TIMEOUT: Duration = READ_TIMEOUT.saturating_add(Duration::from_secs(2));
-/// The longest delay between a call's arrival and the start of its handler that is ignored. A longer delay is deducted
-/// from the call's timeout.
-const NEGLIGIBLE_WAIT: Duration = Duration::from_micros(100);
-
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
 const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
 const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
-const ETCD_KV_SERVICE: &str = KvServer::<EtcdApi>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
-/// The gRPC services that check the caller's token. The etcd services aren't listed here.
-const AUTHENTICATED_SERVICES: [&str; 5] = [
-    REGISTRY_SERVICE,
-    LEASES_SERVICE,
-    CLUSTER_SERVICE,
-    AUTH_SERVICE,
-    XDS_SERVICE,
-];
 
 /// The node's readiness, as reported by the health service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,11 +101,11 @@ struct Services {
 }
 
 impl Services {
-    fn call<B>(&self, service: &str, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, Infallible>>
+    fn call<B>(&self, request: Request<B>) -> BoxFuture<'static, Result<Response<Body>, Infallible>>
     where
         B: http_body::Body<Data = Bytes, Error = BoxError> + Send + 'static,
     {
-        match service {
+        match service_name(request.uri().path()) {
             REGISTRY_SERVICE => self.registry.clone().call(request),
             LEASES_SERVICE => self.leases.clone().call(request),
             CLUSTER_SERVICE => self.cluster.clone().call(request),
@@ -241,7 +215,8 @@ impl Api {
             .extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
         let services = self.shared.services.get().ok_or_else(not_ready)?;
         let holder = Caller::identify(&services.node, &self.connection, &head).holder();
-        reserve_event_stream(holder, limit).map_err(|error| error.into_status())
+        let share = self.connection.limits.streams.reserve_event_stream(holder, limit);
+        share.map_err(|error| error.into_status())
     }
 
     pub(crate) fn request_metrics(&self) -> &RequestMetrics {
@@ -282,7 +257,7 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
         let call = self.shared.requests.start(request.uri().path());
-        let xds_api = (split_path(request.uri().path()).0 == XDS_SERVICE).then(|| self.clone());
+        let xds_api = (service_name(request.uri().path()) == XDS_SERVICE).then(|| self.clone());
         let response = self.clone().serve(request).map(|result| {
             if let (Some(api), Err(status)) = (xds_api, &result) {
                 api.shared.xds_failover.on_error(&api.connection, status);
@@ -294,7 +269,7 @@ where
 }
 
 impl Api {
-    /// Authenticates and admits a call, and passes it to its service.
+    /// Takes a call through all checks, and passes it to its service.
     async fn serve<B>(self, request: Request<B>) -> Result<Response<Body>, Status>
     where
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
@@ -302,81 +277,30 @@ impl Api {
         let (mut head, body) = request.into_parts();
         head.headers
             .extend(self.authorization.map(|value| (AUTHORIZATION, value)));
-        let (uri, arrived_at) = (head.uri.clone(), Instant::now());
-        let deadline = || arrived_at + time_left(&head.headers);
-        let (service, method) = split_path(uri.path());
-        let is_etcd = service.starts_with(etcd::PACKAGE);
+        let call = IncomingCall::new(&self.connection, &head);
         let services = self.shared.services.get();
         if let Some(services) = services.filter(|services| is_for_other_cluster(&head.headers, &services.cluster_id)) {
             return Err(wrong_cluster(&services.cluster_id));
         }
-        let to_status = if is_etcd {
-            etcd::overloaded
-        } else {
-            ApiError::into_status
-        };
-        let wrap_body = |body, lane: Option<Lane>| {
-            let admission = lane.map(|lane| Admission {
-                lane,
-                connection: Arc::clone(&self.connection),
-                to_status,
-            });
-            RequestBody::new(body, uri.path(), admission)
-        };
-        if !is_etcd && !AUTHENTICATED_SERVICES.contains(&service) {
+        if call.method.access == Access::Public {
             // Health checks and reflection need no token, and are never rejected.
-            let _pending = admission::admit(Some(Lane::Public), &self.connection, deadline).await;
-            let stream = reserve_public_stream(uri.path(), &self.connection).map_err(|error| error.into_status())?;
-            let request = Request::from_parts(head, wrap_body(body, Some(Lane::Public)));
+            let _pending = call.admit(Some(Lane::Public), &head).await;
+            let stream = call.reserve_public_stream()?;
+            let request = Request::from_parts(head, call.limit_body(body, Some(Lane::Public)));
             let Ok(response) = route(&self.shared.router, request).await;
             return Ok(stream.attach_to(add_error_details(response)));
         }
-        let (services, kind) = (services.ok_or_else(not_ready)?, CallKind::of(method));
+        let services = services.ok_or_else(not_ready)?;
 
-        let caller = Caller::identify(&services.node, &self.connection, &head);
-        let lane = if caller.is_known() {
-            // Mark the connection as authenticated before the call waits for admission, so that the rest of the
-            // connection's input isn't paced as unauthenticated traffic in the meantime.
-            self.connection.set_authenticated(caller.token(), || caller.holder());
-            Lane::of(kind)
-        } else {
-            Some(Lane::Unauthenticated)
-        };
-        let admitted = admission::admit(lane, &self.connection, deadline).await;
-        let _pending = admitted.map_err(|error| to_status(*error))?;
-        let caller = caller.catch_up(kind, &head, deadline).await;
-        let caller = caller.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
-        if caller.is_known() {
-            self.connection.set_authenticated(caller.token(), || caller.holder());
-        }
-        if uri.path() != etcd::LOGIN_PATH {
-            caller.authenticate()?;
-        }
-
-        let caller_deadline = arrived_at + caller_time_left(&head.headers).unwrap_or(READ_TIMEOUT + CALL_TIMEOUT);
-        let waited = arrived_at.elapsed();
-        if waited > NEGLIGIBLE_WAIT {
-            deduct_wait(&mut head.headers, waited);
-        }
-        let stream = reserve_stream(uri.path(), || caller.holder()).map_err(|error| error.into_status())?;
-        head.extensions.insert(caller.clone());
-        let request = Request::from_parts(head, wrap_body(body, lane));
-        let response = services.call(service, request);
-        let response = for_client(self.connection.client_key(), response);
-        let response = with_caller_deadline(caller_deadline, response);
-        let Ok(mut response) = if kind == CallKind::Read || service == ETCD_KV_SERVICE {
-            let result = timeout(HANDLER_TIMEOUT, response).await;
-            result.map_err(|_| handler_timed_out(is_etcd))?
-        } else {
-            response.await
-        };
-        caller.audit(|| Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()));
-        if kind.is_read() {
-            caller.check_not_revoked()?;
-        }
-        stream_body::replace_body(&mut response);
-        // etcd's clients expect etcd's errors, without Roster's details.
-        Ok(stream.attach_to(if is_etcd { response } else { add_error_details(response) }))
+        let (caller, lane) = call.identify(&services.node, &head);
+        let _pending = call.admit(lane, &head).await?;
+        let caller = call.authenticate(caller, &head).await?;
+        let stream = call.reserve_stream(&caller)?;
+        let request = Request::from_parts(head, call.limit_body(body, lane));
+        let response = call
+            .dispatch(&caller, request, |request| services.call(request))
+            .await?;
+        Ok(stream.attach_to(call.finish(&caller, response)?))
     }
 }
 
@@ -384,12 +308,6 @@ impl Api {
 /// the token is valid.
 pub fn looks_like_roster_token(value: &HeaderValue) -> bool {
     bearer_token(value).is_some_and(|secret| secret.starts_with(Token::SECRET_PREFIX.as_bytes()))
-}
-
-/// Returns the token in an `Authorization` header, or `None` if the scheme isn't Bearer.
-pub(super) fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
-    let (scheme, token) = value.as_bytes().split_at_checked("Bearer ".len())?;
-    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
 }
 
 fn route<B>(router: &Router, request: Request<B>) -> impl Future<Output = Result<Response<Body>, Infallible>> + use<B>
@@ -412,51 +330,25 @@ fn wrong_cluster(cluster_id: &str) -> Status {
     status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied)
 }
 
-fn handler_timed_out(is_etcd: bool) -> Status {
-    let error = admission::reject(Lane::Reads);
-    // The read that timed out may be part of a transaction that has already been applied, so etcd clients must receive
-    // an error that means "outcome unknown".
-    if is_etcd {
-        Status::unavailable(etcd_errors::TIMED_OUT)
-    } else {
-        error.into_status()
-    }
-}
-
 fn not_ready() -> Status {
     let description = "this node is starting: replaying its log or waiting for peers";
     // The call may be a write, so report that it was not applied.
     status::with_outcome(ApiError::new(Reason::NotReady, description), WriteOutcome::NotApplied)
 }
 
-/// Adds error details when tonic rejects an oversized or malformed request. Errors from Roster's handlers already have
-/// details.
-fn add_error_details(response: Response<Body>) -> Response<Body> {
-    match Status::from_header_map(response.headers()) {
-        Some(status) if matches!(status.code(), Code::OutOfRange | Code::Internal) && status.details().is_empty() => {
-            status::malformed_request(status.message()).into_http()
-        }
-        _ => response,
-    }
-}
-
-/// Splits a path of the form `/service/method`. Both parts are empty if the path has another form.
-fn split_path(path: &str) -> (&str, &str) {
-    let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    parts.unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
+    use tonic::Code;
+
     use super::*;
 
     #[test]
     fn service_name_is_parsed_from_path() {
-        assert_eq!(split_path("/roster.v1.Registry/List").0, REGISTRY_SERVICE);
-        assert_eq!(split_path("/roster.v1.Leases/KeepAlive").0, LEASES_SERVICE);
-        assert_eq!(split_path("/roster.v1.Cluster/ListMembers").0, CLUSTER_SERVICE);
+        assert_eq!(service_name("/roster.v1.Registry/List"), REGISTRY_SERVICE);
+        assert_eq!(service_name("/roster.v1.Leases/KeepAlive"), LEASES_SERVICE);
+        assert_eq!(service_name("/roster.v1.Cluster/ListMembers"), CLUSTER_SERVICE);
         for path in ["", "/", "/livez", "roster.v1.Registry/List"] {
-            assert_eq!(split_path(path).0, "", "{path}");
+            assert_eq!(service_name(path), "", "{path}");
         }
     }
 

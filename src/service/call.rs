@@ -1,22 +1,24 @@
-//! Helpers for deadlines, response headers and scans, shared by all handlers.
+//! Helpers for deadlines, request headers and response headers, shared by all handlers.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Status, metadata::MetadataMap};
 
 use super::status::read_error;
 use crate::{
-    blocking::SerialQueue,
-    metrics::Stage,
     model::Revision,
-    node::{CALL_TIMEOUT, Freshness, Node, NodeError},
+    node::{CALL_TIMEOUT, Freshness, Node},
     registry::State,
     wire::{request::ReadOptions, time::duration_to_proto, v1},
 };
+
+/// The size limit for requests to the services that don't require a token. Such requests contain only a name or a
+/// password.
+pub(super) const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;
 
 /// The maximum margin between the node's deadline and the caller's. Below this cap, the margin is 10% of the caller's
 /// timeout. The margin leaves time to send an error response before the caller gives up.
@@ -117,12 +119,10 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
     Ok((header(node, state.revision(), freshness), state))
 }
 
-/// Runs a scan of the state or the history on a blocking thread. Scans run one at a time, so that they can't delay
-/// writes and renewals.
-pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    static SCANS: SerialQueue = SerialQueue::new();
-    let _stage = Stage::Scan.start();
-    SCANS.run(work).await.map_err(|_| read_error(NodeError::ShuttingDown))
+/// Returns the token in an `Authorization` header, or `None` if the scheme isn't Bearer.
+pub(super) fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
+    let (scheme, token) = value.as_bytes().split_at_checked("Bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
 }
 
 #[cfg(test)]

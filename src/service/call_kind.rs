@@ -1,4 +1,164 @@
-//! Classifies the methods of all services, for authentication and admission control.
+//! The table of the methods of all services, for authentication and admission control.
+
+use self::{
+    CallKind::{Change, Read, Registration, Renewal, Status},
+    Shape::{Bidirectional, ResponseStream, Unary},
+};
+
+/// The common prefix of the paths of etcd's methods.
+const ETCD_PREFIX: &str = "/etcdserverpb.";
+
+#[rustfmt::skip] // a table is easiest to read with one row per line
+const METHODS: &[Method] = &[
+    method("/roster.v1.Registry/Register", Registration, Unary),
+    method("/roster.v1.Registry/BatchRegister", Registration, Unary),
+    method("/roster.v1.Registry/Update", Change, Unary),
+    method("/roster.v1.Registry/Deregister", Change, Unary),
+    method("/roster.v1.Registry/Get", Read, Unary),
+    method("/roster.v1.Registry/List", Read, Unary),
+    method("/roster.v1.Registry/ListServices", Read, Unary),
+    method("/roster.v1.Registry/ListNamespaces", Read, Unary),
+    method("/roster.v1.Registry/Watch", Read, ResponseStream),
+    method("/roster.v1.Registry/WatchMany", Read, Bidirectional),
+    method("/roster.v1.Registry/WatchServices", Read, ResponseStream),
+    method("/roster.v1.Registry/ExplainInstance", Read, Unary),
+    method("/roster.v1.Registry/Drain", Change, Unary),
+    method("/roster.v1.Registry/Undrain", Change, Unary),
+    method("/roster.v1.Registry/ListDrains", Read, Unary),
+    method("/roster.v1.Registry/CountWatchers", Read, Unary),
+    method("/roster.v1.Leases/GrantLease", Registration, Unary),
+    method("/roster.v1.Leases/RevokeLease", Change, Unary),
+    method("/roster.v1.Leases/GetLease", Read, Unary),
+    method("/roster.v1.Leases/ListLeases", Read, Unary),
+    method("/roster.v1.Leases/Renew", Renewal, Unary),
+    method("/roster.v1.Leases/KeepAlive", Renewal, Bidirectional),
+    method("/roster.v1.Cluster/GetNodeStatus", Status, Unary),
+    method("/roster.v1.Cluster/GetClusterStatus", Status, Unary),
+    method("/roster.v1.Cluster/ListMembers", Status, Unary),
+    method("/roster.v1.Cluster/PromoteMembers", Change, Unary),
+    method("/roster.v1.Cluster/RemoveMember", Change, Unary),
+    method("/roster.v1.Cluster/TransferLeadership", Change, Unary),
+    method("/roster.v1.Cluster/SaveSnapshot", Change, ResponseStream),
+    method("/roster.v1.Cluster/GetSettings", Status, Unary).reading_registry(),
+    method("/roster.v1.Cluster/ChangeSettings", Change, Unary),
+    method("/roster.v1.Cluster/GetStateHash", Status, Unary),
+    method("/roster.v1.Auth/CreateToken", Change, Unary),
+    method("/roster.v1.Auth/ListTokens", Change, Unary).reading_registry(),
+    method("/roster.v1.Auth/RevokeToken", Change, Unary),
+    method("/roster.v1.Auth/SetAnonymousAccess", Change, Unary),
+    method("/roster.v1.Auth/GetAuthStatus", Status, Unary).reading_registry(),
+    method("/roster.v1.Auth/GetCaller", Status, Unary),
+    method("/etcdserverpb.KV/Range", Read, Unary),
+    method("/etcdserverpb.KV/Put", Registration, Unary),
+    method("/etcdserverpb.KV/DeleteRange", Change, Unary),
+    method("/etcdserverpb.KV/Txn", Registration, Unary).reading_registry(),
+    method("/etcdserverpb.KV/Compact", Change, Unary),
+    method("/etcdserverpb.Watch/Watch", Read, Bidirectional),
+    method("/etcdserverpb.Lease/LeaseGrant", Registration, Unary),
+    method("/etcdserverpb.Lease/LeaseRevoke", Change, Unary),
+    method("/etcdserverpb.Lease/LeaseKeepAlive", Renewal, Bidirectional),
+    method("/etcdserverpb.Lease/LeaseTimeToLive", Read, Unary),
+    method("/etcdserverpb.Lease/LeaseLeases", Read, Unary),
+    method("/etcdserverpb.Cluster/MemberList", Status, Unary).reading_registry(),
+    method("/etcdserverpb.Maintenance/Alarm", Status, Unary),
+    method("/etcdserverpb.Maintenance/Status", Status, Unary),
+    method("/etcdserverpb.Maintenance/Hash", Status, Unary),
+    method("/etcdserverpb.Auth/Authenticate", Change, Unary).with(Access::Login),
+    method("/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources", Read, Bidirectional),
+    method("/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources", Change, Bidirectional),
+    public("/grpc.health.v1.Health/Check", Unary),
+    public("/grpc.health.v1.Health/Watch", ResponseStream),
+    public("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Bidirectional),
+    public("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Bidirectional),
+];
+
+#[derive(Debug)]
+pub(super) struct Method {
+    path: &'static str,
+    pub(super) kind: CallKind,
+    pub(super) shape: Shape,
+    pub(super) access: Access,
+    /// True if a call may be answered from the node's copy of the registry. Calls that describe the node itself don't
+    /// count, because operators need them to find out why it has no data.
+    pub(super) reads_registry: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shape {
+    Unary,
+    ResponseStream,
+    Bidirectional,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    /// The caller's token is checked before the handler runs.
+    Token,
+    /// The handler checks the token, which is in the message.
+    Login,
+    /// The method needs neither a token nor a running node.
+    Public,
+}
+
+const fn method(path: &'static str, kind: CallKind, shape: Shape) -> Method {
+    Method {
+        path,
+        kind,
+        shape,
+        access: Access::Token,
+        reads_registry: matches!(kind, Read),
+    }
+}
+
+const fn public(path: &'static str, shape: Shape) -> Method {
+    method(path, Status, shape).with(Access::Public)
+}
+
+impl Method {
+    const fn with(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
+    const fn reading_registry(self) -> Self {
+        Self {
+            reads_registry: true,
+            ..self
+        }
+    }
+
+    /// Looks up a path of the form `/service/method`.
+    pub(super) fn of(path: &str) -> &'static Self {
+        let known = METHODS.iter().find(|method| method.path == path);
+        known.unwrap_or_else(|| Self::unknown(path))
+    }
+
+    /// Classifies a call that will fail as unimplemented. It needs a token if its service does.
+    fn unknown(path: &str) -> &'static Self {
+        let service = service_name(path);
+        let is_guarded = |method: &Self| method.access == Access::Token && service_name(method.path) == service;
+        if path.starts_with(ETCD_PREFIX) {
+            const { &method(ETCD_PREFIX, Change, Unary) }
+        } else if service.contains('.') && METHODS.iter().any(is_guarded) {
+            const { &method("", Change, Unary) }
+        } else {
+            const { &public("", Unary) }
+        }
+    }
+
+    pub(super) fn is_etcd(&self) -> bool {
+        self.path.starts_with(ETCD_PREFIX)
+    }
+
+    pub(super) fn has_request_stream(&self) -> bool {
+        self.shape == Bidirectional
+    }
+}
+
+/// Returns the service in a path of the form `/service/method`, or `""` if the path has another form.
+pub(super) fn service_name(path: &str) -> &str {
+    let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    parts.unwrap_or_default().0
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallKind {
@@ -16,36 +176,8 @@ pub(super) enum CallKind {
 }
 
 impl CallKind {
-    /// Classifies a method by its name, such as `List`. A name that exists in both the Roster and etcd APIs maps to the
-    /// same kind in both.
-    pub(super) fn of(method: &str) -> Self {
-        match method {
-            "Get" | "List" | "ListServices" | "ListNamespaces" | "ExplainInstance" | "GetLease" | "ListLeases" => {
-                Self::Read
-            }
-            "Watch" | "WatchMany" | "WatchServices" | "StreamAggregatedResources" => Self::Read,
-            "ListDrains" | "CountWatchers" | "Range" | "LeaseTimeToLive" | "LeaseLeases" => Self::Read,
-            "GetNodeStatus" | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" => Self::Status,
-            "GetCaller" | "GetAuthStatus" | "MemberList" | "Status" | "Alarm" | "Hash" => Self::Status,
-            "Renew" | "KeepAlive" | "LeaseKeepAlive" => Self::Renewal,
-            "Register" | "BatchRegister" | "GrantLease" | "Put" | "Txn" | "LeaseGrant" => Self::Registration,
-            _ => Self::Change,
-        }
-    }
-
     pub(super) fn is_read(self) -> bool {
         matches!(self, Self::Read | Self::Status)
-    }
-
-    /// Returns true if a call of this kind to `path` may be answered from the node's copy of the registry. Calls that
-    /// describe the node itself don't count, because operators need them to find out why it has no data.
-    pub(super) fn reads_registry(self, path: &str) -> bool {
-        let method = path.rsplit('/').next().unwrap_or_default();
-        self == Self::Read
-            || matches!(
-                method,
-                "Txn" | "GetSettings" | "GetAuthStatus" | "ListTokens" | "MemberList"
-            )
     }
 
     pub(super) fn is_write(self) -> bool {
@@ -53,20 +185,90 @@ impl CallKind {
     }
 }
 
+/// An admission queue for one kind of call. The lanes share the rate limit equally, so that a flood of calls in one
+/// lane doesn't block the other lanes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lane {
+    Reads,
+    Registrations,
+    /// Calls that will probably be rejected because their token is missing or unknown.
+    Unauthenticated,
+    /// Health checks and reflection, which need no token.
+    Public,
+    Others,
+}
+
+impl Lane {
+    pub(super) const COUNT: usize = Self::Others as usize + 1;
+
+    pub(super) fn of(kind: CallKind) -> Option<Self> {
+        match kind {
+            CallKind::Read => Some(Self::Reads),
+            CallKind::Registration => Some(Self::Registrations),
+            CallKind::Status | CallKind::Change => Some(Self::Others),
+            CallKind::Renewal => None,
+        }
+    }
+
+    /// Returns true if this lane rejects calls that have waited too long. The other lanes admit such calls, even if
+    /// that exceeds the rate limit.
+    pub(super) fn may_reject(self) -> bool {
+        !matches!(self, Self::Public | Self::Others)
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::wire::descriptor_pool;
+    use std::collections::BTreeMap;
 
-    /// A read that is missing from [`CallKind::of`] would bypass the limits on reads.
+    use prost_reflect::DescriptorPool;
+    use tonic_reflection::pb::{v1, v1alpha};
+
+    use super::*;
+    use crate::wire::{ADAPTER_DESCRIPTOR_SET, DESCRIPTOR_SET};
+
     #[test]
-    fn only_the_expected_methods_are_changes() {
-        let services = descriptor_pool().services();
-        let methods = services.flat_map(|service| service.methods().map(|it| it.name().to_owned()).collect::<Vec<_>>());
-        let mut changes = Vec::from_iter(methods.filter(|method| CallKind::of(method) == CallKind::Change));
-        changes.sort_unstable();
-        let expected = "ChangeSettings CreateToken Deregister Drain ListTokens PromoteMembers RemoveMember RevokeLease \
-                        RevokeToken SaveSnapshot SetAnonymousAccess TransferLeadership Undrain Update";
-        assert_eq!(changes.join(" "), expected);
+    fn table_matches_the_descriptors() {
+        let mut expected = BTreeMap::new();
+        for (descriptors, is_public) in [
+            (DESCRIPTOR_SET, false),
+            (ADAPTER_DESCRIPTOR_SET, false),
+            (tonic_health::pb::FILE_DESCRIPTOR_SET, true),
+            (v1::FILE_DESCRIPTOR_SET, true),
+            (v1alpha::FILE_DESCRIPTOR_SET, true),
+        ] {
+            for service in DescriptorPool::decode(descriptors).unwrap().services() {
+                for method in service.methods() {
+                    let shape = match (method.is_client_streaming(), method.is_server_streaming()) {
+                        (true, _) => Bidirectional,
+                        (false, true) => ResponseStream,
+                        (false, false) => Unary,
+                    };
+                    expected.insert(
+                        format!("/{}/{}", service.full_name(), method.name()),
+                        (shape, is_public),
+                    );
+                }
+            }
+        }
+        for method in METHODS {
+            let actual = (method.shape, method.access == Access::Public);
+            assert_eq!(Some(actual), expected.remove(method.path), "{}", method.path);
+        }
+        assert!(expected.is_empty(), "add these to METHODS: {expected:?}");
+    }
+
+    #[test]
+    fn unknown_method_needs_a_token_if_its_service_does() {
+        for (path, access, is_etcd) in [
+            ("/roster.v1.Registry/Other", Access::Token, false),
+            ("/etcdserverpb.Other/Other", Access::Token, true),
+            ("/etcdserverpb.Auth/UserAdd", Access::Token, true),
+            ("/grpc.health.v1.Health/Other", Access::Public, false),
+            ("/livez", Access::Public, false),
+        ] {
+            let method = Method::of(path);
+            assert_eq!((method.access, method.is_etcd()), (access, is_etcd), "{path}");
+        }
     }
 }

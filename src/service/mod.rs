@@ -13,72 +13,40 @@
 //!   have been applied.
 //! - A stream uses a bounded amount of memory, even if its client doesn't read. It closes when the node stops.
 //!
+//! Each row imports only from the rows below it:
+//!
 //! | module | contents |
 //! |---|---|
-//! | `api` | the entry point, which selects the service for a call; health and reflection |
+//! | `api`, `forward_handler` | the entry points, for calls of clients and for requests that other nodes forward |
+//! | `incoming_call` | the stages of a call, before and after its handler |
+//! | `v1`, `etcd`, `xds` | the handlers of Roster's API, of etcd's API, and of the xDS control plane |
+//! | `shared` | pages, streams, and the rules that the protocols have in common |
 //! | `caller` | authentication, authorization and the audit log |
-//! | `call_kind`, `admission` | method classification, and admission control when the node is overloaded |
-//! | `renewal_share`, `heavy_writes` | the limits on the pending renewals of a token, and on large writes |
-//! | `connection`, `stream_limits` | the limits on unread responses, on streams and on their subscriptions |
-//! | `unread_input`, `unsent_headers` | memory accounting for the data that HTTP/2 buffers |
-//! | `shares`, `cluster_shares` | each token's share of the node and cluster limits |
-//! | `time_slice` | each token's share of CPU time on the async threads |
-//! | `registry`, `leases`, `cluster`, `auth` | the services of `roster.v1` |
-//! | `members`, `backup` | membership changes and backups, for `cluster` |
-//! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
-//! | `drains` | the list of drains, and the number of watchers that have seen a change |
-//! | `explain` | the recent changes of an instance |
-//! | `xds` | the xDS control plane for gRPC clients and Envoy |
-//! | `etcd` | etcd's API, on stored keys and the keys of mounts |
-//! | `paging` | pages of a list, all at one revision |
-//! | `status` | mapping from the node's errors to gRPC statuses |
-//! | `call` | deadlines, response headers and scans |
-//! | `stream`, `stream_body` | the task and the queue of a response stream, and its encoding |
-//! | `forward_handler` | requests that other nodes forward to this one |
-//! | `request_body` | the timeout for receiving a request message, and admission control for late messages |
+//! | `limits` | admission control, the memory of connections, and each token's share of the node |
+//! | `call`, `call_kind`, `status` | deadlines and response headers; the table of methods; gRPC statuses |
 
-mod admission;
 mod api;
-mod auth;
-mod backup;
 mod call;
 mod call_kind;
 mod caller;
-mod cluster;
-mod cluster_shares;
-mod connection;
-mod drains;
 mod etcd;
-mod explain;
 mod forward_handler;
-mod heavy_writes;
-mod keep_alive;
-mod leases;
-mod members;
-mod paging;
-mod registry;
-mod renewal_share;
-mod request_body;
-mod shares;
+mod incoming_call;
+mod limits;
+mod shared;
 mod status;
-mod stream;
-mod stream_body;
-mod stream_limits;
-mod time_slice;
-mod unread_input;
-mod unsent_headers;
-mod watch;
-mod watch_many;
-mod watch_services;
+mod v1;
 mod xds;
 
-pub(crate) use self::request_body::READ_TIMEOUT;
+pub(crate) use self::limits::{paced_input::PacedInput, request_body::READ_TIMEOUT};
 pub use self::{
-    admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
     api::{Api, Readiness, looks_like_roster_token},
-    connection::{
-        Connection, EvictionQueue, Origin, PendingCall, STREAMS_PER_CONNECTION_MAX, charged_bytes, evicted_connections,
+    limits::{
+        admission::{PacedQueue, has_backlog, is_overloaded, monitor_load, must_wait, overload_rejections},
+        connection::{
+            Connection, EvictionQueue, Origin, PendingCall, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor,
+            charged_bytes, evicted_connections,
+        },
+        shares::Share,
     },
-    shares::Share,
-    time_slice::{Sliced, SlicedExecutor},
 };

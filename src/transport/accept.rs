@@ -23,35 +23,23 @@ use roster_api::transport::ByteStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpListener,
-    sync::{Notify, OwnedSemaphorePermit},
+    sync::Notify,
 };
 use tonic::transport::server::Connected;
 
 use super::{
     ReadFilter, Tls,
+    config::Port,
     handshake::{self, Accepted, Handshake},
 };
-use crate::{quota::Quota, throttle::Throttle};
+use crate::{budget::Share, listen, quota::Quota, throttle::Throttle};
 
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 /// The maximum time that a new connection waits for an evicted connection to release its permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
-/// The backoff after a failed accept. Such failures typically mean that the process has run out of file descriptors or
-/// memory.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum interval between two log messages about failed accepts.
 const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
-    /// At the connection limit, the caller of [`Acceptor::accept`] may evict an existing connection. If no connection
-    /// is evicted, the new connection is closed immediately, so that its client fails over to another node.
-    Client,
-    /// At the connection limit, a new connection evicts the oldest pending connection from the IP address with the most
-    /// pending connections. This keeps non-members from locking out the members.
-    Peer,
-}
 
 impl Port {
     /// Returns the timeout for a new connection to complete any TLS handshake and send the HTTP/2 preface.
@@ -96,19 +84,12 @@ impl Acceptor {
     /// returns true if it has closed an existing connection. If no permit becomes available, closes the new connection
     /// and returns `None`.
     pub(crate) async fn accept(&mut self, evict: impl FnOnce(IpAddr) -> bool) -> Option<Connection> {
-        let (stream, address) = loop {
-            match self.listener.accept().await {
-                Ok(accepted) => break accepted,
-                // The runtime is shutting down and will drop this task.
-                Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => future::pending().await,
-                Err(error) => {
-                    if self.error_log.allow() {
-                        tracing::warn!(%error, "cannot accept a connection: check the file descriptor limit");
-                    }
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
+        let log_error = |error| {
+            if self.error_log.allow() {
+                tracing::warn!(%error, "cannot accept a connection: check the file descriptor limit");
             }
         };
+        let (stream, address) = listen::accept(&self.listener, Ok, log_error).await;
         let address = address.ip().to_canonical();
         self.close_signals.retain(|(_, signal)| signal.strong_count() > 0);
         let permit = Arc::new(self.acquire_permit(|| evict(address)).await?);
@@ -132,7 +113,7 @@ impl Acceptor {
     }
 
     /// Acquires a permit for a new connection. If no permit is available, tries to evict another connection.
-    async fn acquire_permit(&mut self, evict: impl FnOnce() -> bool) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_permit(&mut self, evict: impl FnOnce() -> bool) -> Option<Share> {
         if let Some(permit) = self.connections.try_acquire() {
             return Some(permit);
         }
@@ -169,7 +150,7 @@ pub(crate) struct Connection {
     /// Completes when the pending connection times out or is evicted. `None` once the preface has arrived.
     preface_timeout: Option<MaybeDone<BoxFuture<'static, ()>>>,
     preface_bytes: usize,
-    _permit: Arc<OwnedSemaphorePermit>,
+    _permit: Arc<Share>,
 }
 
 impl Connection {

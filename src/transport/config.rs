@@ -12,3 +12,13 @@ pub struct TlsConfig {
     /// peers without TLS.
     pub is_optional: bool,
 }
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// At the connection limit, the caller of [`Acceptor::accept`] may evict an existing connection. If no connection
+    /// is evicted, the new connection is closed immediately, so that its client fails over to another node.
+    Client,
+    /// At the connection limit, a new connection evicts the oldest pending connection from the IP address with the most
+    /// pending connections. This keeps non-members from locking out the members.
+    Peer,
+}

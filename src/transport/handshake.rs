@@ -17,14 +17,13 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     runtime::{Builder, Runtime},
-    sync::OwnedSemaphorePermit,
     time::timeout,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Port, ReadFilter, Tls, cert_validity::CertValidityFilter};
-use crate::throttle::Throttle;
+use crate::{budget::Share, throttle::Throttle};
 
 pub(crate) const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
 /// The first byte of every TLS connection: the type of a handshake record.
@@ -81,7 +80,7 @@ impl Accepted {
 /// Peeks at the first byte of a connection to detect TLS, and performs the handshake if the client uses TLS.
 pub(super) async fn accept(
     stream: TcpStream,
-    permit: Arc<OwnedSemaphorePermit>,
+    permit: Arc<Share>,
     port: Port,
     tls: Option<Tls>,
 ) -> io::Result<Accepted> {
@@ -115,7 +114,7 @@ pub(super) async fn accept(
     result
 }
 
-async fn accept_tls(stream: TcpStream, permit: Arc<OwnedSemaphorePermit>, port: Port, tls: Tls) -> io::Result<Stream> {
+async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls) -> io::Result<Stream> {
     let socket: Box<dyn ByteStream> = Box::new(stream);
     let accept = TlsAcceptor::from(tls.server_config(port)).accept(socket);
     // An aborted task keeps its socket open until the runtime drops the task. Move the permit into the task, so that
@@ -221,14 +220,16 @@ mod tests {
     use tokio::{
         io::{AsyncRead, AsyncReadExt as _, ReadBuf},
         net::TcpListener,
-        sync::Semaphore,
     };
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::transport::{
-        TlsConfig,
-        issue::{Authority, NODE_VALIDITY},
+    use crate::{
+        quota::Quota,
+        transport::{
+            TlsConfig,
+            issue::{Authority, NODE_VALIDITY},
+        },
     };
 
     fn new_tls() -> Tls {
@@ -264,7 +265,7 @@ mod tests {
         let (tls, listener) = (new_tls(), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let client = TlsConnector::from(tls.dialer_config()).connect("localhost".try_into().unwrap(), client);
-        let permit = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+        let permit = Arc::default();
         let node = accept(listener.accept().await.unwrap().0, permit, Port::Client, Some(tls));
         let (mut client, mut node) = tokio::try_join!(client, node).unwrap();
         node.filter_socket(RejectInput);
@@ -288,10 +289,10 @@ mod tests {
             runtime.spawn(async move { [barrier.wait(), barrier.wait()] });
         }
         barrier.wait();
-        let permits = Arc::new(Semaphore::new(1));
-        let permit = Arc::new(Arc::clone(&permits).try_acquire_owned().unwrap());
+        let permits = Quota::new(1);
+        let permit = Arc::new(permits.try_acquire().unwrap());
         assert!(accept_tls(stream, permit, Port::Peer, tls).now_or_never().is_none());
-        let available = permits.available_permits();
+        let available = permits.limit() - permits.used();
         barrier.wait();
         assert_eq!(available, 0);
         drop(timeout(HANDSHAKE_TIMEOUT, permits.acquire()).await.unwrap());

@@ -23,7 +23,8 @@ mod handshake;
 mod issue;
 mod tls;
 
-pub(crate) use accept::{Acceptor, Connection, Port};
+pub(crate) use accept::{Acceptor, Connection};
+pub(crate) use config::Port;
 pub use config::TlsConfig;
 pub(crate) use credentials::CA_FILE;
 pub(crate) use filtered::ReadFilter;

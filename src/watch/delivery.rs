@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    model::{Instance, InstanceKey, Revision},
+    model::{Instance, InstanceKey, LogIndex, Revision},
     registry::{RemoveReason, State},
 };
 
@@ -71,16 +71,6 @@ impl Changes {
         }))
     }
 
-    /// Estimates each watcher's share of the memory that these changes retain, dividing the total evenly among the
-    /// watchers that hold the changes. Instance records are counted only if the oldest change has been compacted from
-    /// the hub's history.
-    pub fn bytes_per_watcher(&self, hub: &super::Hub) -> usize {
-        let is_compacted = self.first().is_some_and(|oldest| hub.is_compacted(oldest.revision));
-        let record_bytes = if is_compacted { self.0.record_bytes } else { 0 };
-        let own_bytes = size_of_val(self.0.list.as_slice()) + self.encoded().get().map_or(0, Bytes::len);
-        (own_bytes + record_bytes) / Arc::strong_count(&self.0)
-    }
-
     /// Returns true if other watchers may also receive these changes.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
@@ -89,6 +79,13 @@ impl Changes {
     /// Returns the cache for the encoded form of these changes. It is empty until they are first encoded.
     pub fn encoded(&self) -> &OnceLock<Bytes> {
         &self.0.encoded
+    }
+
+    /// Returns one owner's share of the memory. The records only count once the history no longer has them.
+    pub(super) fn share_of_bytes(&self, is_compacted: bool) -> usize {
+        let record_bytes = if is_compacted { self.0.record_bytes } else { 0 };
+        let own_bytes = size_of_val(self.0.list.as_slice()) + self.encoded().get().map_or(0, Bytes::len);
+        (own_bytes + record_bytes) / Arc::strong_count(&self.0)
     }
 }
 
@@ -164,4 +161,12 @@ pub enum WatchError {
     TooManyWatches { limit: usize },
     #[error("revision {requested} is in the future: this node is at revision {current}")]
     RevisionInFuture { requested: Revision, current: Revision },
+}
+
+/// The registry's state as published to readers, with the log index that it reflects.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    pub state: State,
+    /// The index of the last log entry that was applied to the state.
+    pub applied: LogIndex,
 }

@@ -38,9 +38,9 @@ mod saved_deletions;
 mod stats;
 
 pub use deletions::Deletions;
-pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, WatchChange, WatchError};
+pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, View, WatchChange, WatchError};
 pub use deprecated::*;
-pub use hub::{Hub, InstanceHistory, View, Watch};
+pub use hub::{Hub, InstanceHistory, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
 pub use limits::{HubLimits, QUEUE_MAX_CHANGES};
 pub use mount_deletions::MountDeletions;

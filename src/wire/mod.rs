@@ -110,6 +110,9 @@ pub const FORMAT: u32 = 1;
 
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));
+/// The descriptor set of xDS and etcd's API, for tests.
+#[doc(hidden)]
+pub const ADAPTER_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/adapters.bin"));
 
 /// Returns the descriptors of the public API.
 pub fn descriptor_pool() -> &'static DescriptorPool {

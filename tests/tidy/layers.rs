@@ -36,7 +36,8 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "model", imports: &[], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "fair_queue", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "blocking", imports: &["fair_queue"], banned: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
-    Layer { name: "quota", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "budget", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "quota", imports: &["budget"], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "throttle", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "metrics", imports: &["throttle"], banned: &["openraft", "rocksdb"] },
     Layer { name: "allowed_hosts", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
@@ -61,7 +62,11 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["fair_queue", "model", "registry", "mount"],
         banned: &["tonic", "openraft", "rocksdb", "tokio::net"],
     },
-    Layer { name: "transport", imports: &["blocking", "model", "quota", "throttle"], banned: &["openraft", "rocksdb"] },
+    Layer {
+        name: "transport",
+        imports: &["blocking", "budget", "listen", "model", "quota", "throttle"],
+        banned: &["openraft", "rocksdb"],
+    },
     Layer {
         name: "peer",
         imports: &["model", "quota", "throttle", "transport", "wire"],
@@ -84,7 +89,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "service",
         imports: &[
             "blocking", "fair_queue", "metrics", "model", "quota", "registry", "throttle", "wire", "mount", "watch",
-            "peer", "node",
+            "budget", "transport", "peer", "node",
         ],
         banned: &["openraft", "rocksdb"],
     },
@@ -107,6 +112,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "agent",
         imports: &[
             "allowed_hosts", "blocking", "file_limit", "listen", "model", "throttle", "wire", "mount", "health_check",
+            "budget",
         ],
         banned: &["openraft", "rocksdb"],
     },

@@ -9,13 +9,15 @@ use std::{
 
 use serde_json::{Value as Json, json};
 
-use super::{JsonResponse, Params, output};
+use super::{
+    Params,
+    output::{self, JsonResponse},
+};
 use crate::{
     agent::{
-        Context,
+        context::{Context, scan},
         error::{Error, Result},
         memory::RESPONSE_MAX_BYTES,
-        scan,
         snapshot::Snapshot,
     },
     blocking::SerialQueue,

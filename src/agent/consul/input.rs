@@ -9,13 +9,16 @@ use roster_client::host_port;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 
-use super::WEIGHT_FACTOR;
 use crate::{
     agent::local::{CheckKind, CheckSpec, CheckStatus, Registration, ServiceDefinition},
     health_check::{HealthCheck, Probe, ProbeSpec},
-    model::limits::WEIGHT_MAX,
+    model::limits::{WEIGHT_DEFAULT, WEIGHT_MAX},
     wire::text::{parse_digits, parse_duration, truncate},
 };
+
+/// The factor that converts a Consul weight to a Roster weight. It maps Consul's default weight of 1 to Roster's
+/// default weight.
+pub(super) const WEIGHT_FACTOR: u32 = WEIGHT_DEFAULT;
 
 const CHECKS_PER_SERVICE_MAX: usize = 32;
 const TEXT_MAX_BYTES: usize = 1 << 10;

@@ -5,7 +5,12 @@ mod input;
 mod output;
 mod params;
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
@@ -15,28 +20,28 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value as Json, json};
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 use tracing::Instrument as _;
 
 pub use self::input::fuzz_parsers;
-use self::{catalog::Read, params::Params};
+use self::{
+    catalog::Read,
+    output::JsonResponse,
+    params::{DATACENTER, Params},
+};
 use super::{
-    Context,
     connection::{Connection, EvictionGuard, READ_TIMEOUT, REQUEST_MAX_BYTES},
+    context::Context,
     error::{Error, Result},
     local::{CheckStatus, ExistingChecks, remote_host, unknown_id_error},
     memory,
 };
 use crate::{
     allowed_hosts::requested_host,
-    model::limits::WEIGHT_DEFAULT,
+    budget::Budget,
     wire::{text::truncate, v1},
 };
 
-const DATACENTER: &str = "dc1";
-/// The factor that converts a Consul weight to a Roster weight. It maps Consul's default weight of 1 to Roster's
-/// default weight.
-const WEIGHT_FACTOR: u32 = WEIGHT_DEFAULT;
 /// The version that the agent reports to clients, which use it to choose between old and new URLs.
 const VERSION: &str = "1.17.0";
 /// The idle timeout of a connection. The value is deliberately not a multiple of any common heartbeat interval, because
@@ -44,22 +49,6 @@ const VERSION: &str = "1.17.0";
 const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
 const HEADERS_MAX_BYTES: usize = 32 << 10;
 const CONCURRENT_WRITES_MAX: usize = 1_024;
-
-#[derive(Default)]
-struct JsonResponse {
-    body: String,
-    /// The `X-Consul-Index` value and the age of the view, if the response was served from the agent's view.
-    index: Option<(u64, Duration)>,
-}
-
-impl From<Json> for JsonResponse {
-    fn from(json: Json) -> Self {
-        Self {
-            body: json.to_string(),
-            index: None,
-        }
-    }
-}
 
 /// The Consul client on a connection. Services are tracked per client host, as if each host ran its own Consul agent.
 struct Caller {
@@ -151,8 +140,8 @@ impl Caller {
             return self.read(&path, &params).await;
         }
         // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
-        static WRITES: Semaphore = Semaphore::const_new(CONCURRENT_WRITES_MAX);
-        let permit = WRITES.acquire().await.expect("the semaphore is never closed");
+        static WRITES: LazyLock<Budget> = LazyLock::new(|| Budget::new(CONCURRENT_WRITES_MAX));
+        let permit = WRITES.acquire(None, 1).await;
         // Run on the main runtime, so that probes started by this write don't time out when the adapter is busy.
         let runtime = self.context.main_runtime.clone();
         let write = async move {

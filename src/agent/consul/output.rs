@@ -1,10 +1,10 @@
 //! Renders records and local services in the JSON format that Consul's API uses.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde_json::{Value as Json, json};
 
-use super::{DATACENTER, WEIGHT_FACTOR};
+use super::{input::WEIGHT_FACTOR, params::DATACENTER};
 use crate::{
     agent::local::{Check, CheckKind, CheckStatus, LocalService, ServiceDefinition},
     health_check::{Probe, REASON_KEY},
@@ -155,4 +155,20 @@ fn with_owner(mut check: Json, node: &str, service: Option<&LocalService>) -> Js
     check["ServiceName"] = service.map_or("", |service| &service.name).into();
     check["ServiceTags"] = service.map_or(&[][..], |service| &service.tags).into();
     check
+}
+
+#[derive(Default)]
+pub(super) struct JsonResponse {
+    pub(super) body: String,
+    /// The `X-Consul-Index` value and the age of the view, if the response was served from the agent's view.
+    pub(super) index: Option<(u64, Duration)>,
+}
+
+impl From<Json> for JsonResponse {
+    fn from(json: Json) -> Self {
+        Self {
+            body: json.to_string(),
+            index: None,
+        }
+    }
 }

@@ -2,8 +2,9 @@
 
 use percent_encoding::percent_decode_str;
 
-use super::DATACENTER;
 use crate::agent::error::{Error, Result};
+
+pub(super) const DATACENTER: &str = "dc1";
 
 /// The maximum number of parameters in a URL. A blocking query keeps them in memory for minutes, and even an empty
 /// parameter takes 48 bytes.

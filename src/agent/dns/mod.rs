@@ -28,8 +28,8 @@ use self::{
     rotation::Rotations,
 };
 use super::{
-    Context,
     connection::{Connection, malformed},
+    context::Context,
     snapshot::Snapshot,
 };
 use crate::{

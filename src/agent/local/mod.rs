@@ -37,9 +37,9 @@ pub(super) use self::{
     host::{Host, LocalService, Registration, ServiceDefinition},
 };
 use super::{
-    Config, StartError,
+    Config,
     backend::Backend,
-    error::{Error, Result},
+    error::{Error, Result, StartError},
 };
 use crate::{
     model::{Instance, InstanceKey, Namespace},

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use roster_api::time::duration_from_proto;
 
-use super::{ConnectionState, keys, resp::Reply, unknown_command};
+use super::{arguments::unknown_command, keys, resp::Reply, state::ConnectionState};
 use crate::{
     agent::{
         backend::{Backend, WRITE_CONCURRENCY, lease_id_for},

@@ -3,17 +3,16 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    ConnectionState, parse_ttl,
+    arguments::{parse_ttl, unknown_command},
     pubsub::{PATTERN_MAX_BYTES, matches_glob},
     resp::Reply,
-    unknown_command,
+    state::ConnectionState,
 };
 use crate::{
     agent::{
-        Context,
         backend::Backend,
+        context::{Context, scan},
         error::{Error, Result},
-        scan,
         snapshot::Snapshot,
     },
     model::Instance,

@@ -1,44 +1,36 @@
 //! The Redis commands that homegrown service registries use. They operate on the hashes and sorted sets that the
 //! agent's mounts expose.
 
+mod arguments;
 mod hash;
 mod keys;
 mod pubsub;
 mod resp;
 mod script;
 mod sorted_set;
+mod state;
 
 use std::{io, sync::Arc};
 
 use tracing::Instrument as _;
 
 use self::{
+    arguments::is_one_of,
     hash::Hash,
-    pubsub::Subscriptions,
     resp::{Reply, Version},
     sorted_set::SortedSet,
+    state::ConnectionState,
 };
 pub use self::{pubsub::matches_glob, resp::decode};
 use super::{
-    Context,
     connection::Connection,
+    context::Context,
     error::{Error, Result},
 };
-use crate::{model::Ttl, mount::Adapter, wire::text::truncate};
+use crate::{mount::Adapter, wire::text::truncate};
 
 /// The Redis version that the agent reports. Some clients use it to decide which commands to send.
 const VERSION: &str = "7.0.0";
-
-struct ConnectionState {
-    context: Arc<Context>,
-    version: Version,
-    subscriptions: Subscriptions,
-    /// The key and the fields of the last HSET.
-    last_written: (String, Vec<String>),
-    /// True between a rejected MULTI and its EXEC or DISCARD. Clients pipeline the commands of a transaction, so those
-    /// commands must be rejected too.
-    is_in_transaction: bool,
-}
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>) -> io::Result<()> {
     let mut state = ConnectionState::new(context);
@@ -66,16 +58,6 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>) -> 
 }
 
 impl ConnectionState {
-    fn new(context: Arc<Context>) -> Self {
-        Self {
-            context,
-            version: Version::Resp2,
-            subscriptions: Subscriptions::default(),
-            last_written: Default::default(),
-            is_in_transaction: false,
-        }
-    }
-
     async fn respond(&mut self, request: &[Vec<u8>]) -> Reply {
         let words: Result<Vec<&str>, _> = request.iter().map(|word| str::from_utf8(word)).collect();
         let Ok([name, arguments @ ..]) = words.as_deref() else {
@@ -174,30 +156,4 @@ impl ConnectionState {
         let backend = &self.context.backend;
         Ok(SortedSet { backend, mount, key })
     }
-}
-
-fn is_one_of(word: &str, names: &[&str]) -> bool {
-    names.iter().any(|name| word.eq_ignore_ascii_case(name))
-}
-
-fn parse_integer(text: &str) -> Result<i64> {
-    (text.parse()).map_err(|_| Error::Invalid("value is not an integer or out of range".into()))
-}
-
-/// Parses a TTL in seconds. Returns `None` if the TTL is zero or negative, which means that it has already expired.
-fn parse_ttl(seconds: &str) -> Result<Option<Ttl>> {
-    let seconds = u64::try_from(parse_integer(seconds)?)
-        .ok()
-        .filter(|seconds| *seconds > 0);
-    let ttl = seconds
-        .map(|seconds| Ttl::from_ms(seconds.saturating_mul(1_000)))
-        .transpose();
-    ttl.map_err(|_| Error::Invalid("invalid expire time: expected at most 24 h".into()))
-}
-
-fn unknown_command(name: &str) -> Error {
-    let supported = "Roster supports only a subset of Redis commands, for service discovery";
-    Error::Invalid(format!(
-        "unknown command '{name}', or unsupported arguments: {supported}"
-    ))
 }

@@ -4,19 +4,18 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::OnceLock,
+    sync::{LazyLock, OnceLock},
 };
-
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::resp::Reply;
 use crate::{
     agent::{
-        Context,
+        context::Context,
         error::{Error, Result},
         snapshot::{PathChange, Snapshot},
         view::Cursor,
     },
+    budget::{Budget, Share},
     mount::Adapter,
 };
 
@@ -33,13 +32,13 @@ const EXEMPT_COST: usize = 1 << 10;
 const SHARED_COST_MAX: usize = 32 * MATCHING_COST_MAX;
 
 /// Limits the total cost of pattern matching across all connections.
-static SHARED_COST: Semaphore = Semaphore::const_new(SHARED_COST_MAX);
+static SHARED_COST: LazyLock<Budget> = LazyLock::new(|| Budget::new(SHARED_COST_MAX));
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
     channels: BTreeSet<String>,
     patterns: BTreeSet<String>,
-    reserved_cost: Option<SemaphorePermit<'static>>,
+    reserved_cost: Share,
     /// The position in the view up to which messages have been generated, or `None` if there are no subscriptions.
     cursor: Option<Cursor>,
 }
@@ -90,7 +89,7 @@ impl Subscriptions {
 
     /// Adjusts the permits reserved from `budget` to cover the matching cost of the current patterns and the `added`
     /// patterns.
-    fn reserve_matching_cost(&mut self, added: &[&str], budget: &'static Semaphore) -> Result<()> {
+    fn reserve_matching_cost(&mut self, added: &[&str], budget: &Budget) -> Result<()> {
         let current = self.patterns.iter().map(String::as_str);
         let patterns = BTreeSet::from_iter(current.chain(added.iter().copied()));
         let cost: usize = patterns.into_iter().map(matching_cost).sum();
@@ -102,16 +101,8 @@ impl Subscriptions {
             return Err(too_slow("the patterns"));
         }
         let needed = cost.saturating_sub(EXEMPT_COST);
-        let held = self.reserved_cost.as_ref().map_or(0, SemaphorePermit::num_permits);
-        let missing = u32::try_from(needed.saturating_sub(held)).expect("the cost is at most MATCHING_COST_MAX");
-        let mut permit = budget
-            .try_acquire_many(missing)
-            .map_err(|_| too_slow("the patterns of all connections"))?;
-        if let Some(held) = self.reserved_cost.take() {
-            permit.merge(held);
-        }
-        self.reserved_cost = permit.split(needed);
-        Ok(())
+        let result = budget.try_resize(&mut self.reserved_cost, needed);
+        result.map_err(|_| too_slow("the patterns of all connections"))
     }
 
     fn names(&mut self, is_pattern: bool) -> &mut BTreeSet<String> {
@@ -269,13 +260,13 @@ mod tests {
 
     #[test]
     fn connections_share_a_limit_on_expensive_patterns() {
-        static BUDGET: Semaphore = Semaphore::const_new(MATCHING_COST_MAX);
+        let budget = Budget::new(MATCHING_COST_MAX);
         let expensive = "*".repeat(PATTERN_MAX_BYTES);
         let (mut first, mut second) = (Subscriptions::default(), Subscriptions::default());
-        first.reserve_matching_cost(&[&expensive], &BUDGET).unwrap();
-        assert!(second.reserve_matching_cost(&[&expensive], &BUDGET).is_err());
-        first.reserve_matching_cost(&["*:register"], &BUDGET).unwrap();
-        assert_eq!(BUDGET.available_permits(), MATCHING_COST_MAX);
-        second.reserve_matching_cost(&[&expensive], &BUDGET).unwrap();
+        first.reserve_matching_cost(&[&expensive], &budget).unwrap();
+        assert!(second.reserve_matching_cost(&[&expensive], &budget).is_err());
+        first.reserve_matching_cost(&["*:register"], &budget).unwrap();
+        assert_eq!(budget.used(), 0);
+        second.reserve_matching_cost(&[&expensive], &budget).unwrap();
     }
 }

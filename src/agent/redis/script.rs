@@ -3,7 +3,11 @@
 
 use sha1::{Digest as _, Sha1};
 
-use super::{ConnectionState, is_one_of, parse_ttl, resp::Reply, unknown_command};
+use super::{
+    arguments::{is_one_of, parse_ttl, unknown_command},
+    resp::Reply,
+    state::ConnectionState,
+};
 use crate::agent::error::{Error, Result};
 
 /// The SHA-1 hash of the Hertz framework's registration script, which runs HSET and EXPIRE.

@@ -11,7 +11,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::{ConnectionState, is_one_of, keys, parse_integer, resp::Reply, unknown_command};
+use super::{
+    arguments::{is_one_of, parse_integer, unknown_command},
+    keys,
+    resp::Reply,
+    state::ConnectionState,
+};
 use crate::{
     agent::{
         backend::Backend,

@@ -25,8 +25,8 @@ use self::{
     },
 };
 use super::{
-    Context,
     connection::{Connection, READ_TIMEOUT},
+    context::Context,
     error::Error,
     memory::reserve_or_truncate,
     snapshot::Snapshot,

@@ -8,8 +8,8 @@ use serde_json::json;
 use tonic::Code;
 
 use super::{
-    KeysArgs,
     format::{key_json, lease_id, terminal_lines, text, with_values},
+    keys::KeysArgs,
 };
 use crate::{
     cli::{etcd, failure::Failure, output::Output, session::Session, table::Table},

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     format::{Change, with_values},
-    nonempty_key,
+    keys::nonempty_key,
 };
 use crate::{
     cli::{

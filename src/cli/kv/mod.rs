@@ -3,15 +3,13 @@
 mod format;
 mod get;
 mod history;
+mod keys;
 mod watch;
 mod write;
 
-use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
-
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 
 use super::{etcd, failure::Failure, session::Session};
-use crate::model::KeyRange;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum KvCommand {
@@ -34,30 +32,4 @@ impl KvCommand {
             Self::History(args) => args.run(session).await,
         }
     }
-}
-
-/// Selects one key, or all keys with a prefix.
-#[derive(Args, Debug)]
-struct KeysArgs {
-    /// The key, or a key prefix if --prefix is set
-    key: OsString,
-    /// Select all keys that start with KEY
-    #[arg(long)]
-    prefix: bool,
-}
-
-impl KeysArgs {
-    fn keys(&self) -> Result<KeyRange, Failure> {
-        if self.prefix {
-            return Ok(KeyRange::with_prefix(self.key.as_bytes()));
-        }
-        nonempty_key(&self.key).map(etcd::one_key)
-    }
-}
-
-fn nonempty_key(key: &OsString) -> Result<&[u8], Failure> {
-    if key.is_empty() {
-        return Err(Failure::Usage("invalid key: must not be empty".into()));
-    }
-    Ok(key.as_bytes())
 }

@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::{
-    KeysArgs,
     format::{Change, append_value_column, text},
+    keys::KeysArgs,
 };
 use crate::cli::{
     etcd::{KeyWatch, Update},

@@ -13,9 +13,8 @@ use roster_client::Client;
 use serde_json::{Value, json};
 
 use super::{
-    KeysArgs,
     format::{print_result, text},
-    nonempty_key,
+    keys::{KeysArgs, nonempty_key},
 };
 use crate::{
     cli::{

@@ -35,9 +35,9 @@ use tokio::{
 };
 
 use crate::cli::{
-    block_on,
     failure::Failure,
     process::{self, FORWARDED_SIGNALS},
+    runtime::block_on,
     signals::Signals,
 };
 

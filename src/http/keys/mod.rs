@@ -25,9 +25,10 @@ use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use prost::Message;
 
 use super::{
-    call::Call,
+    call::{Call, response_message},
     error::{Error, Result},
-    grpc, openapi,
+    grpc,
+    json::json_response,
     params::{self, Param},
 };
 use crate::{
@@ -49,11 +50,11 @@ async fn wait_for_turn() -> Turn<'static> {
 
 /// Encodes `message` as a JSON response, using the route's response type.
 async fn respond(call: &Call, message: impl Message) -> Result<Response> {
-    let descriptor = openapi::response_message(call.action);
+    let descriptor = response_message(call.action);
     let encoded = call.api.connection().charge_bytes(message.encode_to_vec().into());
     drop(message);
     let json = grpc::to_json(descriptor, encoded).await?;
-    Ok(grpc::json_response(json))
+    Ok(json_response(json))
 }
 
 /// Parses a query parameter as a key or prefix. Returns an empty key if the parameter is missing.

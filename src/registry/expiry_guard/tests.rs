@@ -1,10 +1,12 @@
 //! Tests of the expiry guard's limits. The scripts in `tests/golden/leases` show its behaviour over time.
 
 use super::*;
-use crate::model::{Instance, LeaseMode};
-use crate::registry::{
-    BatchRegister, Command, Entry, KeyWrite, PutKey, Register, Rejection, SettingsChange, Txn,
-    fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
+use crate::{
+    model::{Instance, LeaseMode, Namespace},
+    registry::{
+        BatchRegister, Command, Entry, KeyWrite, PutKey, Register, Rejection, SettingsChange, Txn,
+        fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
+    },
 };
 
 /// Returns a registry in which each scope has a guard with the given `max_percent` and a `keep_for` of one minute.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::registry::{
-    Command, REMOVALS_PER_ENTRY, SettingsChange,
+    Command, Outcome, REMOVALS_PER_ENTRY, SettingsChange,
     fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec},
 };
 

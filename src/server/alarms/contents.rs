@@ -1,7 +1,7 @@
 //! Finds problems with the registry's contents. The messages omit current counts, so that all nodes report identical
 //! alarms.
 
-use super::Problem;
+use super::problem::Problem;
 use crate::{node::AlarmKind, registry::State};
 
 const THRESHOLD_PERCENT: u64 = 90;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Problem;
+use super::problem::Problem;
 use crate::node::{AlarmKind, Configuration, Node};
 
 /// A third of the round trip that the default timings are made for.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::{super::disk::DiskStatus, Problem, Sources};
+use super::{Sources, problem::Problem};
 use crate::{
     node::{AlarmKind, Node},
     quota::Quota,
     raft::{DiskSpace, Role},
+    server::disk::DiskStatus,
     service, telemetry,
     transport::Tls,
     wire::text::format_bytes,

@@ -16,6 +16,7 @@
 mod contents;
 mod links;
 mod local;
+mod problem;
 mod replication;
 mod state_check;
 mod tracker;
@@ -26,11 +27,10 @@ use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 
 pub(super) use self::state_check::StateCheckCounts;
-use self::{replication::ReplicationMonitor, tracker::Tracker};
+use self::{problem::Problem, replication::ReplicationMonitor, tracker::Tracker};
 use super::metrics::Sources;
 use crate::{
-    model::NodeName,
-    node::{AlarmKind, Health, Node},
+    node::{Health, Node},
     raft::Timings,
 };
 
@@ -38,22 +38,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time that a member or a quorum must be unresponsive before a problem is reported. This is long enough
 /// for an election to complete.
 const CONTACT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-
-/// A problem found by a check. If the problem persists, an alarm is raised.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Problem {
-    kind: AlarmKind,
-    /// The member that has the problem, or `None` if it concerns the cluster as a whole.
-    member: Option<NodeName>,
-    text: String,
-}
-
-impl Problem {
-    fn new(kind: AlarmKind, member: Option<&NodeName>, text: impl Into<String>) -> Self {
-        let (member, text) = (member.cloned(), text.into());
-        Self { kind, member, text }
-    }
-}
 
 /// Keeps [`Node::health`] up to date until the future is dropped.
 pub(super) async fn monitor(node: Node, sources: Sources, timings: Timings, state_check_interval: Duration) {
@@ -111,9 +95,4 @@ async fn while_leader<F: Future>(node: &Node, result: &watch::Sender<Option<Prob
         }
         result.send_replace(None);
     }
-}
-
-/// Joins the names of members with commas.
-fn join_names(names: &[NodeName]) -> String {
-    names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }

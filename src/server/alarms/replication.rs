@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::Problem;
+use super::problem::Problem;
 use crate::{
     model::{LogIndex, Member},
     node::AlarmKind,

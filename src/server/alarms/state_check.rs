@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use tokio::{sync::watch, time::Instant};
 
-use super::{Problem, join_names};
+use super::problem::{Problem, join_names};
 use crate::{
     metrics::Counter,
     model::{LogIndex, Member, NodeName},

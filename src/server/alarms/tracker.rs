@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::Problem;
+use super::problem::Problem;
 use crate::{
     model::NodeName,
     node::{Alarm, AlarmKind},

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use super::{Problem, join_names};
+use super::problem::{Problem, join_names};
 use crate::{
     model::{NodeId, NodeName},
     node::{AlarmKind, Node},

@@ -18,9 +18,9 @@ use crate::{
     node::{CALL_TIMEOUT, Node, NodeError, usage::User},
     registry::AccessRules,
     service::{
-        api::bearer_token,
-        call_kind::CallKind,
-        connection::{Connection, Origin},
+        call::bearer_token,
+        call_kind::Method,
+        limits::connection::{Connection, Origin},
     },
     wire::{ApiError, Reason, request::ReadOptions},
 };
@@ -107,16 +107,16 @@ impl Caller {
     /// a registry that was never loaded. Then identifies the caller again. Fails if the node can't catch up.
     pub(in crate::service) async fn catch_up(
         self,
-        kind: CallKind,
+        method: &Method,
         head: &Parts,
         deadline: impl FnOnce() -> Instant,
     ) -> Result<Self, NodeError> {
         let node = &self.0.node;
         let must_catch_up = match self.0.identity {
-            _ if !node.is_loaded() && kind.reads_registry(head.uri.path()) => true,
+            _ if !node.is_loaded() && method.reads_registry => true,
             Identity::Trusted => false,
             Identity::UnknownToken => true,
-            Identity::Anonymous(_) | Identity::Token(_) => kind.is_write() && !self.has_recent_rules(),
+            Identity::Anonymous(_) | Identity::Token(_) => method.kind.is_write() && !self.has_recent_rules(),
         };
         if !must_catch_up {
             return Ok(self);

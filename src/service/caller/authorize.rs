@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Caller, Denied};
@@ -19,7 +19,7 @@ use crate::{
     },
     node::{Node, NodeError},
     registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, Txn},
-    service::{cluster_shares, heavy_writes, shares::Holder},
+    service::limits::{WriteRefused, shares::Holder},
     wire::{
         Reason,
         command::{Write, WriteRequest},
@@ -92,7 +92,7 @@ impl Caller {
     /// anyway.
     pub(in crate::service) fn holder(&self) -> Option<Holder> {
         let is_limited = !self.has_service_grant(Role::Write, |it| *it == ServicePattern::All);
-        is_limited.then(|| Holder(self.token().map_or(0, |token| token.as_lease_owner().0)))
+        is_limited.then(|| self.token().map_or(Holder::ANONYMOUS, Holder::of))
     }
 
     fn can_access_lease(&self, role: Role, state: &State, id: LeaseId) -> bool {
@@ -349,22 +349,16 @@ impl Caller {
     ) -> Result<(Revision, Outcome), CallError> {
         let (node, command) = (&self.0.node, &write.request.command);
         let leases = self.authorize_command(command)?;
-        let view = node.hub().view();
-        let keys = heavy_writes::count_keys(&view.state, command);
-        let holder = self.holder();
-        let shares = match self.token().filter(|_| holder.is_some()) {
-            Some(token) => {
-                heavy_writes::check_txn_key_limit(keys).map_err(|error| self.deny_with(*error))?;
-                let admit = Box::pin(timeout_at(deadline, cluster_shares::admit(token, command, &view.state)));
-                let call_kind = "writes waiting for a quota check";
-                let shares = admit.await.map_err(|_| NodeError::Overloaded { call_kind })?;
-                shares.map_err(|error| self.deny_with(*error))?
-            }
-            None => Vec::new(),
+        let (token, view) = (self.token(), node.hub().view());
+        let guard = match self
+            .limits()
+            .admit_write(&write, token, self.holder(), view, deadline)
+            .await
+        {
+            Ok(shares) => (!shares.is_empty()).then(|| Arc::new(shares) as _),
+            Err(WriteRefused::ForToken(error)) => return Err(self.deny_with(*error).into()),
+            Err(WriteRefused::Overloaded(error)) => return Err(error.into()),
         };
-        drop(view);
-        let permits = heavy_writes::admit(&write, keys, holder, deadline).await?;
-        let guard = (!shares.is_empty() || !permits.is_empty()).then(|| Arc::new((shares, permits)) as _);
         if matches!(command, Command::RevokeLease { lease_id } if lease_id.is_caller_chosen())
             && !self.has_unrestricted_role(Role::Write)
         {

@@ -19,13 +19,18 @@ use http::Uri;
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-pub(super) use self::authorize::CallError;
-use super::connection::{Connection, Origin};
+use super::limits::{
+    Limits,
+    connection::{Connection, Origin},
+    shares::Share,
+};
 use crate::{
     model::{Grant, Role, Token},
     node::Node,
     wire::{ApiError, Reason, WriteOutcome},
 };
+
+pub(super) use self::authorize::CallError;
 
 /// The identity and connection of the client that made an RPC. Each RPC has its own `Caller`, whose clones share the
 /// same state.
@@ -92,6 +97,15 @@ impl Caller {
 
     pub(super) fn connection(&self) -> &Arc<Connection> {
         &self.0.connection
+    }
+
+    pub(super) fn limits(&self) -> &'static Limits {
+        self.0.connection.limits
+    }
+
+    /// Counts a watch towards the share of the caller's token.
+    pub(super) fn reserve_watch(&self) -> Result<Share, Box<ApiError>> {
+        self.limits().streams.reserve_watch(self.holder())
     }
 
     pub(super) fn token(&self) -> Option<&Token> {

@@ -7,15 +7,11 @@ use tonic::Status;
 
 use super::{INLINE_KEYS_MAX, encoded_events::EncodedEvents, error, quiet_range};
 use crate::{
-    blocking::SerialQueue,
     model::{KeyRange, Revision},
     mount::etcd::revision_of,
     node::{Node, NodeError},
     registry::KeyChange,
-    service::{
-        admission::{is_memory_exhausted, wait_for_memory},
-        watch::UNTHROTTLED_MESSAGE_MAX_BYTES,
-    },
+    service::{limits::Limits, shared::watches::UNTHROTTLED_MESSAGE_MAX_BYTES},
     watch::{KeyCursor, KeyHistory},
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
 };
@@ -28,13 +24,6 @@ const SMALL_RESPONSE_MAX_BYTES: usize = 1 << 20;
 const EVENT_OVERHEAD_BYTES: usize = 512;
 /// A watch that lags by more than this many changes is treated as a history replay rather than a live watch.
 const LIVE_CHANGES_MAX: usize = 4_096;
-
-// The queues on which watch events are built. Instance events are never built on the async threads, because even a
-// single revision may change many instances. Replays, and revisions that change many instances, use the separate
-// `BULK_QUEUE` so that they can't delay live watches. The stored-key events of a large revision are built in chunks on
-// `LIVE_QUEUE`, even during a replay.
-pub(super) static LIVE_QUEUE: SerialQueue = SerialQueue::new();
-pub(super) static BULK_QUEUE: SerialQueue = SerialQueue::new();
 
 /// The revisions that a watch has yet to send.
 #[derive(Clone, Copy)]
@@ -91,22 +80,26 @@ impl EventFilter {
     /// that revision.
     pub(super) async fn next_batch(
         self: &Arc<Self>,
+        limits: &'static Limits,
         node: &Node,
         mut revisions: RevisionRange,
     ) -> Result<EventBatch, Status> {
-        if is_memory_exhausted() {
+        if limits.is_memory_exhausted() {
             let batch = self
-                .limited_batch(node, revisions, UNTHROTTLED_MESSAGE_MAX_BYTES)
+                .limited_batch(limits, node, revisions, UNTHROTTLED_MESSAGE_MAX_BYTES)
                 .await?;
             if !matches!(batch, Err(BatchError::TooLarge { .. })) {
                 return Ok(batch);
             }
             // Drop the guard returned by `wait_for_memory` immediately. Holding it during a replay would delay live
             // watches that are also waiting for memory.
-            drop(wait_for_memory().await);
+            drop(limits.wait_for_memory().await);
         }
         loop {
-            match self.limited_batch(node, revisions, SMALL_RESPONSE_MAX_BYTES).await? {
+            match self
+                .limited_batch(limits, node, revisions, SMALL_RESPONSE_MAX_BYTES)
+                .await?
+            {
                 Err(BatchError::TooLarge { revision }) if revision > revisions.after.next() => {
                     revisions.end = Revision(revision.0 - 1);
                 }
@@ -117,6 +110,7 @@ impl EventFilter {
 
     async fn limited_batch(
         self: &Arc<Self>,
+        limits: &'static Limits,
         node: &Node,
         revisions: RevisionRange,
         max_bytes: usize,
@@ -128,14 +122,16 @@ impl EventFilter {
         };
         let queue = match revisions.instances_changed_after {
             // Getting past compacted revisions takes a scan of the range and of the history.
-            _ if self.may_have_stored_keys && revisions.after < history.compacted_revision() => &BULK_QUEUE,
-            Some(after) if node.hub().is_compacted(after.next()) => &BULK_QUEUE,
+            _ if self.may_have_stored_keys && revisions.after < history.compacted_revision() => {
+                &limits.queues.bulk_events
+            }
+            Some(after) if node.hub().is_compacted(after.next()) => &limits.queues.bulk_events,
             None if !has_more_key_changes_than(INLINE_KEYS_MAX) => {
                 return Ok(self.merged_events(node, revisions, max_bytes));
             }
-            Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &BULK_QUEUE,
-            _ if has_more_key_changes_than(LIVE_CHANGES_MAX) => &BULK_QUEUE,
-            _ => &LIVE_QUEUE,
+            Some(after) if node.hub().history_len_after(after) > LIVE_CHANGES_MAX => &limits.queues.bulk_events,
+            _ if has_more_key_changes_than(LIVE_CHANGES_MAX) => &limits.queues.bulk_events,
+            _ => &limits.queues.live_events,
         };
         drop(history);
         let (filter, node) = (Arc::clone(self), node.clone());

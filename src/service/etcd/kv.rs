@@ -12,11 +12,9 @@ use super::{
 use crate::{
     model::{KeyRange, Revision, Role, limits::TXN_OPERATIONS_MAX},
     service::{
-        admission::admit_large_page,
-        call::{RpcResult, deadline, scan},
-        connection::Charge,
-        paging::SMALL_PAGE_MAX_BYTES,
-        registry::unexpected_outcome,
+        call::{RpcResult, deadline},
+        limits::connection::Charge,
+        shared::{paging::SMALL_PAGE_MAX_BYTES, writes::unexpected_outcome},
     },
     wire::{
         etcd::{
@@ -199,7 +197,7 @@ impl AuthorizedCall {
         let (copied_bytes, shared_bytes) = memory_usage(kvs);
         if copied_bytes + shared_bytes > SMALL_PAGE_MAX_BYTES {
             let _charge = self.caller.connection().charge(copied_bytes);
-            drop(admit_large_page().await);
+            drop(self.caller.limits().admit_large_page().await);
         }
     }
 
@@ -238,7 +236,7 @@ impl AuthorizedCall {
                 };
                 (wide.iter().any(has_records), wide.iter().any(has_keys))
             };
-            let (has_records, has_keys) = scan(find).await?;
+            let (has_records, has_keys) = self.caller.limits().queues.scan(find).await?;
             // A user who deletes the prefix `/` to remove stored keys doesn't intend to deregister all instances too.
             if has_records && has_delete {
                 return Err(Status::invalid_argument(

@@ -13,12 +13,12 @@ use tonic::Status;
 use super::{
     encoded_events::EncodedEvents,
     error,
-    events::{BULK_QUEUE, EventFilter, LIVE_QUEUE, RevisionRange},
+    events::{EventFilter, RevisionRange},
 };
 use crate::{
     model::Revision,
     node::{Node, NodeError},
-    service::admission::{is_memory_exhausted, wait_for_memory},
+    service::limits::Limits,
     watch::KeyCursor,
 };
 
@@ -66,11 +66,13 @@ pub(super) enum Measurement {
 impl LargeRevision {
     /// Computes the encoded size of the events in the revision that follows `revisions.after`.
     pub(super) async fn measure(
+        limits: &'static Limits,
         node: &Node,
         filter: &Arc<EventFilter>,
         revisions: RevisionRange,
     ) -> Result<Measurement, Status> {
         let reader = ChunkReader {
+            limits,
             node: node.clone(),
             filter: Arc::clone(filter),
             after: revisions.after,
@@ -126,6 +128,7 @@ impl LargeRevision {
 /// Reads the events of the revision that follows `after`.
 #[derive(Clone)]
 struct ChunkReader {
+    limits: &'static Limits,
     node: Node,
     filter: Arc<EventFilter>,
     after: Revision,
@@ -136,16 +139,16 @@ impl ChunkReader {
         // Encoding a chunk of stored keys costs about as much as encoding the largest ordinary response, so the chunk
         // doesn't need to queue behind scans.
         let queue = match start {
-            EventIndex::Mounted(_) => &BULK_QUEUE,
-            EventIndex::Stored(_) => &LIVE_QUEUE,
+            EventIndex::Mounted(_) => &self.limits.queues.bulk_events,
+            EventIndex::Stored(_) => &self.limits.queues.live_events,
         };
         loop {
             // Drop the guard returned by `wait_for_memory` before waiting in `queue`. Otherwise, a client with a
             // backlog in `queue` could block all other clients that are waiting for memory.
-            drop(wait_for_memory().await);
+            drop(self.limits.wait_for_memory().await);
             let reader = self.clone();
             let chunk = queue.run(move || match start {
-                _ if is_memory_exhausted() => None,
+                _ if reader.limits.is_memory_exhausted() => None,
                 EventIndex::Mounted(index) => Some(reader.encode_mounted(index)),
                 EventIndex::Stored(index) => Some(reader.encode_stored(index, EncodedEvents::default())),
             });
@@ -157,7 +160,9 @@ impl ChunkReader {
 
     /// Encodes the events for instances, then fills the rest of the chunk with the events for stored keys.
     fn encode_mounted(&self, start: usize) -> Result<Chunk, Compacted> {
-        let Self { node, filter, after } = self;
+        let Self {
+            node, filter, after, ..
+        } = self;
         let (range, mut events) = (&filter.range, EncodedEvents::default());
         let history = node.hub().changes_after(*after, &range.selector(node.mounts()));
         let (changes, state) = history.map_err(|until| Compacted { until })?;
@@ -176,7 +181,9 @@ impl ChunkReader {
     }
 
     fn encode_stored(&self, start: usize, mut events: EncodedEvents) -> Result<Chunk, Compacted> {
-        let Self { node, filter, after } = self;
+        let Self {
+            node, filter, after, ..
+        } = self;
         if !filter.may_have_stored_keys {
             return Ok((events, None));
         }

@@ -19,11 +19,13 @@ use crate::{
     node::NodeError,
     registry::{Outcome, RenewalOutcome},
     service::{
-        call::{RpcResult, deadline, scan},
-        keep_alive::{charge_renewal, renew_valid_ids},
-        registry::unexpected_outcome,
-        stream::spawn_stream,
-        stream_body::{PlaceholderStream, respond},
+        call::{RpcResult, deadline},
+        shared::{
+            renewals::{charge_renewal, renew_valid_ids},
+            stream::spawn_stream,
+            stream_body::{PlaceholderStream, respond},
+            writes::unexpected_outcome,
+        },
     },
     wire::{
         command::WriteRequest,
@@ -144,27 +146,30 @@ impl Lease for EtcdApi {
         let (header, mounts) = (call.header(state.revision()), call.node.mounts().clone());
         let keys = match lease.filter(|_| with_keys) {
             Some(lease) => {
-                scan(move || {
-                    let records = state
-                        .lease_instances(lease.lease_id, None)
-                        .filter_map(|key| state.instance(key));
-                    let serving = records.filter(|record| record.is_serving());
-                    let keys = serving.flat_map(|record| {
-                        mounts
-                            .for_adapter(Adapter::Etcd)
-                            .filter_map(|mount| mount.path_of(&record.spec))
-                    });
-                    let stored = state.keys().of_lease(lease.lease_id).map(|stored| stored.key.to_vec());
-                    let mut bytes = 0;
-                    let keys = keys.map(String::into_bytes).chain(stored).map(|key| {
-                        bytes += key.len();
-                        let fits = bytes <= RESPONSE_MAX_BYTES;
-                        fits.then_some(key)
-                            .ok_or_else(|| error::response_too_large(RESPONSE_MAX_BYTES))
-                    });
-                    keys.collect::<Result<_, _>>()
-                })
-                .await??
+                call.caller
+                    .limits()
+                    .queues
+                    .scan(move || {
+                        let records = state
+                            .lease_instances(lease.lease_id, None)
+                            .filter_map(|key| state.instance(key));
+                        let serving = records.filter(|record| record.is_serving());
+                        let keys = serving.flat_map(|record| {
+                            mounts
+                                .for_adapter(Adapter::Etcd)
+                                .filter_map(|mount| mount.path_of(&record.spec))
+                        });
+                        let stored = state.keys().of_lease(lease.lease_id).map(|stored| stored.key.to_vec());
+                        let mut bytes = 0;
+                        let keys = keys.map(String::into_bytes).chain(stored).map(|key| {
+                            bytes += key.len();
+                            let fits = bytes <= RESPONSE_MAX_BYTES;
+                            fits.then_some(key)
+                                .ok_or_else(|| error::response_too_large(RESPONSE_MAX_BYTES))
+                        });
+                        keys.collect::<Result<_, _>>()
+                    })
+                    .await??
             }
             None => Vec::new(),
         };
@@ -191,7 +196,7 @@ impl Lease for EtcdApi {
         };
         Ok(Response::new(LeaseLeasesResponse {
             header,
-            leases: scan(list).await?,
+            leases: call.caller.limits().queues.scan(list).await?,
         }))
     }
 }

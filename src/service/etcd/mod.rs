@@ -23,10 +23,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, service::Routes};
 
 use super::{
-    api::PUBLIC_REQUEST_MAX_BYTES,
-    call::{RpcResult, scan},
+    call::{PUBLIC_REQUEST_MAX_BYTES, RpcResult},
     caller::{CallError, Caller, Denied},
-    registry::validate_write,
+    shared::writes::validate_write,
 };
 use crate::{
     model::{Instance, Revision, Role, Selector, limits::MESSAGE_MAX_BYTES},
@@ -50,10 +49,6 @@ use crate::{
     },
 };
 
-/// The common prefix of etcd's gRPC service names.
-pub(super) const PACKAGE: &str = "etcdserverpb.";
-/// The path of the only etcd method that never requires a token.
-pub(super) const LOGIN_PATH: &str = "/etcdserverpb.Auth/Authenticate";
 /// The etcd version that nodes report. Some clients refuse to work with old versions.
 const VERSION: &str = "3.5.0";
 /// The maximum number of instances to process inline. Requests that cover more instances are processed off the async
@@ -77,7 +72,7 @@ struct AuthorizedCall {
     compact_revision: Arc<AtomicU64>,
 }
 
-/// Returns the KV service, and a router for all other calls in [`PACKAGE`].
+/// Returns the KV service, and a router for all other calls of etcd's API.
 pub(super) fn services() -> (KvServer<EtcdApi>, Router) {
     let api = EtcdApi::default();
     let kv = KvServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES);
@@ -154,18 +149,22 @@ impl AuthorizedCall {
             Err(CallError::Denied(denied)) => Err(denied.into()),
         }
     }
-}
 
-/// Builds a small response inline, or submits the work to the scan queue if the response is large. etcd's responses
-/// aren't paginated, so building a large response inline would delay writes and renewals.
-async fn run_inline_or_scan<T>(is_small: bool, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status>
-where
-    T: Send + 'static,
-{
-    if !is_small {
-        return scan(work).await;
+    /// Builds a small response inline, or submits the work to the scan queue if the response is large. etcd's responses
+    /// aren't paginated, so building a large response inline would delay writes and renewals.
+    async fn run_inline_or_scan<T>(
+        &self,
+        is_small: bool,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status>
+    where
+        T: Send + 'static,
+    {
+        if !is_small {
+            return self.caller.limits().queues.scan(work).await;
+        }
+        Ok(work())
     }
-    Ok(work())
 }
 
 fn has_few_instances(state: &State, selector: &Selector) -> bool {
@@ -215,7 +214,7 @@ impl Maintenance for EtcdApi {
         let call = self.authorize_any(&request, Role::Admin)?;
         let state = call.node.state();
         let header = call.header(state.revision());
-        let [a, b, c, d, ..] = scan(move || state_hash(&state)).await?;
+        let [a, b, c, d, ..] = call.caller.limits().queues.scan(move || state_hash(&state)).await?;
         let hash = u32::from_be_bytes([a, b, c, d]);
         Ok(Response::new(HashResponse { header, hash }))
     }

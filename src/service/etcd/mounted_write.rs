@@ -10,7 +10,6 @@ use tonic::Status;
 use super::{
     AuthorizedCall, count_to_i64, error, has_few_instances,
     range::{Row, build_response},
-    run_inline_or_scan,
 };
 use crate::{
     model::{KeyRange, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
@@ -140,7 +139,9 @@ impl AuthorizedCall {
         let (mounts, scanned) = (self.node.mounts().clone(), state.clone());
         let with_values = request.prev_kv;
         let find = move || plan_deletion(&range, &mounts, &scanned, with_values);
-        let (instances, previous) = run_inline_or_scan(has_few_instances(state, &selector), find).await??;
+        let (instances, previous) = self
+            .run_inline_or_scan(has_few_instances(state, &selector), find)
+            .await??;
         let mut revision = state.revision();
         if !instances.is_empty() {
             let request = WriteRequest::BatchDeregister(BatchDeregister { instances });

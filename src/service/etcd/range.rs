@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{AuthorizedCall, INLINE_KEYS_MAX, count_to_i64, error, has_few_instances, run_inline_or_scan};
+use super::{AuthorizedCall, INLINE_KEYS_MAX, count_to_i64, error, has_few_instances};
 use crate::{
     model::{Instance, KeyRange, Revision, StoredKey},
     mount::{
@@ -97,7 +97,7 @@ impl AuthorizedCall {
             response.count += count_to_i64(omitted);
             Ok(response)
         };
-        run_inline_or_scan(is_small, read).await?
+        self.run_inline_or_scan(is_small, read).await?
     }
 
     /// Reads stored keys within a transaction. `cursor` is the position of this read in the key history, and `revision`
@@ -126,7 +126,7 @@ impl AuthorizedCall {
             call.respond_to_range(&request, revision, &stored, &BTreeMap::new())
         };
         tokio::task::consume_budget().await;
-        run_inline_or_scan(is_small, read).await?
+        self.run_inline_or_scan(is_small, read).await?
     }
 
     /// Returns the revision that a Range request specifies, if any.

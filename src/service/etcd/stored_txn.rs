@@ -12,13 +12,12 @@ use tonic::Status;
 use super::{
     AuthorizedCall, INLINE_KEYS_MAX, error,
     range::{RESPONSE_MAX_BYTES, stored_key_value},
-    run_inline_or_scan,
 };
 use crate::{
     model::Revision,
     mount::etcd::lease_from_etcd,
     registry::{Command, Outcome, Txn},
-    service::registry::unexpected_outcome,
+    service::shared::writes::unexpected_outcome,
     watch::KeyCursor,
     wire::{
         command::{Write, WriteRequest},
@@ -130,7 +129,9 @@ impl AuthorizedCall {
         let state = self.linearizable_state(deadline).await?;
         let revision = state.revision();
         let is_small = txn.compares.iter().all(|compare| compare.range.is_single_key());
-        let result = run_inline_or_scan(is_small, move || txn.evaluate(state.keys())).await?;
+        let result = self
+            .run_inline_or_scan(is_small, move || txn.evaluate(state.keys()))
+            .await?;
         Ok(TxnOutcome {
             revision,
             succeeded: result.map_err(|rejection| error::from_rejection(&rejection))?,
@@ -209,7 +210,7 @@ impl AuthorizedCall {
                 .map(stored_key_value)
                 .collect())
         };
-        run_inline_or_scan(count <= INLINE_KEYS_MAX, read).await?
+        self.run_inline_or_scan(count <= INLINE_KEYS_MAX, read).await?
     }
 }
 

@@ -28,11 +28,12 @@ use crate::{
     node::NodeError,
     service::{
         call::RpcResult,
-        shares::Share,
-        stream::{Sender, spawn_stream},
-        stream_body::{PlaceholderStream, append_start, respond_with},
-        stream_limits::reserve_watch,
-        watch::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
+        limits::shares::Share,
+        shared::{
+            stream::{Sender, spawn_stream},
+            stream_body::{PlaceholderStream, append_start, respond_with},
+            watches::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
+        },
     },
     watch::{self, Delivery},
     wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch},
@@ -309,7 +310,7 @@ impl WatchSession {
         }
         let allowed = self.call.caller.authorize_range(Role::Read, range);
         let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
-        let share = reserve_watch(self.call.caller.holder()).map_err(|error| error.message)?;
+        let share = self.call.caller.reserve_watch().map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());
         let instance_watch = node.watch_from_now(selector).map_err(|error| error.to_string())?;
         if requested_id > 0 {
@@ -352,7 +353,11 @@ impl WatchSession {
                 end,
                 instances_changed_after: watch.instances_changed_after(),
             };
-            let (events, reached) = match watch.filter.next_batch(&self.call.node, revisions).await? {
+            let (events, reached) = match watch
+                .filter
+                .next_batch(self.call.caller.limits(), &self.call.node, revisions)
+                .await?
+            {
                 Ok(batch) => batch,
                 Err(BatchError::Compacted { until }) => return self.cancel_compacted(id, until.next()).await,
                 Err(BatchError::TooLarge { .. }) => {
@@ -390,11 +395,12 @@ impl WatchSession {
         revisions: RevisionRange,
     ) -> Result<(), Status> {
         let (revision, response) = (revisions.after.next(), WatchResponse::default());
-        let mut rest = match LargeRevision::measure(&self.call.node, filter, revisions).await? {
-            Measurement::Whole(events) => return self.send_with_events(revision, id, response, events, 0).await,
-            Measurement::Chunked(rest) => rest,
-            Measurement::Unavailable { until } => return self.cancel_compacted(id, until.next()).await,
-        };
+        let mut rest =
+            match LargeRevision::measure(self.call.caller.limits(), &self.call.node, filter, revisions).await? {
+                Measurement::Whole(events) => return self.send_with_events(revision, id, response, events, 0).await,
+                Measurement::Chunked(rest) => rest,
+                Measurement::Unavailable { until } => return self.cancel_compacted(id, until.next()).await,
+            };
         self.send_with_events(revision, id, response, EncodedEvents::default(), rest.remaining_bytes())
             .await?;
         while let Some(events) = rest.next_chunk().await? {

@@ -13,8 +13,8 @@ use tonic::Status;
 use crate::{
     node::Node,
     service::{
-        connection::{Connection, Origin},
-        watch::{age_check_delay, check_age},
+        limits::connection::{Connection, Origin},
+        shared::watches::{age_check_delay, check_age},
     },
     wire::{ApiError, Reason},
 };

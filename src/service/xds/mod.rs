@@ -21,21 +21,20 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
-pub(super) use self::failover::Failover;
 use self::session::{ChangedServices, Session};
 use super::{
     call::RpcResult,
     caller::{Caller, Denied},
+    limits::{log_throttles::LogThrottles, shares::Share},
+    shared::{
+        stream::{Sender, spawn_stream},
+        stream_body::{PlaceholderStream, respond},
+    },
     status::{map_stream_error, read_error},
-    stream::{Sender, spawn_stream},
-    stream_body::{PlaceholderStream, respond},
-    stream_limits::{self, Reservation},
 };
 use crate::{
-    blocking::SerialQueue,
     model::{InstanceKey, Role},
     node::{Node, NodeError},
-    throttle::Throttle,
     watch::{ChangeKind, Delivery, Watch},
     wire::{
         request::ReadOptions,
@@ -44,15 +43,12 @@ use crate::{
     },
 };
 
+pub(super) use self::failover::Failover;
+
 /// The maximum time that a new stream waits for a quorum before serving the last known state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after an update, so that a burst of changes results in few responses.
 const UPDATE_PAUSE: Duration = Duration::from_millis(10);
-/// The minimum interval between two warnings of the same kind, so that clients can't flood the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The queue of jobs that build xDS resources, shared by all streams.
-static BUILD_QUEUE: SerialQueue = SerialQueue::new();
 
 pub(super) struct XdsService {
     pub(super) failover: Arc<Failover>,
@@ -105,7 +101,7 @@ async fn serve(
         .read(ReadOptions::default(), Instant::now() + CATCH_UP_TIMEOUT)
         .await
         .is_ok();
-    let _share = stream_limits::reserve_watch(caller.holder()).map_err(|error| error.into_status())?;
+    let _share = caller.reserve_watch().map_err(|error| error.into_status())?;
     let mut session = Session::default();
     let (mut watch, mut memory) = (None, None);
     loop {
@@ -117,7 +113,7 @@ async fn serve(
                 if !is_caught_up && request.version_info.parse().is_ok_and(|seen: u64| seen > node.revision().0) {
                     return Err(read_error(NodeError::Behind));
                 }
-                if !handle_request(&mut session, request)? {
+                if !handle_request(&mut session, request, &caller.limits().logs)? {
                     continue;
                 }
                 authorize(caller, &session)?;
@@ -132,7 +128,7 @@ async fn serve(
             }
         };
         let node = node.clone();
-        let build = BUILD_QUEUE.run(move || {
+        let build = caller.limits().queues.xds_builds.run(move || {
             (
                 session.build_responses(&node.state(), &changed),
                 session.estimated_bytes(),
@@ -151,9 +147,15 @@ async fn serve(
     }
 }
 
-fn reserve_memory(memory: &mut Option<Reservation>, caller: &Caller, bytes: usize) -> Result<(), Status> {
+fn reserve_memory(memory: &mut Option<Share>, caller: &Caller, bytes: usize) -> Result<(), Status> {
     *memory = None;
-    *memory = Some(stream_limits::reserve_memory(bytes, caller.holder()).map_err(|error| error.into_status())?);
+    *memory = Some(
+        caller
+            .limits()
+            .streams
+            .reserve_memory(bytes, caller.holder())
+            .map_err(|error| error.into_status())?,
+    );
     Ok(())
 }
 
@@ -170,9 +172,7 @@ fn authorize(caller: &Caller, session: &Session) -> Result<(), Denied> {
 
 /// Passes a request to the session. Logs a warning if the client rejected a response or requested an invalid resource
 /// name. Returns true if the request changed a subscription.
-fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Result<bool, Status> {
-    static REJECTIONS: Throttle = Throttle::new(WARNING_INTERVAL);
-    static INVALID_NAMES: Throttle = Throttle::new(WARNING_INTERVAL);
+fn handle_request(session: &mut Session, mut request: DiscoveryRequest, logs: &LogThrottles) -> Result<bool, Status> {
     let rejection = request
         .error_detail
         .take()
@@ -180,13 +180,13 @@ fn handle_request(session: &mut Session, mut request: DiscoveryRequest) -> Resul
     let is_changed = session.subscribe(request).map_err(read_error)?;
     let client = truncate(session.client_id());
     if let Some((type_url, reason)) = rejection
-        && REJECTIONS.allow()
+        && logs.xds_rejections.allow()
     {
         tracing::warn!(?client, type_url, reason = ?truncate(&reason), "xDS client rejected a response");
     }
     if is_changed
         && let Some((name, reason)) = session.invalid_name()
-        && INVALID_NAMES.allow()
+        && logs.xds_invalid_names.allow()
     {
         tracing::warn!(?client, name = ?truncate(name), ?reason, "xDS client requested an invalid name");
     }

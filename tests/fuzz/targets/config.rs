@@ -10,7 +10,7 @@ use super::Verdict;
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod settings;
 #[path = "../../../src/transport/config.rs"]
-#[allow(unreachable_pub, reason = "included from src/")]
+#[allow(dead_code, unreachable_pub, reason = "included from src/")]
 pub(crate) mod transport;
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {

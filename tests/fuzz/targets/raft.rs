@@ -21,12 +21,6 @@ mod timings;
 #[allow(dead_code, missing_docs, unreachable_pub, reason = "included from src/")]
 mod types;
 
-/// A stub for `raft::snapshot`. The real module depends on the storage layer.
-mod snapshot {
-    #[derive(Debug)]
-    pub(super) enum SnapshotData {}
-}
-
 /// Re-exported because `src/config`, which the `config` target includes, imports these items from `crate::raft`.
 #[allow(unreachable_pub, reason = "public, as in src/raft")]
 pub use timings::*;

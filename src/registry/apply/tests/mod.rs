@@ -8,9 +8,13 @@ mod update;
 
 use super::*;
 use crate::{
-    model::{LeaseId, LeaseMode, Revision},
+    model::{
+        LeaseId, LeaseMode, Revision,
+        limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
+    },
     registry::{
-        Command, Register, RenewalOutcome,
+        BatchRegister, Command, Deregister, REMOVALS_PER_ENTRY, Register, RegisterEffect, Rejection, RenewalOutcome,
+        Update,
         fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
     },
 };

@@ -1,0 +1,25 @@
+//! The state that the adapters share.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::{backend::Backend, config::Config, error, local::LocalState, zookeeper::Sessions};
+use crate::blocking::SerialQueue;
+
+/// The state that all connections share.
+pub(super) struct Context {
+    pub(super) config: Config,
+    pub(super) backend: Arc<Backend>,
+    pub(super) local: LocalState,
+    pub(super) sessions: Sessions,
+    /// The runtime that runs the tasks for the view and the local services.
+    pub(super) main_runtime: Handle,
+}
+
+/// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they
+/// don't block the protocol adapters.
+pub(super) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> error::Result<T> {
+    static SCANS: SerialQueue = SerialQueue::new();
+    Ok(SCANS.run(work).await?)
+}

@@ -1,0 +1,36 @@
+//! The arguments that select a key or a range of keys.
+
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
+
+use clap::Args;
+
+use crate::{
+    cli::{etcd, failure::Failure},
+    model::KeyRange,
+};
+
+/// Selects one key, or all keys with a prefix.
+#[derive(Args, Debug)]
+pub(super) struct KeysArgs {
+    /// The key, or a key prefix if --prefix is set
+    pub(super) key: OsString,
+    /// Select all keys that start with KEY
+    #[arg(long)]
+    pub(super) prefix: bool,
+}
+
+impl KeysArgs {
+    pub(super) fn keys(&self) -> Result<KeyRange, Failure> {
+        if self.prefix {
+            return Ok(KeyRange::with_prefix(self.key.as_bytes()));
+        }
+        nonempty_key(&self.key).map(etcd::one_key)
+    }
+}
+
+pub(super) fn nonempty_key(key: &OsString) -> Result<&[u8], Failure> {
+    if key.is_empty() {
+        return Err(Failure::Usage("invalid key: must not be empty".into()));
+    }
+    Ok(key.as_bytes())
+}

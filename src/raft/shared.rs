@@ -1,0 +1,113 @@
+//! The state that the handle, the background tasks and the RPC handlers share.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::{
+    sync::{Notify, Semaphore, mpsc, oneshot, watch},
+    time::Instant,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    apply_progress::ApplyProgress,
+    disk_space::DiskSpaceTracker,
+    leader_contact::LeaderContact,
+    log::Log,
+    options::RaftOptions,
+    quarantine::Acknowledgements,
+    state_machine::Core,
+    types::{Leadership, LogId, Metrics},
+};
+use crate::{
+    model::{LogIndex, NodeId, Term},
+    peer::Peers,
+    storage::SnapshotStore,
+    watch::Hub,
+};
+
+const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The state shared by the handles, the background tasks and the RPC handlers.
+pub(super) struct SharedState {
+    pub(super) node_id: NodeId,
+    pub(super) options: RaftOptions,
+    pub(super) core: Core,
+    pub(super) log: Log,
+    pub(super) snapshots: SnapshotStore,
+    pub(super) peers: Arc<Peers>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) leader_contact: LeaderContact,
+    /// Ensures that the node receives one snapshot at a time.
+    pub(super) snapshot_semaphore: Semaphore,
+    /// Notified when a member starts up, including this node.
+    pub(super) member_started: Notify,
+    /// Cancelled when the node stops serving other nodes.
+    pub(super) stopping: CancellationToken,
+    /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
+    pub(super) core_tasks: TaskTracker,
+    pub(super) hub: Arc<Hub>,
+    pub(super) disks: Arc<DiskSpaceTracker>,
+    pub(super) progress: Arc<ApplyProgress>,
+    pub(super) read_sender: mpsc::Sender<ReadIndexSender>,
+    pub(super) leadership: watch::Receiver<Leadership>,
+    /// Held for the whole of a membership change, so that only one runs at a time.
+    pub(super) change_lock: Arc<tokio::sync::Mutex<ChangeState>>,
+}
+
+impl SharedState {
+    /// Calls `read` with openraft's current metrics. `read` must be quick, because openraft can't update the metrics
+    /// while it runs.
+    pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
+        read(&self.core.metrics().borrow_watched())
+    }
+
+    /// Asks `target` to take over the leadership, and returns the next leader if one is elected within `timeout`. Once
+    /// the transfer starts, this node accepts no more proposals in its term, so the caller should choose a target that
+    /// is responsive and up to date.
+    pub(super) async fn transfer_leadership(&self, target: u64, timeout: Duration) -> Option<NodeId> {
+        self.core.trigger().transfer_leader(target).await.ok()?;
+        let new_leader = |metrics: &Metrics| metrics.current_leader.filter(|leader| *leader != metrics.id);
+        self.wait_for(Instant::now() + timeout, new_leader).await.map(NodeId)
+    }
+
+    /// Polls the metrics until `check` returns a value, or until `deadline`.
+    pub(super) async fn wait_for<T>(&self, deadline: Instant, check: impl Fn(&Metrics) -> Option<T>) -> Option<T> {
+        loop {
+            let result = self.metrics(&check);
+            if result.is_some() || Instant::now() >= deadline {
+                return result;
+            }
+            tokio::time::sleep(METRICS_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The state that is carried over from one membership change to the next.
+#[derive(Debug, Default)]
+pub(super) struct ChangeState {
+    /// The time of the first name conflict between a joining node and an existing member that has never responded to
+    /// this leader. The time is only valid for the term and configuration stored alongside it.
+    pub(super) first_name_conflict: Option<((Term, Option<LogId>), Instant)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadIndexError {
+    #[error("this node isn't the leader")]
+    NotLeader,
+    #[error("leadership was not confirmed by a quorum")]
+    NoQuorum,
+    /// The node is shutting down, or has failed.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
+pub(super) type ReadIndexSender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
+
+/// Returns true if `nodes` contains a majority of the voters. A joint configuration requires a majority of both the old
+/// and the new voters.
+pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
+    voter_sets
+        .iter()
+        .all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+}

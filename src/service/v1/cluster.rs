@@ -1,0 +1,247 @@
+//! The `roster.v1.Cluster` service. The status, hash and member list RPCs work without a quorum.
+
+use futures_util::future::join_all;
+use tonic::{Request, Response, Status};
+
+use super::{backup, members};
+use crate::{
+    model::{Member, MemberRole, Role},
+    mount::Adapter,
+    node::{Alarm, Node},
+    peer::PeerError,
+    quota::Quota,
+    registry::Outcome,
+    service::{
+        call::{RpcResult, deadline, read, stale_header},
+        caller::Caller,
+        shared::{
+            stream_body::{PlaceholderStream, respond},
+            writes::{unexpected_outcome, write},
+        },
+        status::read_error,
+    },
+    wire::{
+        FieldErrors, Path,
+        command::WriteRequest,
+        internal::{ClusterResponse, cluster_request::Request as ClusterCall},
+        member::member_to_proto,
+        request,
+        server_stubs::cluster_server::Cluster,
+        settings::settings_to_proto,
+        time::duration_to_proto,
+        v1,
+    },
+};
+
+pub(in crate::service) struct ClusterService {
+    /// Allows only one backup at a time, because each backup pins an old version of the state in memory.
+    backups: Quota,
+}
+
+pub(in crate::service) fn local_status(node: &Node) -> v1::GetNodeStatusResponse {
+    let header = Some(stale_header(node));
+    let (status, health) = (node.status(), node.health());
+    v1::GetNodeStatusResponse {
+        header,
+        version: env!("CARGO_PKG_VERSION").into(),
+        role: if node.is_replica() {
+            MemberRole::Replica.name()
+        } else {
+            status.role.name()
+        }
+        .into(),
+        leader: status.leader.map(|leader| leader.name.to_string()).unwrap_or_default(),
+        log_index: status.log_index.as_i64(),
+        applied_index: status.applied_index.as_i64(),
+        since_quorum: status.since_quorum.map(duration_to_proto),
+        lease_clock_running: status.lease_clock_running,
+        uptime: Some(duration_to_proto(status.uptime)),
+        mounts_hash: node.mounts().hash(Adapter::Etcd),
+        alarms: health.alarms.iter().map(alarm_to_proto).collect(),
+        disk_free_bytes: health.disk_free_bytes.and_then(|bytes| bytes.try_into().ok()),
+    }
+}
+
+fn alarm_to_proto(alarm: &Alarm) -> v1::Alarm {
+    v1::Alarm {
+        kind: alarm.kind.name().into(),
+        text: alarm.text.clone(),
+        since: Some(alarm.since.into()),
+        advice: alarm.kind.advice().into(),
+        member: alarm.member.as_ref().map(ToString::to_string).unwrap_or_default(),
+    }
+}
+
+impl ClusterService {
+    pub(in crate::service) fn new() -> Self {
+        Self { backups: Quota::new(1) }
+    }
+}
+
+async fn member_statuses(node: &Node) -> Vec<v1::MemberStatus> {
+    let members = node.raft().members();
+    join_all(members.into_iter().map(|member| member_status(node, member))).await
+}
+
+async fn member_status(node: &Node, member: Member) -> v1::MemberStatus {
+    let result = if member.node_id == node.node_id() {
+        Ok(local_status(node))
+    } else {
+        remote_status(node, &member).await
+    };
+    v1::MemberStatus {
+        member: Some(member_to_proto(&member)),
+        error: result.as_ref().err().cloned().unwrap_or_default(),
+        status: result.ok(),
+    }
+}
+
+/// Fetches another member's status. Uses the peer port, because the member's client address may only be reachable from
+/// outside the cluster.
+async fn remote_status(node: &Node, member: &Member) -> Result<v1::GetNodeStatusResponse, String> {
+    let call = ClusterCall::NodeStatus(v1::GetNodeStatusRequest {});
+    let (name, address) = (node.name(), &member.peer_address);
+    match members::query(node, member.node_id, call).await {
+        Ok(response) => Ok(response.node_status.unwrap_or_default()),
+        Err(PeerError::Remote(status)) => Err(format!("{name} cannot query {address}: {}", status.message())),
+        Err(_) => Err(format!("{name} cannot reach {address}")),
+    }
+}
+
+/// Runs a membership change. Returns this node's response header and the leader's response.
+async fn change_members(request: Request<ClusterCall>) -> Result<(Option<v1::Header>, ClusterResponse), Status> {
+    let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+    let node = caller.authorize_admin(format!("{:?}", request.get_ref()))?;
+    let response = members::change(node, request.into_inner(), deadline).await?;
+    Ok((Some(stale_header(node)), response))
+}
+
+fn members_after_change(
+    (header, response): (Option<v1::Header>, ClusterResponse),
+) -> Response<v1::ListMembersResponse> {
+    Response::new(v1::ListMembersResponse {
+        header,
+        ..response.members.unwrap_or_default()
+    })
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    type SaveSnapshotStream = PlaceholderStream<v1::SaveSnapshotResponse>;
+
+    async fn get_node_status(
+        &self,
+        request: Request<v1::GetNodeStatusRequest>,
+    ) -> RpcResult<v1::GetNodeStatusResponse> {
+        Ok(Response::new(local_status(
+            Caller::of(&request).authorize_any(Role::Read)?,
+        )))
+    }
+
+    async fn get_cluster_status(
+        &self,
+        request: Request<v1::GetClusterStatusRequest>,
+    ) -> RpcResult<v1::GetClusterStatusResponse> {
+        let caller = Caller::of(&request);
+        let node = caller.authorize_any(Role::Read)?;
+        let members = member_statuses(node).await;
+        Ok(Response::new(v1::GetClusterStatusResponse {
+            header: Some(stale_header(node)),
+            members,
+        }))
+    }
+
+    async fn list_members(&self, request: Request<v1::ListMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
+        let caller = Caller::of(&request);
+        let node = caller.authorize_any(Role::Read)?;
+        let (mut response, statuses) = if request.get_ref().local {
+            (members::list_locally(node), Vec::new())
+        } else {
+            tokio::join!(members::list_on_leader(node), member_statuses(node))
+        };
+        for v1::MemberStatus { member, status, .. } in statuses {
+            let id = member.unwrap_or_default().member_id;
+            if let Some(member) = response.members.iter_mut().find(|member| member.member_id == id) {
+                member.version = status.unwrap_or_default().version;
+            }
+        }
+        response.header = Some(stale_header(node));
+        Ok(Response::new(response))
+    }
+
+    async fn promote_members(&self, request: Request<v1::PromoteMembersRequest>) -> RpcResult<v1::ListMembersResponse> {
+        change_members(request.map(ClusterCall::PromoteMembers))
+            .await
+            .map(members_after_change)
+    }
+
+    async fn remove_member(&self, request: Request<v1::RemoveMemberRequest>) -> RpcResult<v1::ListMembersResponse> {
+        change_members(request.map(ClusterCall::RemoveMember))
+            .await
+            .map(members_after_change)
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<v1::TransferLeadershipRequest>,
+    ) -> RpcResult<v1::TransferLeadershipResponse> {
+        let (header, ClusterResponse { leader, .. }) =
+            change_members(request.map(ClusterCall::TransferLeadership)).await?;
+        Ok(Response::new(v1::TransferLeadershipResponse { header, leader }))
+    }
+
+    async fn save_snapshot(&self, request: Request<v1::SaveSnapshotRequest>) -> RpcResult<Self::SaveSnapshotStream> {
+        let caller = Caller::of(&request);
+        let stream = backup::save(&caller, &self.backups, deadline(request.metadata())).await?;
+        Ok(respond(caller, stream))
+    }
+
+    async fn get_settings(&self, request: Request<v1::GetSettingsRequest>) -> RpcResult<v1::GetSettingsResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        // Require read access to all namespaces, because the settings contain namespace and service names.
+        let node = caller.authorize_namespace(Role::Read, None)?;
+        let options = request::get_settings(request.into_inner()).map_err(read_error)?;
+        let (header, state) = read(node, options, deadline).await?;
+        Ok(Response::new(v1::GetSettingsResponse {
+            header: Some(header),
+            settings: Some(settings_to_proto(state.settings())),
+            format: state.format().number,
+        }))
+    }
+
+    async fn change_settings(
+        &self,
+        request: Request<v1::ChangeSettingsRequest>,
+    ) -> RpcResult<v1::ChangeSettingsResponse> {
+        let (header, outcome) = write(request.map(WriteRequest::ChangeSettings)).await?;
+        let Outcome::SettingsChanged(settings) = outcome else {
+            return Err(unexpected_outcome());
+        };
+        Ok(Response::new(v1::ChangeSettingsResponse {
+            header: Some(header),
+            settings: Some(settings_to_proto(&settings)),
+        }))
+    }
+
+    async fn get_state_hash(&self, request: Request<v1::GetStateHashRequest>) -> RpcResult<v1::GetStateHashResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let node = caller.authorize_any(Role::Admin)?;
+        let at_index = request::get_state_hash(request.get_ref()).map_err(read_error)?;
+        let header = Some(stale_header(node));
+        let result = node.state_hash(at_index, deadline).await;
+        match result.map_err(read_error)? {
+            Ok((applied_index, hash)) => Ok(Response::new(v1::GetStateHashResponse {
+                header,
+                applied_index: applied_index.as_i64(),
+                hash: hash.to_vec(),
+            })),
+            Err(applied_index) => {
+                let description = format!("is in the past: this node has already applied index {applied_index}");
+                Err(read_error(FieldErrors::single(
+                    &Path::Root.field("at_index"),
+                    description,
+                )))
+            }
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! The services of `roster.v1`.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `registry`, `leases`, `cluster`, `auth` | the services |
+//! | `members`, `backup` | membership changes and backups, for `cluster` |
+//! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
+//! | `drains` | the list of drains, and the number of watchers that have seen a change |
+//! | `explain` | the recent changes of an instance |
+
+pub(super) mod auth;
+mod backup;
+pub(super) mod cluster;
+pub(super) mod drains;
+mod explain;
+mod keep_alive;
+pub(super) mod leases;
+pub(super) mod members;
+pub(super) mod registry;
+mod watch;
+mod watch_many;
+mod watch_services;

@@ -1,0 +1,532 @@
+//! Implements the Watch call, and the task that streams a watch's changes from the node's watch hub to the client.
+//!
+//! [`RunningWatch::serve`] reads one batch of changes at a time from [`Watch::next`], encodes it, and sends it when the
+//! stream's buffer has space. If a client stops reading, the node holds only a few messages and at most one snapshot
+//! for that client until the stream is closed.
+//!
+//! After sending changes, a watch pauses briefly (the *batching window*), so that its next message contains more
+//! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
+//! sends its first change immediately.
+
+use std::{convert::Infallible, pin::pin, time::Duration};
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic::{Request, Status};
+use tracing::Instrument as _;
+
+use crate::{
+    model::{Position, Revision, Role},
+    node::{Freshness, Node, NodeError},
+    registry::State,
+    service::{
+        call::{deadline, encode, header},
+        caller::Caller,
+        limits::{
+            Limits,
+            shares::{Holder, Share},
+        },
+        shared::{
+            paging::{collect_instance_page, fill},
+            stream::{self, Permit, ResponseStream, spawn_stream},
+            watches::{
+                MIN_BATCH_WINDOW, Result, UNTHROTTLED_MESSAGE_MAX_BYTES, age_check_delay, api_error, batching_window,
+                check_age, ensure_recent, is_busy,
+            },
+        },
+        status::{read_error, with_quota},
+    },
+    watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
+    wire::{
+        ApiError, Path, Reason,
+        instance::{encoded_put, encoded_put_at, encoded_removal},
+        member::position_to_proto,
+        raw::{SharedWatchResponse, WatchResponse},
+        request,
+        time::duration_to_proto,
+        v1::{self, watch_response::Kind},
+    },
+};
+
+/// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
+const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
+/// The maximum number of changes in one message.
+const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
+/// The limit on the size of the old records that a blocked watch keeps in memory. While a watch is blocked on a slow
+/// client, it pins an old state. The watch is closed once this many bytes of records have been replaced since the state
+/// was pinned. Watches share the old records, so this limit also bounds the total size retained by all watches.
+const REPLACED_MAX_BYTES: u64 = 512 << 20;
+const REPLACED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) type Sender = stream::Sender<SharedWatchResponse>;
+
+/// Serves one watch on its own stream. If the watch can't start, the call fails.
+pub(super) async fn serve_watch(
+    caller: &Caller,
+    request: Request<v1::WatchRequest>,
+) -> Result<ResponseStream<SharedWatchResponse>, Status> {
+    let deadline = deadline(request.metadata());
+    let request = request::watch(request.into_inner(), &Path::Root).map_err(read_error)?;
+    let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
+    let stop = node.stopping();
+    let watch = RunningWatch::open(caller.limits(), node, caller.holder(), 0, request, deadline).await;
+    let watch = watch.map_err(|error| error.into_status())?;
+    Ok(spawn_stream(caller.clone(), 1, |tx| async move {
+        let error = tokio::select! {
+            biased;
+            () = stop.cancelled() => api_error(NodeError::ShuttingDown),
+            error = watch.run(&tx) => error,
+        };
+        Err(error.into_status())
+    }))
+}
+
+pub(super) struct RunningWatch {
+    node: Node,
+    watch_id: i64,
+    watch: Watch,
+    _limits: (Share, Share),
+    progress_interval: Duration,
+    max_age: Option<Duration>,
+    /// The header of the last message, reused to avoid allocations.
+    header: v1::Header,
+    sent_at: Instant,
+    /// The last time the watcher had no unread changes.
+    synced_at: Instant,
+    /// The age of the node's state at `synced_at`.
+    age_at_sync: Option<Duration>,
+}
+
+impl RunningWatch {
+    /// Opens a watch. Fails if the node's state is older than `max_age` and can't be refreshed.
+    pub(super) async fn open(
+        limits: &Limits,
+        node: Node,
+        holder: Option<Holder>,
+        watch_id: i64,
+        request: request::Watch,
+        deadline: Instant,
+    ) -> Result<Self> {
+        let memory = limits
+            .streams
+            .reserve_memory(request.selector.estimated_bytes(), holder)?;
+        let share = limits.streams.reserve_watch(holder)?;
+        ensure_recent(&node, request.max_age, deadline).await?;
+        // Read the age of the node's state before opening the watch, so that the watch's initial state is no older than
+        // the recorded age.
+        let (synced_at, age_at_sync) = (Instant::now(), node.age());
+        let watch = node.watch(request.selector, request.start, deadline).await;
+        Ok(Self {
+            watch: watch.map_err(api_error)?,
+            _limits: (memory, share),
+            header: header(&node, Revision(0), Freshness::Stale(None)),
+            node,
+            watch_id,
+            progress_interval: request.progress_interval,
+            max_age: request.max_age,
+            sent_at: Instant::now(),
+            synced_at,
+            age_at_sync,
+        })
+    }
+
+    /// Sends messages until the watch fails. Dropping the future cancels the watch.
+    pub(super) async fn run(mut self, tx: &Sender) -> Box<ApiError> {
+        let span = tracing::debug_span!("watch", id = self.watch_id);
+        let Err(error) = self.serve(tx).instrument(span).await;
+        error
+    }
+
+    async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
+        if self.watch.is_lagged() {
+            self.node.hub().wait_for_scan_turn().await;
+        }
+        // The first message is sent immediately, to tell the client that the watch is open.
+        match self.watch.try_next() {
+            Some(delivery) => self.deliver(tx, delivery).await?,
+            None => self.send_progress(tx).await?,
+        }
+        // A delivery can only postpone the next progress message or age check, so there is no need to reset the timer
+        // after each delivery. If the timer fires too early, it is rearmed.
+        let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
+        loop {
+            tokio::select! {
+                biased;
+                delivery = self.watch.next() => {
+                    self.deliver(tx, delivery).await?;
+                    check_age(&self.node, self.max_age)?;
+                }
+                () = &mut timer => {
+                    if self.sent_at.elapsed() >= self.progress_interval {
+                        self.send_progress(tx).await?;
+                    }
+                    timer.as_mut().reset(self.next_deadline()?);
+                }
+            }
+        }
+    }
+
+    /// Returns the time of the next progress message or age check. Fails if `max_age` is already exceeded.
+    fn next_deadline(&self) -> Result<Instant> {
+        let remaining = check_age(&self.node, self.max_age)?;
+        Ok((Instant::now() + age_check_delay(remaining)).min(self.sent_at + self.progress_interval))
+    }
+
+    /// Sends a snapshot or a batch of changes. If no unread changes remain afterwards, sleeps until the end of the
+    /// batching window.
+    async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
+        let (changes, revision) = match delivery {
+            Delivery::Snapshot { state, reset } => return self.send_snapshot(tx, &state, reset).await,
+            Delivery::Changes { changes, revision } => (changes, revision),
+        };
+        let busy = is_busy(changes.len(), self.sent_at.elapsed());
+        let mut next = 0;
+        while next < changes.len() {
+            let permit = self.reserve(tx, Some(&changes)).await?;
+            if tx.connection.limits.is_memory_exhausted() && is_large(&changes[next..]) {
+                drop(Box::pin(self.charge_while(tx, Some(&changes), tx.connection.limits.wait_for_memory())).await);
+            }
+            let response = encode_changes(&changes, &mut next, self.node.position(revision));
+            self.send(permit, revision, response);
+        }
+        drop(changes);
+        let window = batching_window(self.node.hub().watch_count(), busy);
+        if self.watch.reached_end() && window >= MIN_BATCH_WINDOW {
+            tokio::time::sleep(time_until_window_end(self.node.uptime(), window)).await;
+        }
+        Ok(())
+    }
+
+    async fn send_snapshot(&mut self, tx: &Sender, state: &State, mut reset: Option<ResetReason>) -> Result<()> {
+        let position = self.node.position(state.revision());
+        let mut after = None;
+        loop {
+            let permit = self.reserve(tx, None).await?;
+            let page = collect_instance_page(
+                tx.connection.limits,
+                state,
+                self.watch.selector(),
+                after,
+                MAX_CHANGES_PER_MESSAGE,
+                MAX_CHANGE_BYTES_PER_MESSAGE,
+            );
+            let page = tokio::select! {
+                biased;
+                page = page => page.map_err(api_error)?,
+                error = wait_until_too_far_behind(|| self.watch.replaced_bytes()) => return Err(error),
+            };
+            let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
+            let mut response = new_response(Kind::Snapshot, changes, position, page.has_more);
+            response.per_watcher.reset = reset.take().map(reset_to_proto);
+            self.send(permit, position.revision, response);
+            if !page.has_more {
+                return Ok(());
+            }
+            after = page.elements.last().map(|instance| instance.key().clone());
+        }
+    }
+
+    /// Waits for space in the stream's buffer. Fails if the watch retains too many old records in memory while it
+    /// waits.
+    async fn reserve<'a>(&self, tx: &'a Sender, unsent: Option<&Changes>) -> Result<Permit<'a, SharedWatchResponse>> {
+        if let Some(permit) = tx.try_reserve() {
+            return Ok(permit);
+        }
+        let wait = async {
+            tokio::select! {
+                biased;
+                permit = self.charge_while(tx, unsent, tx.reserve("watch")) => permit,
+                error = wait_until_too_far_behind(|| self.watch.replaced_bytes()) => Err(error),
+            }
+        };
+        Box::pin(wait).await
+    }
+
+    /// Awaits `wait`. If memory is exhausted or the wait is long, charges the connection for the `unsent` changes until
+    /// the wait ends.
+    async fn charge_while<T>(&self, tx: &Sender, unsent: Option<&Changes>, wait: impl Future<Output = T>) -> T {
+        let (mut wait, mut is_charged) = (pin!(wait), tx.connection.limits.is_memory_exhausted());
+        loop {
+            let charged = unsent.filter(|_| is_charged);
+            let _charge = charged.map(|changes| tx.connection.charge(changes.bytes_per_watcher(self.node.hub())));
+            if let Ok(result) = tokio::time::timeout(REPLACED_CHECK_INTERVAL, &mut wait).await {
+                return result;
+            }
+            is_charged = true;
+        }
+    }
+
+    async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
+        let permit = tx.reserve("watch").await?;
+        let position = self.node.position(self.watch.position());
+        let response = new_response(Kind::Progress, Vec::new(), position, false);
+        self.send(permit, position.revision, response);
+        Ok(())
+    }
+
+    /// Fills in the watch id and the header of a response, and queues the response on the client's stream.
+    fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
+        // Read the age of the node's state before checking for unread changes. A concurrent write can then only cause
+        // the age to be overestimated, which is safe.
+        let (now, node_age) = (Instant::now(), self.node.age());
+        if self.watch.is_up_to_date() {
+            (self.synced_at, self.age_at_sync) = (now, node_age);
+        }
+        let age = self.age_at_sync.map(|age| age + (now - self.synced_at));
+        self.header.age = age.map(duration_to_proto);
+        self.header.revision = revision.as_i64();
+        self.header.term = self.node.term().as_i64();
+        self.header.leader.clear();
+        if let Some(leader) = self.node.leader() {
+            self.header.leader.push_str(leader.name.as_str());
+        }
+        response.per_watcher.header = encode(&self.header);
+        response.per_watcher.watch_id = self.watch_id;
+        permit.send(heap_bytes(&response), response);
+        self.sent_at = now;
+    }
+}
+
+/// Waits until the state that a watch retains has fallen too far behind the current state, then returns the error to
+/// close the watch with. The lag is measured as the total size of the records replaced since the retained state's
+/// revision.
+pub(super) async fn wait_until_too_far_behind(replaced_bytes: impl Fn() -> u64) -> Box<ApiError> {
+    while replaced_bytes() <= REPLACED_MAX_BYTES {
+        tokio::time::sleep(REPLACED_CHECK_INTERVAL).await;
+    }
+    let message = "watch closed: the client is reading too slowly to keep up with changes";
+    with_quota(
+        ApiError::new(Reason::Overloaded, message),
+        "watch",
+        "memory for old records retained for a slow watcher",
+    )
+    .into()
+}
+
+/// Returns true if the encoded changes exceed [`UNTHROTTLED_MESSAGE_MAX_BYTES`].
+fn is_large(changes: &[WatchChange]) -> bool {
+    let mut bytes = 0;
+    changes.iter().any(|change| {
+        bytes += encode_change(change).len();
+        bytes > UNTHROTTLED_MESSAGE_MAX_BYTES
+    })
+}
+
+/// Returns the memory that a queued response may hold. Shared records count in full, because the response may end up
+/// holding the last reference to them.
+pub(super) fn heap_bytes(response: &SharedWatchResponse) -> usize {
+    response.encoded_len() + size_of_val(response.per_watcher.changes.as_slice())
+}
+
+/// Builds a response without a watch id or header. If `more` is true, further responses follow, so the resume position
+/// is omitted.
+fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool) -> SharedWatchResponse {
+    let per_watcher = WatchResponse {
+        kind: kind.into(),
+        changes,
+        position: if more {
+            Bytes::new()
+        } else {
+            encode(&position_to_proto(position))
+        },
+        more,
+        ..WatchResponse::default()
+    };
+    SharedWatchResponse {
+        per_watcher,
+        shared: Bytes::new(),
+    }
+}
+
+/// Encodes as many of `changes[*next..]` as fit into one response, and advances `next`.
+///
+/// If the changes are shared by several watchers and fit in one response, that response is encoded once and cached.
+/// Otherwise, the response references each record's cached bytes, so that slow clients don't hold copies.
+fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> SharedWatchResponse {
+    let shared = match changes.encoded().get() {
+        Some(shared) => shared,
+        None => {
+            let remaining = changes[*next..].iter().map(encode_change);
+            let page = fill(
+                remaining,
+                MAX_CHANGES_PER_MESSAGE,
+                MAX_CHANGE_BYTES_PER_MESSAGE,
+                Bytes::len,
+            );
+            let count = page.elements.len();
+            let response = new_response(Kind::Changes, page.elements, position, page.has_more);
+            if count < changes.len() || !changes.is_shared() {
+                *next += count;
+                return response;
+            }
+            changes.encoded().get_or_init(|| response.encode_to_vec().into())
+        }
+    };
+    *next = changes.len();
+    SharedWatchResponse {
+        per_watcher: WatchResponse::default(),
+        shared: shared.clone(),
+    }
+}
+
+fn encode_change(change: &WatchChange) -> Bytes {
+    match &change.kind {
+        // A change has the same revision as its record, unless the change comes from installing a Raft snapshot.
+        ChangeKind::Put(record) if record.mod_revision == change.revision => encoded_put(record),
+        ChangeKind::Put(record) => encoded_put_at(record, change.revision),
+        ChangeKind::Remove(key, reason) => encoded_removal(key, reason_to_proto(*reason), change.revision),
+    }
+}
+
+pub(super) fn reason_to_proto(reason: Option<RemovalReason>) -> v1::change::Reason {
+    match reason {
+        None => v1::change::Reason::Unspecified,
+        Some(RemovalReason::Deregistered) => v1::change::Reason::Deregistered,
+        Some(RemovalReason::Expired) => v1::change::Reason::Expired,
+        Some(RemovalReason::Revoked) => v1::change::Reason::Revoked,
+        Some(RemovalReason::LeftSelector) => v1::change::Reason::LeftSelector,
+    }
+}
+
+fn reset_to_proto(reason: ResetReason) -> v1::Reset {
+    let reason = match reason {
+        ResetReason::Compacted => v1::reset::Reason::Compacted,
+        ResetReason::Lagged => v1::reset::Reason::Lagged,
+        ResetReason::OtherCluster => v1::reset::Reason::OtherCluster,
+    };
+    v1::Reset { reason: reason.into() }
+}
+
+/// Returns the time until the next batching boundary that is more than `window / 4` away. The boundaries fall where the
+/// node's `uptime` is a multiple of `window`.
+///
+/// Because all watches share these boundaries, watchers with the same selector read at the same time and share one
+/// encoded response.
+fn time_until_window_end(uptime: Duration, window: Duration) -> Duration {
+    let earliest = uptime + window / 4;
+    let remainder = Duration::from_nanos_u128(earliest.as_nanos() % window.as_nanos().max(1));
+    earliest - remainder + window - uptime
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        model::{ClusterId, InstanceId, InstanceKey, Namespace, ServiceName},
+        service::shared::watches::{MAX_BATCH_WINDOW, MAX_BUSY_BATCH_WINDOW, MIN_AGE_CHECK_INTERVAL},
+    };
+
+    fn position() -> Position {
+        Position {
+            cluster_id: ClusterId::new(1).unwrap(),
+            revision: Revision(7),
+        }
+    }
+
+    fn removals(count: usize) -> Changes {
+        let removal = |number| WatchChange {
+            revision: Revision(7),
+            kind: ChangeKind::Remove(
+                InstanceKey::new(
+                    Namespace::default(),
+                    ServiceName::parse("web").unwrap(),
+                    InstanceId::parse(&format!("i{number}")).unwrap(),
+                ),
+                Some(RemovalReason::Expired),
+            ),
+        };
+        (0..count).map(removal).collect::<Vec<_>>().into()
+    }
+
+    /// Encodes `changes` and returns the instance ids in each message.
+    fn instance_ids_per_message(changes: &Changes) -> Vec<Vec<String>> {
+        let (mut messages, mut next) = (Vec::new(), 0);
+        while next < changes.len() {
+            let response = encode_changes(changes, &mut next, position());
+            let bytes = response.encode_to_vec();
+            assert_eq!(bytes.len(), response.encoded_len());
+            let response = v1::WatchResponse::decode(bytes.as_slice()).unwrap();
+            assert_eq!((response.kind(), response.more), (Kind::Changes, next < changes.len()));
+            assert_eq!(response.position.is_none(), response.more);
+            let ids = response.changes.into_iter().map(|change| change.removed.unwrap().id);
+            messages.push(ids.collect());
+        }
+        messages
+    }
+
+    #[test]
+    fn shared_changes_are_encoded_once() {
+        let changes = removals(3);
+        assert_eq!(instance_ids_per_message(&changes), [["i0", "i1", "i2"]]);
+        assert!(changes.encoded().get().is_none(), "no other watcher gets these changes");
+        let other_watcher = changes.clone();
+        assert_eq!(instance_ids_per_message(&changes), [["i0", "i1", "i2"]]);
+        assert_eq!(instance_ids_per_message(&other_watcher), [["i0", "i1", "i2"]]);
+        let [first, second] = [&changes, &other_watcher].map(|changes| encode_changes(changes, &mut 0, position()));
+        assert_eq!(first.shared.as_ptr(), second.shared.as_ptr());
+    }
+
+    #[test]
+    fn large_batch_is_split_into_messages() {
+        let changes = removals(MAX_CHANGES_PER_MESSAGE + 1);
+        let _other_watcher = changes.clone();
+        let messages = instance_ids_per_message(&changes);
+        let lengths: Vec<_> = messages.iter().map(Vec::len).collect();
+        assert_eq!(lengths, [MAX_CHANGES_PER_MESSAGE, 1]);
+        assert!(changes.encoded().get().is_none());
+        let ids: Vec<_> = messages.into_iter().flatten().collect();
+        assert!(ids.iter().enumerate().all(|(number, id)| *id == format!("i{number}")));
+        assert_eq!(instance_ids_per_message(&changes).len(), 2);
+    }
+
+    #[test]
+    fn huge_max_age_does_not_overflow() {
+        for (remaining, delay) in [
+            (Duration::ZERO, MIN_AGE_CHECK_INTERVAL),
+            (Duration::from_secs(3), Duration::from_secs(3)),
+            (Duration::MAX, request::MAX_PROGRESS_INTERVAL),
+        ] {
+            assert_eq!(age_check_delay(remaining), delay);
+            assert!(Instant::now().checked_add(delay).is_some());
+        }
+    }
+
+    #[test]
+    fn batching_window_grows_up_to_maximum() {
+        assert!(batching_window(0, false) < MIN_BATCH_WINDOW && batching_window(33, false) < MIN_BATCH_WINDOW);
+        assert_eq!(batching_window(334, false), Duration::from_micros(10_020));
+        assert_eq!(batching_window(50_000, false), MAX_BATCH_WINDOW);
+        assert_eq!(batching_window(usize::MAX, false), MAX_BATCH_WINDOW);
+    }
+
+    #[test]
+    fn busy_watches_use_longer_batching_window() {
+        assert!(batching_window(0, true) < MIN_BATCH_WINDOW && batching_window(6, true) < MIN_BATCH_WINDOW);
+        assert_eq!(batching_window(300, true), Duration::from_micros(45_000));
+        assert_eq!(batching_window(50_000, true), MAX_BUSY_BATCH_WINDOW);
+    }
+
+    #[test]
+    fn batching_windows_end_on_common_boundaries() {
+        let ms = Duration::from_millis;
+        let deadlines =
+            [0, 1, 9, 14, 15, 16, 29, 30].map(|uptime| ms(uptime) + time_until_window_end(ms(uptime), ms(20)));
+        assert_eq!(deadlines, [20, 20, 20, 20, 40, 40, 40, 40].map(ms));
+        for uptime in [0, 1, 7, 1_000_003] {
+            let wait = time_until_window_end(ms(uptime), MIN_BATCH_WINDOW);
+            assert!(
+                wait >= MIN_BATCH_WINDOW / 4 && wait <= MIN_BATCH_WINDOW * 5 / 4,
+                "{wait:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn watch_with_frequent_changes_is_busy() {
+        let ms = Duration::from_millis;
+        assert!(is_busy(6, ms(10)) && is_busy(4, ms(8)) && is_busy(usize::MAX, ms(10_000)));
+        assert!(!is_busy(1, Duration::ZERO) && !is_busy(3, ms(1)), "too few changes");
+        assert!(!is_busy(10, ms(100)), "the changes are too far apart");
+    }
+}

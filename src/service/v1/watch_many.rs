@@ -1,0 +1,159 @@
+//! Implements the WatchMany call, which multiplexes many watches over one stream.
+//!
+//! One task reads the requests and owns a task for each watch. If the client half-closes the stream, the watches
+//! continue, and the stream closes when the last watch terminates.
+//!
+//! A watch id is released before its CANCELED message is sent, so the client can reuse the id immediately.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::{AbortHandle, Abortable};
+use tokio::{task::JoinSet, time::Instant};
+use tonic::{Status, Streaming};
+
+use super::watch::{RunningWatch, Sender, heap_bytes};
+use crate::{
+    fair_queue::for_client,
+    model::{Role, limits::WATCHES_PER_STREAM_MAX},
+    node::{CALL_TIMEOUT, Node, NodeError},
+    service::{
+        call::{encode, stale_header},
+        caller::{Caller, Denied},
+        limits::connection::Sliced,
+        shared::{
+            stream::{ResponseStream, spawn_stream},
+            watches::{STREAM_BUFFER_LEN, api_error},
+        },
+        status::{map_stream_error, read_error, with_quota},
+    },
+    wire::{
+        ApiError, FieldErrors, Path, Reason,
+        raw::SharedWatchResponse,
+        request::{self, WatchMany},
+        v1,
+    },
+};
+
+/// The maximum time to spend sending CANCELED messages when the node shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) fn serve_watch_many(
+    caller: Caller,
+    requests: Streaming<v1::WatchManyRequest>,
+) -> Result<ResponseStream<SharedWatchResponse>, Denied> {
+    let node = caller.authorize_any(Role::Read)?.clone();
+    Ok(spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
+        let stop = node.stopping();
+        let mut stream = WatchManyStream {
+            node,
+            caller,
+            tx,
+            watches: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        };
+        let timeout = async {
+            stop.cancelled().await;
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        };
+        tokio::select! {
+            result = stream.serve(requests) => result,
+            () = timeout => Err(read_error(NodeError::ShuttingDown)),
+        }
+    }))
+}
+
+struct WatchManyStream {
+    node: Node,
+    caller: Caller,
+    tx: Sender,
+    /// The open watches by id.
+    watches: BTreeMap<i64, AbortHandle>,
+    /// One task per watch. Each returns the watch id and its error, which is `None` if the watch was canceled.
+    tasks: JoinSet<(i64, Option<Box<ApiError>>)>,
+}
+
+impl WatchManyStream {
+    async fn serve(&mut self, mut requests: Streaming<v1::WatchManyRequest>) -> Result<(), Status> {
+        let stop = self.node.stopping();
+        let mut half_closed = false;
+        while !half_closed || !self.tasks.is_empty() {
+            tokio::select! {
+                () = stop.cancelled() => {
+                    self.tasks.shutdown().await;
+                    for &watch_id in self.watches.keys() {
+                        self.send_canceled(watch_id, Some(api_error(NodeError::ShuttingDown))).await?;
+                    }
+                    return Err(read_error(NodeError::ShuttingDown));
+                }
+                // `join_next` can't return an error, because a panic in a task aborts the process.
+                Some(Ok((watch_id, error))) = self.tasks.join_next() => {
+                    self.watches.remove(&watch_id);
+                    self.send_canceled(watch_id, error).await?;
+                }
+                request = requests.message(), if !half_closed => match request.map_err(map_stream_error)? {
+                    None => half_closed = true,
+                    Some(request) => self.handle(request::watch_many(request).map_err(read_error)?).await?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle(&mut self, request: WatchMany) -> Result<(), Status> {
+        match request {
+            WatchMany::Create { watch_id, watch } => {
+                if let Err(error) = self.create(watch_id, watch) {
+                    // Waiting for buffer space applies backpressure to a client that doesn't read.
+                    self.send_canceled(watch_id, Some(error)).await?;
+                }
+            }
+            WatchMany::Cancel { watch_id } => {
+                if let Some(watch) = self.watches.get(&watch_id) {
+                    watch.abort();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, watch_id: i64, request: Result<request::Watch, FieldErrors>) -> Result<(), Box<ApiError>> {
+        let request = request.map_err(ApiError::from)?;
+        let allowed = self.caller.authorize_selector(Role::Read, &request.selector);
+        let node = allowed.map_err(Denied::into_api_error)?.clone();
+        if self.watches.contains_key(&watch_id) {
+            let path = Path::Root.field("create");
+            let errors = FieldErrors::single(&path.field("watch_id"), "is already used by an open watch");
+            return Err(Box::new(errors.into()));
+        }
+        if self.watches.len() >= WATCHES_PER_STREAM_MAX {
+            let message = format!("too many watches on this stream: the limit is {WATCHES_PER_STREAM_MAX}");
+            let error = ApiError::new(Reason::TooManyWatches, message);
+            return Err(with_quota(error, "stream", format!("{WATCHES_PER_STREAM_MAX} watches")).into());
+        }
+        let (tx, holder) = (self.tx.clone(), self.caller.holder());
+        let (abort_handle, registration) = AbortHandle::new_pair();
+        self.watches.insert(watch_id, abort_handle);
+        self.tasks.spawn(async move {
+            let run = for_client(tx.connection.client_key(), async {
+                let deadline = Instant::now() + CALL_TIMEOUT;
+                match RunningWatch::open(tx.connection.limits, node, holder, watch_id, request, deadline).await {
+                    Ok(watch) => watch.run(&tx).await,
+                    Err(error) => error,
+                }
+            });
+            let result = Sliced::new(Arc::clone(&tx.connection), Abortable::new(run, registration)).await;
+            (watch_id, result.and_then(Result::ok))
+        });
+        Ok(())
+    }
+
+    /// Sends CANCELED, the final message of a watch. Its status is OK if `error` is `None`.
+    async fn send_canceled(&self, watch_id: i64, error: Option<Box<ApiError>>) -> Result<(), Status> {
+        let mut response = SharedWatchResponse::default();
+        response.per_watcher.watch_id = watch_id;
+        response.per_watcher.header = encode(&stale_header(&self.node));
+        response.per_watcher.kind = v1::watch_response::Kind::Canceled.into();
+        response.per_watcher.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
+        self.tx.send("watch", heap_bytes(&response), response).await
+    }
+}
