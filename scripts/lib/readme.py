@@ -1,4 +1,4 @@
-"""Runs the examples in README.md. Usage: readme.py CHECKOUT DIR ENDPOINTS FREE_PORT
+"""Runs the examples in README.md and the other PAGES. Usage: readme.py CHECKOUT DIR ENDPOINTS FREE_PORT
 
 An example is a fenced block after a comment `<!-- example: NAME -->`:
 
@@ -15,6 +15,7 @@ import re
 import subprocess
 import sys
 
+PAGES = ("README.md", "docs/use/cli.md", "docs/use/grpc.md", "docs/use/http.md")
 EXAMPLE_TIMEOUT_S = 60
 README_ENDPOINTS = ("127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402")
 
@@ -55,7 +56,7 @@ def matches(expected, actual):
 def check_output(name, expected, actual):
     """Exits unless the output matches."""
     if not matches(expected, actual):
-        sys.exit(f"FAIL readme_{name}: the README shows\n{expected}\nbut the output is\n{actual}")
+        sys.exit(f"FAIL readme_{name}: the page shows\n{expected}\nbut the output is\n{actual}")
 
 
 def run_session(name, block, work_dir, background):
@@ -66,18 +67,18 @@ def run_session(name, block, work_dir, background):
             background.append(subprocess.Popen(shell, cwd=work_dir))
         else:
             check_output(name, expected, run(name, ["bash", "-euo", "pipefail", "-c", command], work_dir))
-    print(f"PASS readme_{name} prints what the README shows")
+    print(f"PASS readme_{name} prints what the page shows")
 
 
 def run_program(name, blocks, work_dir):
     (work_dir / f"{name}.py").write_text(blocks[name])
     check_output(name, blocks[f"{name}-output"], run(name, [sys.executable, f"{name}.py"], work_dir))
-    print(f"PASS readme_{name} prints what the README shows")
+    print(f"PASS readme_{name} prints what the page shows")
 
 
 def main():
     checkout, work_dir, endpoints = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3].split(",")
-    text = (checkout / "README.md").read_text().replace("8080", sys.argv[4])
+    text = "".join((checkout / page).read_text() for page in PAGES).replace("8080", sys.argv[4])
     for documented, actual in zip(README_ENDPOINTS, endpoints):
         text = text.replace(documented, actual)
     blocks = parse_examples(text)

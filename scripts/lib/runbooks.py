@@ -1,4 +1,4 @@
-"""Runs the runbooks in docs/operations.md. See readme.py for the format of the examples.
+"""Runs the runbooks in docs/operate. See readme.py for the format of the examples.
 
 Each machine is a directory and a loopback address. The commands run verbatim in their machine's directory, except that
 absolute paths become relative, and host names and ports become local ones. `systemctl`, `rsync` and `sleep`
@@ -25,7 +25,7 @@ from prove.runner import REPO_ROOT
 from readme import matches, parse_examples
 
 TIMEOUT_S = 30
-EXAMPLES = parse_examples((REPO_ROOT / "docs" / "operations.md").read_text())
+EXAMPLES = parse_examples("".join(page.read_text() for page in (REPO_ROOT / "docs" / "operate").glob("*.md")))
 PROMPT = re.compile(r"(?m)^(?:\$|registry-([0-9N])#) (.*)\n")
 DOMAINS = ("internal", "example.net")
 INSTANCES = ["db/a", "web/a"]

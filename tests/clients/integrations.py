@@ -1,4 +1,4 @@
-"""Runs the examples in docs/integrations.md with the real programs.
+"""Runs the examples for Prometheus, proxies, systemd and containers with the real programs.
 
 An example is a fenced block after a comment `<!-- example: NAME -->`. Checks replace its host names, ports and paths
 with their own, and otherwise use it verbatim.
@@ -32,11 +32,12 @@ from .support import run_suite
 TIMEOUT_S = 30
 # HAProxy is in /usr/sbin, which isn't in every user's PATH.
 SYSTEM_PATH = os.environ["PATH"] + ":/usr/sbin"
+PAGES = ("docs/operate/monitoring.md", "docs/use/proxies.md", "docs/operate/deploy.md", "docs/operate/containers.md")
 
 
 def example(name: str, replacements: dict | None = None) -> str:
     """Returns an example. Each text to replace must occur in it."""
-    return replace_all(support.example("docs/integrations.md", name), replacements or {})
+    return replace_all(support.example(PAGES, name), replacements or {})
 
 
 def replace_all(text: str, replacements: dict) -> str:

@@ -1,6 +1,6 @@
 """Starts gRPC servers, gRPC clients and Envoy around a cluster, for the xDS suite and the demo.
 
-The clients and Envoy use the configuration files in `docs/xds.md`, with different addresses and service names.
+The clients and Envoy use the configuration files in `docs/use`, with different addresses and service names.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ SETTLED_CALLS = 40
 
 
 def documented_example(name: str, replacements: dict | None = None) -> str:
-    """Returns a code block of `docs/xds.md`, after replacing text that must occur in it exactly once."""
-    document = (REPO_ROOT / "docs" / "xds.md").read_text()
+    """Returns a code block of the pages on xDS and Envoy, after replacing text that must occur in it exactly once."""
+    document = "".join((REPO_ROOT / "docs" / "use" / page).read_text() for page in ("xds.md", "envoy.md"))
     found = re.search(rf"<!-- example: {name} -->\n```\w*\n(.*?)```\n", document, re.DOTALL)
-    require(found, f"docs/xds.md has no example {name}")
+    require(found, f"docs/use has no example {name}")
     text = found.group(1)
     for old, new in (replacements or {}).items():
-        require(text.count(old) == 1, f"the example {name} in docs/xds.md must contain {old!r} exactly once")
+        require(text.count(old) == 1, f"the example {name} in docs/use must contain {old!r} exactly once")
         text = text.replace(old, new)
     return text
 

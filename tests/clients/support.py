@@ -80,9 +80,14 @@ def registry_state(cluster: Cluster) -> dict:
     return {"revision": revision, "instances": instances, "leases": leases, "settings": settings}
 
 
-def example(page: str, name: str) -> str:
-    """Returns the code block that follows `<!-- example: NAME -->` in a page of the documentation."""
-    text = (runner.REPO_ROOT / page).read_text()
+def read_pages(*pages: str) -> str:
+    """Returns the text of some pages of the documentation."""
+    return "".join((runner.REPO_ROOT / page).read_text() for page in pages)
+
+
+def example(page: str | tuple[str, ...], name: str) -> str:
+    """Returns the code block that follows `<!-- example: NAME -->` in a page, or in one of several pages."""
+    text = read_pages(page) if isinstance(page, str) else read_pages(*page)
     found = re.search(rf"^<!-- example: {name} -->\n```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     require(found, f"{page} has no example {name}")
     return found[1]

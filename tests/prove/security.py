@@ -1,4 +1,4 @@
-"""The attacks in docs/security.md that no other test covers. Each docstring starts with its row in that page."""
+"""The attacks in tests/attacks.md that no other test covers. Each docstring starts with its row in that page."""
 
 from __future__ import annotations
 
@@ -346,8 +346,8 @@ def read_only_root(harness):
 
 @check("security-page-names-existing-tests")
 def page_names_existing_tests(harness):
-    """docs/security.md has the rows S1 to S30, and each test that it names exists."""
-    rows = re.findall(r"(?m)^\| S(\d+) \|(.*)", (harness.repo_root / "docs" / "security.md").read_text())
+    """tests/attacks.md has the rows S1 to S30, and each test that it names exists."""
+    rows = re.findall(r"(?m)^\| S(\d+) \|(.*)", (harness.repo_root / "tests" / "attacks.md").read_text())
     assert_equal([int(number) for number, _ in rows], list(range(1, 31)), "rows")
     sources = "".join(path.read_text() for path in (harness.repo_root / "tests" / "service").rglob("*.rs"))
     known = {check.name for check in CHECKS} | set(re.findall(r"fn (\w+)", sources))

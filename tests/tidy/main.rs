@@ -175,7 +175,7 @@ fn check_common_rules(path: &str, text: &str) -> Vec<String> {
 
 /// Words that a doc comment must not begin with, because they start a fragment instead of a sentence.
 const BANNED_FIRST_WORDS: [&str; 7] = ["Who", "Whoever", "What", "Which", "How", "Where", "Whose"];
-/// Project-specific metaphors that comments must not use. See `docs/glossary.md` for the standard terms.
+/// Project-specific metaphors that comments must not use. See `docs/reference/glossary.md` for the standard terms.
 const BANNED_TERMS: [&str; 12] = [
     "crowd",
     "hurry",
@@ -213,7 +213,7 @@ fn check_comments(path: &str, text: &str) -> Vec<String> {
         let mut words = prose.flat_map(|part| part.split(|character: char| !character.is_alphabetic()));
         if let Some(word) = words.find(|word| BANNED_TERMS.contains(&word.to_lowercase().as_str())) {
             violations.push(format!(
-                "{path}:{number}: `{word}` isn't a standard term (see docs/glossary.md)"
+                "{path}:{number}: `{word}` isn't a standard term (see docs/reference/glossary.md)"
             ));
         }
     }

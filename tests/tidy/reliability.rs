@@ -1,5 +1,5 @@
-//! Checks `docs/reliability.md`. The tables under "Failures of other systems" must have all 72 rows. Each row must name
-//! a test. Every referenced test, scenario and injected bug must exist.
+//! Checks `docs/reliability.md` and `tests/failure-modes.md`. The tables of the latter must have all 72 rows. Each row
+//! must name a test. Every referenced test, scenario and injected bug must exist.
 //!
 //! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
@@ -88,14 +88,14 @@ fn parse_rows(page: &str) -> (Vec<usize>, Vec<usize>) {
 
 #[test]
 fn reliability_page_has_all_rows_and_valid_references() {
-    let page = read("docs/reliability.md").unwrap();
+    let page = read("docs/reliability.md").unwrap() + &read("tests/failure-modes.md").unwrap();
     let (numbers, untested) = parse_rows(&page);
     assert_eq!(numbers, (1..=EXPECTED_ROW_COUNT).collect::<Vec<_>>());
     assert!(untested.is_empty(), "rows without a test: {untested:?}");
     let missing = dangling_references(&page, read);
     assert!(
         missing.is_empty(),
-        "docs/reliability.md refers to missing items:\n  {}",
+        "docs/reliability.md or tests/failure-modes.md refers to missing items:\n  {}",
         missing.join("\n  ")
     );
 }

@@ -1,4 +1,4 @@
-"""Checks the mounts in docs/mounts.md with the calls, keys and values of each framework's etcd registry.
+"""Checks the mounts in docs/use/mounts.md with the calls, keys and values of each framework's etcd registry.
 
 The frameworks themselves don't run here. The checks follow the sources of kitex-contrib/registry-etcd (8bbb757),
 go-kratos/kratos (668db92c2) and zeromicro/go-zero (11f21098d).
@@ -23,7 +23,7 @@ PROGRESS_REQUEST = etcdrpc.WatchRequest.FromString(b"\x1a\x00")
 def framework_client(harness):
     def start():
         mounts = harness.new_dir("mounts") / "frameworks.toml"
-        mounts.write_text(example("docs/mounts.md", "frameworks"))
+        mounts.write_text(example("docs/use/mounts.md", "frameworks"))
         return start_cluster(harness, "frameworks", mounts, size=1)
 
     server = harness.fixture("frameworks", start)["n1"]

@@ -1,4 +1,4 @@
-"""Runs the commands and programs of docs/coordination.md, and compares their output."""
+"""Runs the commands and programs of the pages on keys, locks and queues, and compares their output."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from contextlib import closing
 
 from prove.checks import assert_equal, check, poll, require
 
-from ..support import example
+from ..support import example, read_pages
 from .support import OLD_PYTHON, TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_contenders
 
-PAGE = "docs/coordination.md"
+PAGES = ("docs/use/keys.md", "docs/use/locks.md", "docs/use/queues.md")
 
 
 def matches(command: str, output: str, expected: str) -> bool:
@@ -42,7 +42,7 @@ def run_session(harness, cluster, session: str) -> int:
 
 
 def start_program(harness, cluster, use: str, *arguments):
-    source = example(PAGE, f"{use}-python").replace("7400", str(cluster["n1"].client_port))
+    source = example(PAGES, f"{use}-python").replace("7400", str(cluster["n1"].client_port))
     return start(harness, cluster, OLD_PYTHON, "-c", source, *arguments)
 
 
@@ -53,17 +53,16 @@ def output_of(process) -> str:
 
 @check("examples")
 def examples_print_what_they_show(harness):
-    page = (harness.repo_root / PAGE).read_text()
+    page = read_pages(*PAGES)
     sessions = re.findall(r"^```console\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     uses = re.findall(r"<!-- example: (\w+)-python -->", page)
     assert_equal(len(uses), page.count("```python"), "programs with a name")
     with closing(harness.new_cluster("examples", size=1).start()) as cluster:
-        count = sum(
-            run_session(harness, cluster, session) for session in [*sessions, example("README.md", "coordination")]
-        )
+        sessions.append(example("docs/use/cli.md", "coordination"))
+        count = sum(run_session(harness, cluster, session) for session in sessions)
         for use in uses:
             matches(
-                use, output_of(start_program(harness, cluster, use, "red", "green")), example(PAGE, f"{use}-output")
+                use, output_of(start_program(harness, cluster, use, "red", "green")), example(PAGES, f"{use}-output")
             )
     return f"{count} commands and {len(uses)} programs"
 

@@ -12,7 +12,12 @@ from prove.cluster import child_env
 
 from ..support import example
 
-EXAMPLES = [("README.md", "protocols"), ("docs/agent.md", "consul"), ("docs/agent.md", "dns"), ("docs/mounts.md", "mounts")]
+EXAMPLES = [
+    ("docs/use/agent.md", "protocols"),
+    ("docs/use/agent.md", "consul"),
+    ("docs/use/agent.md", "dns"),
+    ("docs/use/mounts.md", "mounts"),
+]
 
 
 @check("examples")
