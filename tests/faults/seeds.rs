@@ -13,7 +13,7 @@ use clap::Args;
 use rand::Rng as _;
 
 use crate::{
-    processes::ledger::{LedgerRow, count_other_test_runs},
+    processes::ledger::LedgerRow,
     simulate::{Campaign, Seed, child, run},
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct Arguments {
     /// Directory in which to keep the histories of failed seeds
     #[arg(long)]
     keep: Option<PathBuf>,
-    /// Append a summary of this run to docs/faults-ledger.md
+    /// Add this run to the totals in docs/faults-ledger.md
     #[arg(long)]
     ledger: bool,
 }
@@ -80,7 +80,7 @@ fn print_error(error: &io::Error) -> ExitCode {
 }
 
 fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
-    let (started_at, others) = (Instant::now(), count_other_test_runs());
+    let started_at = Instant::now();
     let Some(first) = campaign.seeds.first() else {
         return Err(io::Error::other("no seeds to simulate: --seeds must be at least 1"));
     };
@@ -105,12 +105,11 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
             } else {
                 "simulation"
             },
-            seeds: format!("{min}–{max} ({} runs{first_failed})", summary.seeds),
+            seeds: format!("{min}–{max}{first_failed}"),
+            runs: summary.seeds as u64,
             elapsed: started_at.elapsed(),
             calls: summary.total.calls.values().sum(),
             faults: summary.total.faults.values().sum(),
-            skipped: "nothing".to_owned(),
-            other_campaigns: others.max(count_other_test_runs()),
             violations: summary.failed.len() + summary.aggregate_violations().len(),
         };
         line.append()?;

@@ -66,7 +66,7 @@ pub(crate) struct Arguments {
     /// Directory for the history and for copies of the nodes' data
     #[arg(long, env = "ROSTER_FAULTS_DIR", default_value = "/var/tmp/roster-faults")]
     dir: PathBuf,
-    /// Append a line to docs/faults-ledger.md
+    /// Add this run to the totals in docs/faults-ledger.md
     #[arg(long)]
     ledger: bool,
     /// Keep the history even if there was no violation

@@ -72,7 +72,7 @@ pub(crate) struct Arguments {
     /// List the scenarios with their expected durations, and exit
     #[arg(long)]
     list: bool,
-    /// Append a line to docs/faults-ledger.md
+    /// Add this run to the totals in docs/faults-ledger.md
     #[arg(long)]
     ledger: bool,
     /// Keep histories, logs and disks even if there was no violation

@@ -1,76 +1,59 @@
-//! Appends a summary row to the table in `docs/faults-ledger.md` after each series of fault tests.
+//! Adds the results of a series of fault tests to the totals in `docs/faults-ledger.md`.
 
-use std::{
-    fs,
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::{fs, io, time::Duration};
 
 use super::{results::RunResults, shell};
 
 const LEDGER_PATH: &str = "docs/faults-ledger.md";
 
-/// A row of the table in `docs/faults-ledger.md`. The date and commit are added when it is written.
+/// What a campaign adds to the row of its harness. The date and commit are added when it is written.
 #[derive(Clone, Debug)]
 pub(crate) struct LedgerRow<'a> {
     pub(crate) harness: &'a str,
-    /// The seeds and the number of runs.
     pub(crate) seeds: String,
+    pub(crate) runs: u64,
     pub(crate) elapsed: Duration,
     pub(crate) calls: u64,
     pub(crate) faults: u64,
-    pub(crate) skipped: String,
-    /// The number of other fault test processes that ran on this machine at the same time.
-    pub(crate) other_campaigns: usize,
     pub(crate) violations: usize,
 }
 
 impl<'a> LedgerRow<'a> {
     pub(crate) fn from_results(harness: &'a str, total: &RunResults, seed: u64) -> Self {
-        let mut skipped = format!("{} injections", total.skipped_count());
-        if !total.skipped_scenarios.is_empty() {
-            skipped += &format!(", {} scenarios skipped", total.skipped_scenarios.len());
-        }
         Self {
             harness,
-            seeds: format!("{seed} ({} runs)", total.runs),
+            seeds: seed.to_string(),
+            runs: total.runs,
             elapsed: total.elapsed,
             calls: total.calls,
             faults: total.fault_count(),
-            skipped,
-            other_campaigns: total.other_campaigns,
             violations: total.violations.len(),
         }
     }
 
-    /// Appends the row to `docs/faults-ledger.md`. Needs `git` and `date`.
+    /// Adds the campaign to `docs/faults-ledger.md`. Needs `git` and `date`.
     pub(crate) fn append(&self) -> io::Result<()> {
-        let date = shell::run("date", &["-u", "+%Y-%m-%d %H:%M"])?;
+        let date = shell::run("date", &["-u", "+%Y-%m-%d"])?;
         let commit = shell::run("git", &["rev-parse", "--short", "HEAD"])?;
-        let mut ledger = fs::OpenOptions::new().create(true).append(true).open(LEDGER_PATH)?;
-        writeln!(ledger, "{}", self.to_markdown(date.trim(), commit.trim()))
+        // Campaigns that end at the same time must not overwrite each other's results.
+        let ledger = fs::File::open(LEDGER_PATH)?;
+        ledger.lock()?;
+        let page = self.add_to(&io::read_to_string(&ledger)?, date.trim(), commit.trim());
+        let no_row = || io::Error::other(format!("{LEDGER_PATH} has no valid row for {}", self.harness));
+        fs::write(LEDGER_PATH, page.ok_or_else(no_row)?)
     }
 
-    fn to_markdown(&self, date: &str, commit: &str) -> String {
-        let Self {
-            harness,
-            seeds,
-            elapsed,
-            calls,
-            faults,
-            skipped,
-            other_campaigns,
-            violations,
-        } = self;
-        let minutes = elapsed.as_secs_f64() / 60.0;
-        let other_campaigns = match other_campaigns {
-            0 => "none".to_owned(),
-            others => others.to_string(),
-        };
-        format!(
-            "| {date} | {commit} | {harness} | {seeds} | {minutes:.1} | {calls} | {faults} | {skipped} | {other_campaigns} | \
-             {violations} |"
-        )
+    /// Returns the page with the new totals, or `None` if it has no valid row for the harness.
+    fn add_to(&self, page: &str, date: &str, commit: &str) -> Option<String> {
+        let mut row = format!("| {} |", self.harness);
+        let old_row = page.lines().find(|line| line.starts_with(&row))?;
+        let mut totals = old_row.split('|').skip(2);
+        let minutes = (self.elapsed.as_secs() + 30) / 60;
+        for count in [self.runs, minutes, self.calls, self.faults, self.violations as u64] {
+            let total: u64 = totals.next()?.trim().parse().ok()?;
+            row += &format!(" {} |", total + count);
+        }
+        Some(page.replacen(old_row, &format!("{row} {date}, {commit}, {} |", self.seeds), 1))
     }
 }
 
@@ -100,28 +83,31 @@ pub(crate) fn count_other_test_runs() -> usize {
 mod tests {
     use super::*;
 
-    #[test]
-    fn row_has_as_many_columns_as_the_header() {
+    fn add_campaign(harness: &str, page: &str) -> Option<String> {
         let mut total = RunResults {
             runs: 7,
-            calls: 38_963,
-            other_campaigns: 1,
+            calls: 500,
+            elapsed: Duration::from_secs(100),
             ..RunResults::default()
         };
-        total.record_unsupported("power_cut", 5, "not root");
-        total.record_skipped("kill", "no leader");
-        total
-            .skipped_scenarios
-            .push(("power-cut-all".to_owned(), "not root".to_owned()));
         total.add_violation("A1", "one");
-        let line = LedgerRow::from_results("processes", &total, 200).to_markdown("2026-11-21 14:32", "1aef49c");
-        assert_eq!(
-            line,
-            "| 2026-11-21 14:32 | 1aef49c | processes | 200 (7 runs) | 0.0 | 38963 | 0 | 6 injections, 1 scenarios skipped \
-             | 1 | 1 |"
-        );
-        let header = include_str!("../../../docs/faults-ledger.md");
-        let header = header.lines().find(|line| line.starts_with("| date")).unwrap();
-        assert_eq!(line.matches('|').count(), header.matches('|').count());
+        LedgerRow::from_results(harness, &total, 200).add_to(page, "2026-11-21", "1aef49c")
+    }
+
+    #[test]
+    fn campaign_is_added_to_the_row_of_its_harness() {
+        let page = "| a, b | x |\n| a | 1 | 2 | 3 | 4 | 5 | – |\n";
+        let expected = "| a, b | x |\n| a | 8 | 4 | 503 | 4 | 6 | 2026-11-21, 1aef49c, 200 |\n";
+        assert_eq!(add_campaign("a", page).as_deref(), Some(expected));
+        assert_eq!(add_campaign("a, b", page), None);
+        assert_eq!(add_campaign("c", page), None);
+    }
+
+    #[test]
+    fn ledger_has_a_row_for_each_harness() {
+        let page = include_str!("../../../docs/faults-ledger.md");
+        for harness in ["processes", "compose", "simulation", "simulation, members"] {
+            assert!(add_campaign(harness, page).is_some(), "{harness}");
+        }
     }
 }

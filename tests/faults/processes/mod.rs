@@ -5,7 +5,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `campaign`, `ledger` | the command and its output; the row that it adds to `docs/faults-ledger.md` |
+//! | `campaign`, `ledger` | the command and its output; the totals in `docs/faults-ledger.md` |
 //! | `run_kind` | what happens to one cluster: a scenario, or random faults |
 //! | `scenarios`, `custom_scenarios/` | the scenario table; scenarios that need custom code |
 //! | `random` | random faults that overlap |
