@@ -17,14 +17,14 @@ macro_rules! alarm_kinds {
             pub(crate) const ALL: &[Self] = &[$(Self::$variant,)+];
 
             /// Returns the alarm's name as it appears in the API, metrics and logs. The name is also a heading in
-            /// `docs/operations.md`.
+            /// `docs/operate/alarms.md`.
             pub(crate) fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)+
                 }
             }
 
-            /// Returns advice for operators, which summarizes the alarm's section in `docs/operations.md`.
+            /// Returns advice for operators, which summarizes the alarm's section in `docs/operate/alarms.md`.
             pub(crate) fn advice(self) -> &'static str {
                 match self {
                     $(Self::$variant => $advice,)+
@@ -101,9 +101,8 @@ mod tests {
 
     #[test]
     fn each_alarm_has_a_section_with_a_remedy() {
-        let docs = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md")).unwrap();
-        let chapter = docs.split("\n## ").find(|chapter| chapter.starts_with("Alarms\n"));
-        let sections = chapter.unwrap().split("\n### ").skip(1);
+        let docs = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operate/alarms.md")).unwrap();
+        let sections = docs.split("\n## ").skip(1);
         let sections = sections.filter(|section| section.contains("**What to do:**"));
         let headings: Vec<_> = sections.filter_map(|section| section.lines().next()).collect();
         let names: Vec<_> = AlarmKind::ALL.iter().map(|kind| kind.name()).collect();

@@ -1,4 +1,4 @@
-//! The metrics of a node, grouped by topic. `docs/operations.md` lists them for operators.
+//! The metrics of a node, grouped by topic. `docs/reference/metrics.md` lists them for operators.
 
 use std::{sync::Arc, time::SystemTime};
 

@@ -63,7 +63,7 @@ async fn dashboard_alerts_and_docs_match_the_metrics() {
     let samples = samples.join("\n");
     let served = metric_names(&samples);
 
-    let docs = read_file("docs/operations.md");
+    let docs = read_file("docs/reference/metrics.md");
     let documented = metric_names(&docs);
     let [alerts, dashboard] =
         ["alerts.yml", "dashboard.json"].map(|name| read_file(&format!("cluster/observability/{name}")));

@@ -1,4 +1,4 @@
-//! The part of Consul's HTTP API that registers and discovers services. `docs/agent.md` lists the differences.
+//! The part of Consul's HTTP API that registers and discovers services. `docs/use/agent.md` lists the differences.
 
 mod catalog;
 mod input;

@@ -1,6 +1,6 @@
 //! Implements the etcd v3 API for stored keys and for the keys in the node's mounts.
 //!
-//! See `docs/coordination.md` and `docs/mounts.md` for the user guides.
+//! See `docs/use/keys.md` and `docs/use/mounts.md` for the user guides.
 
 mod encoded_events;
 mod error;

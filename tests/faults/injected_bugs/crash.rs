@@ -1,5 +1,5 @@
 //! Crashes a node at each step of writing a snapshot, installing it and purging the log, and checks that no
-//! acknowledged write is lost after a restart (`docs/reliability.md`, rows 27 to 29).
+//! acknowledged write is lost after a restart (`tests/failure-modes.md`, rows 27 to 29).
 //!
 //! The node runs in a child process, which is this binary with `FAILPOINTS` set. The child loops until it hits the
 //! crash point: it registers instances, prints how many were acknowledged, and writes a snapshot. For crash points in

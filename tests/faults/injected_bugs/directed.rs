@@ -115,7 +115,7 @@ async fn request_vote(single_node: &SingleNode, candidate: u64, term: u64) -> Re
     Ok(response.granted)
 }
 
-/// Checks that a node doesn't vote twice in one term if it loses power after voting (`docs/reliability.md`, row 18).
+/// Checks that a node doesn't vote twice in one term if it loses power after voting (`tests/failure-modes.md`, row 18).
 fn granted_vote_survives_power_cut(dir: &Path) -> TestResult {
     const TERM: u64 = 7;
     block_on(async {
@@ -158,7 +158,7 @@ fn granted_vote_survives_power_cut(dir: &Path) -> TestResult {
     })
 }
 
-/// Checks that a sole voter fsyncs each write before acknowledging it (`docs/reliability.md`, rows 8 and 19).
+/// Checks that a sole voter fsyncs each write before acknowledging it (`tests/failure-modes.md`, rows 8 and 19).
 fn acknowledged_write_is_synced(dir: &Path) -> TestResult {
     const WRITES: u64 = 200;
     block_on(async {
@@ -180,7 +180,7 @@ fn acknowledged_write_is_synced(dir: &Path) -> TestResult {
     })
 }
 
-/// Checks that the log writer fsyncs each append before confirming it (`docs/reliability.md`, row 19).
+/// Checks that the log writer fsyncs each append before confirming it (`tests/failure-modes.md`, row 19).
 fn confirmed_append_is_synced(dir: &Path) -> TestResult {
     const APPENDS: u64 = 100;
     let data_dir = DataDir::open(dir)?;
@@ -240,7 +240,7 @@ fn commit_marker_survives_kill(dir: &Path) -> TestResult {
     })
 }
 
-/// Checks that the lease clock doesn't jump when a quorum returns (`docs/reliability.md`, rows 41 to 53). A lease
+/// Checks that the lease clock doesn't jump when a quorum returns (`tests/failure-modes.md`, rows 41 to 53). A lease
 /// renewed during the outage must not expire until a full TTL has elapsed.
 fn lease_time_does_not_jump_after_pause(_dir: &Path) -> TestResult {
     let ms = Duration::from_millis;
@@ -354,7 +354,7 @@ fn forwarded_write_is_rejected_after_deadline(dir: &Path) -> TestResult {
     })
 }
 
-/// Checks that the leader rejects a forwarded write addressed to a different term (`docs/reliability.md`, row 70).
+/// Checks that the leader rejects a forwarded write addressed to a different term (`tests/failure-modes.md`, row 70).
 fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
     block_on(async {
         let single_node = SingleNode::start(dir).await?;

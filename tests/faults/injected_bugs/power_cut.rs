@@ -37,7 +37,7 @@ mount -o loop cut.img cut && cp -a cut kept && umount cut && echo cut
 "#;
 
 /// Checks that a committed snapshot survives a power cut. Once a snapshot is committed, the log entries that it covers
-/// may be purged, so losing it would lose data (`docs/reliability.md`, rows 27 and 29).
+/// may be purged, so losing it would lose data (`tests/failure-modes.md`, rows 27 and 29).
 pub(super) fn committed_snapshot_survives_power_cut(dir: &Path) -> TestResult {
     let mut command = child::command(Path::new("unshare"), Signal::TERM);
     command
