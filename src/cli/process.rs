@@ -14,6 +14,7 @@ use std::{
     process::{ExitCode, ExitStatus},
 };
 
+use procfs::{FromRead as _, process::Stat};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
@@ -79,15 +80,7 @@ pub(super) fn forward_signal(child: &Child, signal: Signal) {
 
 /// Returns true if this process is in the terminal's foreground process group.
 fn is_in_foreground() -> bool {
-    std::fs::read_to_string("/proc/self/stat").is_ok_and(|stat| is_foreground_in_proc_stat(&stat))
-}
-
-/// Returns true if `pgrp` equals `tpgid` in the contents of `/proc/self/stat`. The format is `pid (name) state ppid
-/// pgrp session tty tpgid …`, where the name may contain spaces and parentheses.
-fn is_foreground_in_proc_stat(stat: &str) -> bool {
-    let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
-    let fields: Vec<&str> = fields.split(' ').collect();
-    matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
+    Stat::from_file("/proc/self/stat").is_ok_and(|stat| stat.pgrp == stat.tpgid)
 }
 
 pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
@@ -130,13 +123,5 @@ mod tests {
             let status = supervise(&mut child, &mut signals).await.unwrap();
             assert_eq!(exit_code(status), ExitCode::from(code), "{script}");
         }
-    }
-
-    #[test]
-    fn foreground_check_handles_parentheses_in_process_name() {
-        assert!(is_foreground_in_proc_stat("1 (a) b (c) S 0 7 7 34816 7 4194304"));
-        assert!(!is_foreground_in_proc_stat("1 (roster) S 0 7 7 34816 9 4194304"));
-        assert!(!is_foreground_in_proc_stat("1 (roster) S 0 7 7 0 -1 4194304"));
-        assert!(!is_foreground_in_proc_stat(""));
     }
 }

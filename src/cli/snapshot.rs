@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::{failure::Failure, instance, session::Session, signals::Signals, table::ColumnAligner};
 use crate::{
+    files,
     raft::{Backup, BackupError},
     storage::OpenError,
     wire::instance::instance_to_proto,
@@ -126,12 +127,8 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
             session.output.print_note(note);
         }
     }
-    file.as_file().sync_all().map_err(to_failure)?;
     let (backup, checksum) = Backup::read(file.path())?;
-    file.persist(path).map_err(|error| to_failure(error.error))?;
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(to_failure)?;
+    files::persist(file.as_file(), file.path(), path).map_err(to_failure)?;
     if session.output.is_json() {
         return print_summary(&backup, Some(checksum), session);
     }

@@ -5,9 +5,12 @@ use std::str::FromStr;
 use percent_encoding::percent_decode_str;
 
 use super::error::{Error, Result};
-use crate::wire::{
-    text::{parse_digits, parse_duration, truncate},
-    time::duration_to_proto,
+use crate::{
+    query::decode_pairs,
+    wire::{
+        text::{parse_digits, parse_duration, truncate},
+        time::duration_to_proto,
+    },
 };
 
 /// The maximum number of parameters in a URL.
@@ -88,9 +91,8 @@ impl Query {
     pub(super) fn parse(text: &str, allowed: &[&[Param]]) -> Result<Self> {
         let allowed = || allowed.iter().copied().flatten();
         let mut query = Self(Vec::new());
-        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = decode("query", name)?;
+        for (name, value) in decode_pairs(text) {
+            let name = to_text("query", name)?;
             let Some(&param) = allowed().find(|param| param.name == name) else {
                 let names: Vec<_> = allowed().map(|param| param.name).collect();
                 let expected = if names.is_empty() {
@@ -112,9 +114,7 @@ impl Query {
                     format!("must have at most {PARAMS_MAX} parameters"),
                 ));
             }
-            query
-                .0
-                .push((param.name, decode(param.name, &value.replace('+', " "))?));
+            query.0.push((param.name, to_text(param.name, value)?));
         }
         Ok(query)
     }
@@ -167,8 +167,9 @@ impl Query {
 
 /// Decodes the percent-encoding in a part of a URL.
 pub(super) fn decode(field: &str, text: &str) -> Result<String> {
-    let decoded = percent_decode_str(text).decode_utf8();
-    decoded
-        .map(String::from)
-        .map_err(|_| Error::invalid(field, "must be UTF-8"))
+    to_text(field, percent_decode_str(text).collect())
+}
+
+fn to_text(field: &str, bytes: Vec<u8>) -> Result<String> {
+    String::from_utf8(bytes).map_err(|_| Error::invalid(field, "must be UTF-8"))
 }

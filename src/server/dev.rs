@@ -2,8 +2,7 @@
 
 use std::{
     convert::Infallible,
-    fs,
-    io::{self, Write as _},
+    fs, io,
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     time::Duration,
@@ -18,6 +17,7 @@ use super::{RunningNode, error::ServerError, parse_log_filter, run_process};
 use crate::{
     agent::{self, Agent},
     config::{Config, ConfigError, PortConfig, Settings},
+    files,
     model::{ADMIN_SOCKET_FILE, Grant, Namespace, limits::VOTERS_MAX},
     storage::DataDir,
     transport::{Authority, CA_FILE, NODE_VALIDITY, TlsConfig},
@@ -257,10 +257,7 @@ async fn create_token(root: &Path, node: &Config) -> Result<PathBuf, ServerError
         let name = "dev".parse().expect("the name is valid");
         let (secret, request) = new_token(name, vec![Grant::Admin], rand::random());
         client.create_token(request).await.map_err(io::Error::other)?;
-        let mut file = tempfile::NamedTempFile::new_in(root)?;
-        writeln!(file, "{secret}")?;
-        file.as_file().sync_all()?;
-        file.persist(&path).map(drop).map_err(io::Error::from)
+        write_file(&path, &format!("{secret}\n"))
     };
     create
         .await
@@ -332,17 +329,20 @@ fn peer_ports(root: &Path, count: usize) -> io::Result<Vec<u16>> {
     let path = root.join(PEER_PORTS_FILE);
     if !path.try_exists()? {
         fs::create_dir_all(root)?;
-        let mut file = tempfile::NamedTempFile::new_in(root)?;
+        let mut ports = String::new();
         // Keep all listeners open at the same time, so that the OS can't assign the same port twice.
         let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
         for listener in listeners {
-            writeln!(file, "{}", listener?.local_addr()?.port())?;
+            ports += &format!("{}\n", listener?.local_addr()?.port());
         }
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
+        write_file(&path, &ports)?;
     }
     let parse = |line: &str| line.parse().map_err(io::Error::other);
     fs::read_to_string(path)?.lines().map(parse).collect()
+}
+
+fn write_file(path: &Path, text: &str) -> io::Result<()> {
+    files::write_atomically(path, &files::unique_extension(), text.as_bytes(), files::PRIVATE_MODE)
 }
 
 #[cfg(test)]

@@ -2,8 +2,6 @@
 //! controlled by the test, without running Raft.
 
 mod commands;
-#[path = "../harness/loopback.rs"]
-mod loopback;
 mod node;
 mod registration;
 mod registry;
@@ -18,6 +16,7 @@ use std::{future::Future, time::Duration};
 use node::Node;
 use registry::Registry;
 use roster_client::{Client, Options};
+use roster_harness::loopback;
 
 /// Upper bound on any wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(20);

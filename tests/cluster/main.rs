@@ -6,8 +6,6 @@
 mod delayed_acks;
 mod format_upgrade;
 mod forwarding;
-#[path = "../harness/mod.rs"]
-mod harness;
 mod membership;
 mod nodes;
 mod regressions;
@@ -16,4 +14,16 @@ mod replication;
 #[path = "../service/support.rs"]
 mod support;
 
-use harness::{in_process::TIMEOUT, writes};
+use std::{sync::Arc, time::Duration};
+
+use roster::node::{Node, SystemClock};
+use roster_harness::{
+    self as harness,
+    in_process::{RaftNode, TIMEOUT},
+    writes,
+};
+
+/// Starts a [`Node`] on top of a running Raft node.
+fn start_registry_node(raft_node: &RaftNode, format_delay: Duration) -> Node {
+    harness::start_node!(raft_node, Arc::new(SystemClock), format_delay)
+}

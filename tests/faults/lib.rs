@@ -9,8 +9,6 @@ mod check;
 mod compose;
 mod description;
 mod flow;
-#[path = "../harness/mod.rs"]
-mod harness;
 mod history;
 mod injected_bugs;
 mod links;
@@ -28,6 +26,7 @@ mod traffic;
 use std::process::ExitCode;
 
 use clap::Parser;
+use roster_harness as harness;
 
 /// Injects faults into clusters and checks the recorded histories
 #[derive(Parser)]

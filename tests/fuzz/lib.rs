@@ -6,6 +6,7 @@ use std::{fs, io, path::Path};
 
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{allowed_hosts, model, mount, registry, wire};
+use roster_runtime::files;
 use targets::{config::transport, raft};
 
 /// Runs a target with an input. Panics if it finds a bug.

@@ -16,6 +16,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
 use roster::{allowed_hosts, model, mount, registry, wire};
+use roster_runtime::files;
 
 use targets::{TARGETS, Target, Verdict, config::transport, raft};
 

@@ -12,7 +12,7 @@ use std::{
 const FIRST_PORT: u16 = 10_000;
 
 /// Returns a free address in 127/8 that no other test uses.
-pub(crate) fn free_address() -> SocketAddr {
+pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(FIRST_PORT);
     // Derive the address from the PID, which fits in 22 bits. The offset avoids 127.0.0.1.
     let [_, high, middle, low] = (std::process::id() + 0x0001_0000).to_be_bytes();

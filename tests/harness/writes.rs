@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster::{
+use roster_core::{
     model::LeaseTime,
     wire::{
         command::{Write, WriteRequest},
@@ -13,7 +13,7 @@ use roster::{
 };
 
 /// Returns a test instance of the service `web`, with an id derived from `number`.
-pub(crate) fn instance(number: u64) -> v1::Instance {
+pub fn instance(number: u64) -> v1::Instance {
     v1::Instance {
         key: Some(v1::InstanceKey {
             namespace: String::new(),
@@ -26,12 +26,12 @@ pub(crate) fn instance(number: u64) -> v1::Instance {
     }
 }
 
-pub(crate) fn validated_write(request: WriteRequest) -> Write {
+pub fn validated_write(request: WriteRequest) -> Write {
     Write::new(request, || unreachable!("each instance has an id")).expect("the request is valid")
 }
 
 /// Returns a write that registers a permanent instance.
-pub(crate) fn register(instance: v1::Instance, request_id: &str) -> Write {
+pub fn register(instance: v1::Instance, request_id: &str) -> Write {
     validated_write(WriteRequest::Register(v1::RegisterRequest {
         instance: Some(instance),
         hold: Some(v1::register_request::Hold::Permanent(true)),
@@ -41,7 +41,7 @@ pub(crate) fn register(instance: v1::Instance, request_id: &str) -> Write {
 }
 
 /// Returns a write that grants a lease with a 60 s TTL.
-pub(crate) fn grant(lease_id: i64) -> Write {
+pub fn grant(lease_id: i64) -> Write {
     validated_write(WriteRequest::GrantLease(v1::GrantLeaseRequest {
         lease_id,
         ttl: Some(duration_to_proto(Duration::from_secs(60))),
@@ -50,12 +50,12 @@ pub(crate) fn grant(lease_id: i64) -> Write {
 }
 
 /// Returns a log entry that registers the test instance with the given number.
-pub(crate) fn registration_entry(number: u64) -> Proposal {
+pub fn registration_entry(number: u64) -> Proposal {
     Proposal::new(LeaseTime(number), number, vec![], vec![register(instance(number), "")])
 }
 
 /// Returns an entry larger than `bytes`. It is a no-op, because all of its writes fail their precondition.
-pub(crate) fn padding_entry(bytes: u64) -> Proposal {
+pub fn padding_entry(bytes: u64) -> Proposal {
     const VALUE_BYTES: usize = 4_000;
     let request = v1::RegisterRequest {
         instance: Some(v1::Instance {

@@ -12,8 +12,6 @@ mod etcd;
 mod expiry_guard;
 mod explain;
 mod freshness;
-#[path = "../harness/mod.rs"]
-mod harness;
 mod health_checks;
 #[cfg(feature = "etcd-client-tests")]
 mod key_shares;
@@ -38,3 +36,4 @@ mod watching;
 mod writer;
 
 use harness::processes::TIMEOUT;
+use roster_harness as harness;

@@ -6,8 +6,8 @@
 //! along with the format version (`wire::FORMAT`). To update the files:
 //!
 //! ```sh
-//! UPDATE_GOLDEN=1 cargo test --no-default-features --test tidy descriptor          # accepts additions
-//! UPDATE_GOLDEN=breaking cargo test --no-default-features --test tidy descriptor   # accepts any change
+//! UPDATE_GOLDEN=1 cargo test --workspace --test tidy descriptor          # accepts additions
+//! UPDATE_GOLDEN=breaking cargo test --workspace --test tidy descriptor   # accepts any change
 //! ```
 //!
 //! Additions to the internal messages also require bumping `wire::FORMAT`. Breaking changes are only acceptable before
@@ -21,10 +21,9 @@ use prost_types::{
     ServiceDescriptorProto,
     field_descriptor_proto::{Label, Type},
 };
+use roster::wire::INTERNAL_DESCRIPTOR_SET;
 
 const API_PACKAGE: &str = "roster.v1";
-/// The descriptor set for peer messages, log entries and snapshots.
-const INTERNAL_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 const INTERNAL_PACKAGE: &str = "roster.internal.v1";
 const UPDATE_HINT: &str = "Rerun with UPDATE_GOLDEN=1 to accept additions, or UPDATE_GOLDEN=breaking for any change \
                    (see the top of tests/tidy/descriptor.rs).";

@@ -1,4 +1,19 @@
-//! The import rules for each layer of `src/`. See ARCHITECTURE.md for a diagram.
+//! The import rules for each layer. See ARCHITECTURE.md for a diagram.
+
+/// The crates that hold the lower layers of `roster`.
+pub(crate) const PART_CRATES: [&str; 4] = ["roster_runtime", "roster_core", "roster_raft", "roster_agent"];
+
+/// The modules of `service`, from the bottom up.
+pub(crate) const SERVICE_ORDER: &[&[&str]] = &[
+    &["call_kind", "status"],
+    &["call"],
+    &["limits"],
+    &["caller"],
+    &["shared"],
+    &["v1", "etcd", "xds"],
+    &["incoming_call"],
+    &["api", "forward_handler"],
+];
 
 /// The rules of one layer.
 pub(crate) struct Layer {
@@ -42,6 +57,8 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "metrics", imports: &["throttle"], banned: &["openraft", "rocksdb"] },
     Layer { name: "allowed_hosts", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "file_limit", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "files", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "query", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "listen", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "registry", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "lease_clock", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
@@ -54,7 +71,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
     Layer {
         name: "storage",
-        imports: &["metrics", "model", "registry", "wire"],
+        imports: &["files", "metrics", "model", "registry", "wire"],
         banned: &["tonic", "openraft", "tokio::net"],
     },
     Layer {
@@ -64,7 +81,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "transport",
-        imports: &["blocking", "budget", "listen", "model", "quota", "throttle"],
+        imports: &["blocking", "budget", "files", "listen", "model", "quota", "throttle"],
         banned: &["openraft", "rocksdb"],
     },
     Layer {
@@ -96,7 +113,9 @@ pub(crate) const LAYERS: &[Layer] = &[
     // The HTTP API only reaches the node through the gRPC services.
     Layer {
         name: "http",
-        imports: &["allowed_hosts", "blocking", "fair_queue", "metrics", "model", "quota", "wire", "mount", "service"],
+        imports: &[
+            "allowed_hosts", "blocking", "fair_queue", "metrics", "model", "query", "quota", "wire", "mount", "service",
+        ],
         banned: &["openraft", "rocksdb"],
     },
     // `config` imports `raft` to convert settings into Raft options.
@@ -112,7 +131,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "agent",
         imports: &[
             "allowed_hosts", "blocking", "file_limit", "listen", "model", "throttle", "wire", "mount", "health_check",
-            "budget",
+            "budget", "files", "query",
         ],
         banned: &["openraft", "rocksdb"],
     },
@@ -120,7 +139,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "blocking", "metrics",
+            "blocking", "files", "metrics",
             "quota", "throttle", "transport", "service", "http", "config", "telemetry", "file_limit", "listen", "agent",
         ],
         banned: &["openraft", "rocksdb"],
@@ -129,7 +148,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "cli",
         imports: &[
             "file_limit", "model", "wire", "mount", "health_check", "transport", "storage", "raft", "config",
-            "telemetry", "throttle", "agent", "server",
+            "files", "telemetry", "throttle", "agent", "server",
         ],
         banned: &["openraft", "rocksdb"],
     },

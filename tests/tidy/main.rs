@@ -1,10 +1,12 @@
 //! Lints the source tree. Checks the allowed imports between layers, the crates and items that are banned in each
-//! layer, and the conventions that apply to every file. A layer is a top-level module of `src/`.
+//! layer, and the conventions that apply to every file. A layer is a top-level module of `roster`, or of
+//! one of the crates that it is made of.
 //!
 //! The checks treat the sources as text and only use the standard library, so they take about a second and always run.
 //! [`check`] takes a map from path to file contents. [`source_tree_follows_the_rules`] runs it on the real tree, and
 //! `violations.rs` runs it on small trees that each break one rule. The import rules are in `layers.rs`.
 
+mod cycles;
 mod descriptor;
 mod layers;
 mod released_paths;
@@ -18,7 +20,7 @@ use std::{
     path::Path,
 };
 
-use layers::{LAYERS, MAIN_IMPORTS};
+use layers::{LAYERS, MAIN_IMPORTS, PART_CRATES, SERVICE_ORDER};
 use source::{Source, UsedPath};
 
 /// The contents of all Rust files, keyed by path relative to the repository root.
@@ -36,16 +38,19 @@ fn check(tree: &SourceTree) -> Vec<String> {
         violations.extend(check_common_rules(path, &tree[path]));
         if let Some(file) = SourceFile::from_path(path) {
             violations.extend(check_imports(path, &file, source, &mut edges));
+            violations.extend(check_service_order(path, &file, source));
+            violations.extend(check_log_targets(path, &file, &tree[path]));
         }
     }
     violations.extend(undeclared_files(&sources));
     violations.extend(find_cycle(&edges));
+    violations.extend(cycles::check(tree));
     // `use crate::a::{self, B}` produces the same violation twice.
     violations.dedup();
     violations
 }
 
-/// A file in `src/`, with its layer and that layer's rules.
+/// A file of the product, with its layer and that layer's rules.
 struct SourceFile {
     layer: String,
     module: Vec<String>,
@@ -54,16 +59,16 @@ struct SourceFile {
 }
 
 impl SourceFile {
-    /// Looks up the layer of the file at `path`. Returns `None` for `src/lib.rs`, which belongs to no layer, and for
-    /// files outside `src/`.
+    /// Looks up the layer of the file at `path`. Returns `None` for a `lib.rs`, which belongs to no layer, and for the
+    /// files of other packages.
     fn from_path(path: &str) -> Option<Self> {
-        let relative_path = path.strip_prefix("src/")?.strip_suffix(".rs")?;
-        let mut module: Vec<String> = relative_path.split('/').map(str::to_owned).collect();
-        if module == ["lib"] {
+        let (package, mut module) = split_path(path)?;
+        if package != "roster" && !PART_CRATES.contains(&package.as_str()) {
             return None;
         }
-        if module.last().is_some_and(|name| name == "mod") {
-            module.pop();
+        // These two folders only group layers, which the crate's root re-exports.
+        if package == "roster_runtime" && ["limits", "net"].contains(&module.first()?.as_str()) {
+            module.remove(0);
         }
         let layer = module.first()?.clone();
         let (imports, banned): (&[&str], &[&str]) = match LAYERS.iter().find(|known| known.name == layer) {
@@ -78,6 +83,51 @@ impl SourceFile {
             banned,
         })
     }
+}
+
+/// Returns the crate and the module path of a file in `src/` or `crates/*/src/`.
+fn split_path(path: &str) -> Option<(String, Vec<String>)> {
+    let (directory, file) = path.strip_suffix(".rs")?.split_once("src/")?;
+    let package = match directory {
+        "" => "roster".to_owned(),
+        _ => format!("roster_{}", directory.strip_prefix("crates/")?.strip_suffix('/')?),
+    };
+    let mut module: Vec<String> = file.split('/').map(str::to_owned).collect();
+    module.pop_if(|name| name == "mod" || name == "lib");
+    Some((package, module))
+}
+
+/// Checks that a file of `service` imports only from its own module and from lower rows of [`SERVICE_ORDER`].
+fn check_service_order(path: &str, file: &SourceFile, source: &Source) -> Vec<String> {
+    let row = |name: &str| SERVICE_ORDER.iter().position(|row| row.contains(&name));
+    let Some(own) = file.module.get(1).filter(|_| file.layer == "service") else {
+        return Vec::new();
+    };
+    let check = |import: &UsedPath| match absolute_path(&file.module, import)?[..] {
+        ["service", other, ..] if other != own && row(other).is_some() && row(other) >= row(own) => Some(format!(
+            "{path}:{}: `service::{own}` must not import `service::{other}`",
+            import.line
+        )),
+        _ => None,
+    };
+    source.uses.iter().filter_map(check).collect()
+}
+
+/// Checks that the log calls outside `src/` name a target. The default target starts with the name of the crate, so a
+/// filter such as `roster::raft=debug` wouldn't match it.
+fn check_log_targets(path: &str, file: &SourceFile, text: &str) -> Vec<String> {
+    let target = format!("\"roster::{}", file.layer);
+    let check = |(start, prefix): (usize, &str)| {
+        let rest = &text[start + prefix.len()..];
+        // An import of a macro has no target either, so it is reported, too.
+        let first_argument = rest.split([',', ';']).next().unwrap_or_default();
+        let has_target = first_argument.contains("target") && first_argument.contains(&target);
+        let line = text[..=start].lines().count();
+        (!has_target && !rest.starts_with(char::is_uppercase))
+            .then(|| format!("{path}:{line}: a log call needs `target: {target}…\"`"))
+    };
+    let calls = text.match_indices("tracing::").filter(|_| !path.starts_with("src/"));
+    calls.filter_map(check).collect()
 }
 
 /// Checks the imports of one file, and adds them to `edges`.
@@ -131,6 +181,15 @@ enum ImportTarget {
 }
 
 fn import_target(module: &[String], import: &UsedPath) -> ImportTarget {
+    match absolute_path(module, import).as_deref() {
+        None => ImportTarget::External,
+        Some([] | ["*", ..]) => ImportTarget::Root,
+        Some([layer, ..]) => ImportTarget::Layer((*layer).to_owned()),
+    }
+}
+
+/// Resolves a path that starts with `crate`, `super` or the name of one of the product's crates.
+fn absolute_path<'a>(module: &'a [String], import: &'a UsedPath) -> Option<Vec<&'a str>> {
     let first = import.path[0].as_str();
     let (mut resolved, rest): (Vec<&str>, &[String]) = match first {
         // Binaries refer to the library crate as `roster`.
@@ -145,13 +204,11 @@ fn import_target(module: &[String], import: &UsedPath) -> ImportTarget {
             resolved.truncate(resolved.len().saturating_sub(super_count));
             (resolved, &import.path[super_count..])
         }
-        _ => return ImportTarget::External,
+        _ if PART_CRATES.contains(&first) => (Vec::new(), &import.path[1..]),
+        _ => return None,
     };
     resolved.extend(rest.iter().map(String::as_str));
-    match resolved.first() {
-        None | Some(&"*") => ImportTarget::Root,
-        Some(layer) => ImportTarget::Layer((*layer).to_owned()),
-    }
+    Some(resolved)
 }
 
 /// Returns true if `path` refers to the banned item, anything inside it, or its parent module.
@@ -232,7 +289,7 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["src", "bin", _, "main.rs"]
                 | ["tests" | "examples" | "benches", _]
                 | ["tests" | "examples" | "benches", _, "main.rs"]
-                | ["tests", "faults", "lib.rs"]
+                | ["tests", "faults" | "harness", "lib.rs"]
                 | ["tests", "faults", "examples", _]
                 | ["crates", _, "build.rs"]
                 | ["crates", _, "src", "lib.rs"]

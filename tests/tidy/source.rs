@@ -7,6 +7,8 @@ pub(crate) struct UsedPath {
     pub(crate) line: usize,
     /// The segments, such as `["crate", "model", "Id"]`. A glob ends with `*`.
     pub(crate) path: Vec<String>,
+    /// True if the path is in a `use` with a visibility.
+    pub(crate) is_export: bool,
     /// The enclosing inline modules, outermost first.
     pub(crate) parent_modules: Vec<String>,
 }
@@ -97,15 +99,21 @@ impl Parser<'_> {
             "#" if token.kind == TokenKind::Punct => return self.parse_attribute(),
             "mod" if self.is_word(self.pos + 1) => return self.parse_module(source),
             "use" if token.kind == TokenKind::Word => {
+                let is_export = self.pos > 0 && ["pub", ")"].contains(&self.text(self.pos - 1));
+                let first = source.uses.len();
                 self.pos += 1;
                 if self.text(self.pos) == "::" {
                     self.pos += 1;
                 }
-                return self.parse_path(Vec::new(), true, source);
+                self.parse_path(Vec::new(), true, source);
+                return source.uses[first..]
+                    .iter_mut()
+                    .for_each(|used| used.is_export = is_export);
             }
             _ if token.kind == TokenKind::Word => {
                 let starts_path = self.pos == 0 || ![".", "::"].contains(&self.text(self.pos - 1));
-                if starts_path && self.text(self.pos + 1) == "::" {
+                let is_visibility = self.pos > 1 && self.text(self.pos - 2) == "(" && self.text(self.pos - 1) == "in";
+                if starts_path && !is_visibility && self.text(self.pos + 1) == "::" {
                     return self.parse_path(Vec::new(), false, source);
                 }
             }
@@ -176,6 +184,7 @@ impl Parser<'_> {
             source.uses.push(UsedPath {
                 line,
                 path,
+                is_export: false,
                 parent_modules: self.parent_module_names(),
             });
         }

@@ -184,3 +184,67 @@ fn banned_words_in_comments_are_reported() {
     let good = "//! More.\n/// Returns the lease,\n/// Which is `planted`.\nfn f() {}\n";
     assert_eq!(violations_with(file, good), Vec::<String>::new());
 }
+
+/// Checks a crate with one layer, whose submodules have these names and contents.
+fn violations_in(directory: &str, layer: &str, modules: &[(&str, &str)]) -> Vec<String> {
+    let mut tree = SourceTree::from([(format!("{directory}/lib.rs"), format!("//! Root.\nmod {layer};"))]);
+    let mut parent = "//! Layer.\n".to_owned();
+    for (name, text) in modules {
+        parent += &format!("mod {name};\npub use {name}::{};\n", name.to_uppercase());
+        tree.insert(format!("{directory}/{layer}/{name}.rs"), format!("//! Part.\n{text}"));
+    }
+    tree.insert(format!("{directory}/{layer}/mod.rs"), parent);
+    check(&tree)
+}
+
+#[test]
+fn rules_apply_in_the_lower_crates() {
+    for (layer, text, expected) in [
+        (
+            "registry",
+            "use std::time::Instant;",
+            "must not use `std::time::Instant`",
+        ),
+        (
+            "registry",
+            "use roster_runtime::throttle::Throttle;",
+            "must not import `throttle`",
+        ),
+        ("watch", "fn log() { tracing::info!(\"ready\"); }", "needs `target:"),
+        ("watch", "use tracing::info;", "needs `target:"),
+    ] {
+        let violations = violations_in("crates/core/src", layer, &[("a", text)]);
+        assert!(
+            violations.len() == 1 && violations[0].contains(expected),
+            "{violations:?}"
+        );
+    }
+}
+
+#[test]
+fn limits_must_not_import_handlers() {
+    let violations = violations_in(
+        "src",
+        "service",
+        &[("limits", "use super::v1::V1;"), ("v1", "use super::limits;")],
+    );
+    assert_eq!(
+        violations,
+        ["src/service/limits.rs:2: `service::limits` must not import `service::v1`"]
+    );
+}
+
+#[test]
+fn cycle_may_have_three_files() {
+    let check = |last| {
+        let modules = [
+            ("a", "use super::B;"),
+            ("b", "use super::c::C;"),
+            ("c", "use crate::node::D;"),
+            ("d", last),
+        ];
+        violations_in("src", "node", &modules)
+    };
+    assert!(check("use super::B;").is_empty());
+    assert!(check("use super::A;")[0].starts_with("4 files import each other"));
+}

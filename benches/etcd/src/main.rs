@@ -11,14 +11,12 @@ mod compare;
 mod echo;
 mod error;
 mod etcd;
-#[allow(dead_code, reason = "shared with the test harness")]
-#[path = "../../../tests/harness/processes/node.rs"]
-mod harness;
 mod scale;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use roster_harness::processes as harness;
 
 use crate::error::Error;
 

@@ -8,9 +8,10 @@ mod command;
 mod starter;
 mod watchdog;
 
-use std::{ffi::OsString, fs, process::ExitCode, time::Duration};
+use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
+use procfs::{FromRead as _, process::Stat};
 use roster_api::time::format_duration;
 use roster_client::DEFAULT_TTL;
 use rustix::process::Signal;
@@ -117,12 +118,8 @@ pub(super) fn run_helper_process() -> Option<ExitCode> {
 /// Listens for the signals that are forwarded to the command. Under `nohup`, both this process and the command keep
 /// ignoring SIGHUP.
 fn listen_for_signals() -> Result<Signals, Failure> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     // The lowest bit of the mask is signal 1, SIGHUP.
-    let ignores_hangup = ignored.is_some_and(|mask| mask & 1 == 1);
+    let ignores_hangup = Stat::from_file("/proc/self/stat").is_ok_and(|stat| stat.sigignore & 1 == 1);
     let mut signals = FORWARDED_SIGNALS.to_vec();
     signals.retain(|signal| *signal != Signal::HUP || !ignores_hangup);
     Signals::listen(&signals)

@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use procfs::{FromRead as _, process::Stat};
 use roster_client::ClockInstant;
 use rustix::{
     process::{Pid, Signal, getpgrp, getpid, getppid, kill_current_process_group, kill_process, kill_process_group},
@@ -236,18 +237,12 @@ impl Watchdog {
 /// Returns the process group of `pid`, unless the process is a zombie. rustix's `getpgid` can't be used, because it
 /// assumes a nonzero group id, and kernel threads have group id 0.
 fn group_if_running(pid: Pid) -> Option<Pid> {
-    let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    // The process name is in parentheses and may contain any character, so split at the last closing parenthesis.
-    let stat = String::from_utf8_lossy(&stat);
-    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let [state, _parent, group, .., threads] = *fields.get(..18)? else {
-        return None;
-    };
+    let stat = Stat::from_file(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
     // `state` only describes the main thread, which may exit before the other threads, so check the thread count too.
-    if ["Z", "X"].contains(&state) && ["0", "1"].contains(&threads) {
+    if matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1 {
         return None;
     }
-    Pid::from_raw(group.parse().ok().filter(|group| *group > 0)?)
+    Pid::from_raw(stat.pgrp.max(0))
 }
 
 pub(super) fn is_this_process() -> bool {

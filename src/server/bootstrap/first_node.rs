@@ -91,7 +91,12 @@ impl Bootstrap {
         for member in members.iter().filter(|member| member.name != self.name) {
             while let Err(error) = peers.bootstrap(&member.peer_address, request.clone()).await {
                 if started_at.elapsed() >= WAITING_LOG_INTERVAL && waiting_log.allow() {
-                    tracing::warn!(member = %member.name, %error, "waiting for a node to store the cluster's identity");
+                    tracing::warn!(
+                        target: "roster::server::bootstrap",
+                        member = %member.name,
+                        %error,
+                        "waiting for a node to store the cluster's identity"
+                    );
                 }
                 if let Ok(hello) = peers.hello(&member.peer_address).await {
                     check_name(&hello, &member.name, &member.peer_address)?;

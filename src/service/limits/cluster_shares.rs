@@ -75,8 +75,8 @@ impl ClusterShares {
     ) -> Result<Vec<Share>, Box<ApiError>> {
         let (holder, mut shares) = (Some(Holder::of(token)), Vec::new());
         for limit in [Limit::Instances, Limit::Leases, Limit::KeyBytes] {
-            // Count everything that the command writes as pending usage, even if it overwrites existing data. That data may
-            // be removed before the write is applied.
+            // Count everything that the command writes as pending usage, even if it overwrites existing data. That data
+            // may be removed before the write is applied.
             let written @ 1.. = limit.added_by(command, None) else {
                 continue;
             };
@@ -99,8 +99,8 @@ impl ClusterShares {
             if !fits(held) {
                 let (name, unit) = (&token.name, limit.unit());
                 let message = format!(
-                    "token {name} would exceed its share: it holds {held} {unit} and is adding {pending}, with {free} of \
-                 {max} free; a token may use at most half of the capacity that others aren't using"
+                    "token {name} would exceed its share: it holds {held} {unit} and is adding {pending}, with {free} \
+                     of {max} free; a token may use at most half of the capacity that others aren't using"
                 );
                 let error = ApiError::new(Reason::ShareExceeded, message);
                 return Err(with_quota(error, "token", format!("{held} {unit}")).into());

@@ -52,6 +52,9 @@ fn random_id() -> InstanceId {
 
 /// Returns the error for an outcome that doesn't match the command type, which indicates a bug.
 pub(in crate::service) fn unexpected_outcome() -> Status {
-    tracing::error!("state machine returned the wrong result type for a command: this is a bug");
+    tracing::error!(
+        target: "roster::service::registry",
+        "state machine returned the wrong result type for a command: this is a bug"
+    );
     write_error(NodeError::OutcomeUnknown)
 }

@@ -133,7 +133,7 @@ impl RunningWatch {
 
     /// Sends messages until the watch fails. Dropping the future cancels the watch.
     pub(super) async fn run(mut self, tx: &Sender) -> Box<ApiError> {
-        let span = tracing::debug_span!("watch", id = self.watch_id);
+        let span = tracing::debug_span!(target: "roster::service::watch", "watch", id = self.watch_id);
         let Err(error) = self.serve(tx).instrument(span).await;
         error
     }

@@ -75,7 +75,7 @@ impl TestCluster {
         for index in 0..cluster.members().len() {
             let interceptor = Interceptor::default();
             cluster.start_with(index, |_raft| Arc::new(interceptor.clone())).await;
-            let node = cluster.start_registry_node(index, FORMAT_UPGRADE_DELAY);
+            let node = crate::start_registry_node(cluster.node(index), FORMAT_UPGRADE_DELAY);
             interceptor.attach(node.clone());
             nodes.push(node);
             interceptors.push(interceptor);

@@ -89,7 +89,7 @@ impl SingleNode {
     /// Starts a [`Node`] on top of the Raft instance. The caller must shut the `Node` down before calling
     /// [`SingleNode::stop`].
     pub(super) fn spawn_node(&self) -> Node {
-        self.start_node(Arc::new(SystemClock), FORMAT_UPGRADE_DELAY)
+        roster_harness::start_node!(self, Arc::new(SystemClock), FORMAT_UPGRADE_DELAY)
     }
 
     /// Registers a permanent instance.

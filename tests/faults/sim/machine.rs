@@ -328,7 +328,7 @@ impl Machine {
 
     async fn start(&self, restart_count: u64, service: &PeerService, peers: Arc<Peers>) -> Result<Node, String> {
         let raft_node = self.start_raft(peers).await?;
-        let node = raft_node.start_node(Arc::new(self.clock.clone()), FORMAT_UPGRADE_DELAY);
+        let node = roster_harness::start_node!(&raft_node, Arc::new(self.clock.clone()), FORMAT_UPGRADE_DELAY);
         service.set_handlers(PeerHandlers {
             consensus: Arc::new(PeerWrapper::new(self, raft_node.raft.clone(), restart_count)),
             ..raft_node.peer_handlers(Arc::new(node.clone()))

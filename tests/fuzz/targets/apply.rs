@@ -18,8 +18,8 @@ use roster::{
     wire::{internal, log},
 };
 
-use super::invariants::assert_invariants;
 use super::{Verdict, input::FuzzInput, sample};
+use roster::registry::invariants::assert_invariants;
 
 #[path = "../../registry/support/naive.rs"]
 #[allow(

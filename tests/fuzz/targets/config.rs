@@ -9,7 +9,7 @@ use super::Verdict;
 #[path = "../../../src/config/mod.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod settings;
-#[path = "../../../src/transport/config.rs"]
+#[path = "../../../crates/raft/src/transport/config.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 pub(crate) mod transport;
 

@@ -11,8 +11,6 @@ mod agent;
 mod apply;
 pub(crate) mod config;
 mod input;
-#[path = "../../registry/support/invariants.rs"]
-mod invariants;
 mod log_record;
 mod mount;
 mod name;
@@ -24,8 +22,6 @@ mod sample;
 mod selector;
 mod snapshot_body;
 mod storage;
-
-use roster::registry::{DrainScope, InvalidSnapshot, State};
 
 /// Indicates whether the code under test accepted an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

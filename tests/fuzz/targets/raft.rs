@@ -11,18 +11,18 @@ use roster::{
 use super::{Verdict, log_record};
 
 /// The peer message codec. It can be included here because it doesn't depend on the storage layer.
-#[path = "../../../src/raft/codec.rs"]
+#[path = "../../../crates/raft/src/raft/codec.rs"]
 #[allow(dead_code, reason = "included from src/")]
 mod codec;
-#[path = "../../../src/raft/timings.rs"]
+#[path = "../../../crates/raft/src/raft/timings.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod timings;
-#[path = "../../../src/raft/types.rs"]
+#[path = "../../../crates/raft/src/raft/types.rs"]
 #[allow(dead_code, missing_docs, unreachable_pub, reason = "included from src/")]
 mod types;
 
 /// Re-exported because `src/config`, which the `config` target includes, imports these items from `crate::raft`.
-#[allow(unreachable_pub, reason = "public, as in src/raft")]
+#[allow(unreachable_pub, reason = "public, as in crates/raft/src/raft")]
 pub use timings::*;
 
 const DECODERS: &[fn(&[u8]) -> Verdict] = &[

@@ -11,8 +11,8 @@ use roster::{
     },
 };
 
-use super::invariants::assert_invariants;
 use super::{Verdict, log_record, sample};
+use roster::registry::invariants::assert_invariants;
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let state = State::from_items::<DecodeError>(ItemReader::new(bytes));

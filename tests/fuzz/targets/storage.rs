@@ -7,22 +7,22 @@ use roster::model::{ClusterId, NodeId, NodeName};
 
 use super::{Verdict, input::FuzzInput};
 
-#[path = "../../../src/storage/durable.rs"]
+#[path = "../../../crates/raft/src/storage/durable.rs"]
 #[allow(dead_code, reason = "included from src/")]
 mod durable;
-#[path = "../../../src/storage/encoding.rs"]
+#[path = "../../../crates/raft/src/storage/encoding.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod encoding;
-#[path = "../../../src/storage/error.rs"]
+#[path = "../../../crates/raft/src/storage/error.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod error;
-#[path = "../../../src/storage/identity.rs"]
+#[path = "../../../crates/raft/src/storage/identity.rs"]
 #[allow(unreachable_pub, reason = "included from src/")]
 mod identity;
-#[path = "../../../src/storage/snapshot_file.rs"]
+#[path = "../../../crates/raft/src/storage/snapshot_file.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod snapshot_file;
-#[path = "../../../src/storage/wal.rs"]
+#[path = "../../../crates/raft/src/storage/wal.rs"]
 #[allow(dead_code, reason = "included from src/")]
 mod wal;
 

@@ -12,12 +12,9 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use roster::{
+use roster_api::transport::Connector;
+use roster_core::{
     model::{LogIndex, Member, NodeId, Scope, Selector, Term},
-    node::SystemClock,
-    peer::{self, ForwardHandler, ResponseFuture},
-    raft::{CommittedEntry, ProposeError, Raft, StartError},
-    storage::{DataDir, LogStore, OpenError, SnapshotStore},
     wire::{
         internal::{
             ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse,
@@ -27,7 +24,11 @@ use roster::{
         snapshot::write_item,
     },
 };
-use roster_api::transport::Connector;
+use roster_raft::{
+    peer::{self, ForwardHandler, ResponseFuture},
+    raft::{CommittedEntry, ProposeError, Raft, StartError},
+    storage::{DataDir, LogStore, OpenError, SnapshotStore},
+};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
@@ -36,22 +37,22 @@ use super::{
     full_disk::{self, SimulatedDisk},
     identity, member, peer_service,
 };
-use crate::harness::{loopback::free_address, poll, writes::registration_entry};
+use crate::{loopback::free_address, poll, writes::registration_entry};
 
 /// Upper bound on any wait, generous enough for a heavily loaded machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Polls until `condition` returns a value. Panics after [`TIMEOUT`].
-pub(crate) async fn eventually<T>(description: &str, condition: impl AsyncFnMut() -> Option<T>) -> T {
+pub async fn eventually<T>(description: &str, condition: impl AsyncFnMut() -> Option<T>) -> T {
     let value = poll(TIMEOUT, POLL_INTERVAL, condition).await;
     value.unwrap_or_else(|| panic!("timed out waiting for: {description}"))
 }
 
 /// A running node. Dropping it stops its tasks and closes its sockets, like `kill -9`. Queued writes still reach the
 /// disk.
-pub(crate) struct Node {
-    pub(crate) node_id: NodeId,
+pub struct Node {
+    pub node_id: NodeId,
     inner: RaftNode,
     disk: SimulatedDisk,
     runtime: Option<Runtime>,
@@ -68,12 +69,12 @@ impl Deref for Node {
 impl Node {
     /// Makes the simulated disk full, or frees it. These nodes don't monitor free disk space, so the test must also
     /// call [`Raft::set_disk_space`].
-    pub(crate) fn set_disk_full(&self, full: bool) {
+    pub fn set_disk_full(&self, full: bool) {
         if full { self.disk.fill() } else { self.disk.free() }
     }
 
     /// Serializes the state for comparison with other nodes.
-    pub(crate) fn serialized_state(&self) -> Vec<u8> {
+    pub fn serialized_state(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for item in self.hub.view().state.items() {
             write_item(&mut bytes, &item);
@@ -82,7 +83,7 @@ impl Node {
     }
 
     /// Returns the ids of all instances.
-    pub(crate) fn instance_ids(&self) -> impl Iterator<Item = String> {
+    pub fn instance_ids(&self) -> impl Iterator<Item = String> {
         let view = self.hub.view();
         let all = Selector {
             namespace: None,
@@ -98,17 +99,17 @@ impl Node {
         ids.into_iter()
     }
 
-    pub(crate) fn applied_index(&self) -> LogIndex {
+    pub fn applied_index(&self) -> LogIndex {
         self.hub.view().applied
     }
 
     /// Returns the current term if this node is the leader and is ready to assign lease timestamps.
-    pub(crate) fn leader_term(&self) -> Option<Term> {
+    pub fn leader_term(&self) -> Option<Term> {
         self.raft.leadership().borrow().lead.map(|lead| lead.term)
     }
 
     /// Waits until the node has purged its log beyond `index`.
-    pub(crate) async fn wait_until_purged(&self, index: LogIndex) {
+    pub async fn wait_until_purged(&self, index: LogIndex) {
         eventually("the log is purged", async || {
             self.raft.status().purged_index.filter(|purged| *purged > index)
         })
@@ -116,7 +117,7 @@ impl Node {
     }
 
     /// Waits until the node has applied the log through `index`.
-    pub(crate) async fn wait_until_applied(&self, index: LogIndex) {
+    pub async fn wait_until_applied(&self, index: LogIndex) {
         let reached = tokio::time::timeout(TIMEOUT, self.hub.wait_applied(index)).await;
         assert!(
             reached.is_ok(),
@@ -135,26 +136,26 @@ impl Drop for Node {
     }
 }
 
-pub(crate) struct Cluster {
+pub struct Cluster {
     directory: TempDir,
     members: Vec<Member>,
     /// Settings applied to each node the next time it starts.
-    pub(crate) settings: Settings,
+    pub settings: Settings,
     /// The number of attempts to connect to other nodes.
-    pub(crate) connection_attempts: Arc<AtomicUsize>,
+    pub connection_attempts: Arc<AtomicUsize>,
     /// The number of Hello requests that the nodes have received.
-    pub(crate) hello_count: Arc<AtomicUsize>,
-    pub(crate) nodes: Vec<Option<Node>>,
+    pub hello_count: Arc<AtomicUsize>,
+    pub nodes: Vec<Option<Node>>,
 }
 
 impl Cluster {
     /// Starts a cluster of `size` nodes with the default settings.
-    pub(crate) async fn with_size(size: u64) -> Self {
+    pub async fn with_size(size: u64) -> Self {
         Self::with_settings(size, Settings::default()).await
     }
 
     /// Starts `size` nodes, and initializes the cluster on the first node.
-    pub(crate) async fn with_settings(size: u64, settings: Settings) -> Self {
+    pub async fn with_settings(size: u64, settings: Settings) -> Self {
         let mut cluster = Self::stopped(size);
         cluster.settings = settings;
         for node_index in 0..cluster.members.len() {
@@ -165,7 +166,7 @@ impl Cluster {
     }
 
     /// Creates a cluster of `size` nodes, but starts none of them.
-    pub(crate) fn stopped(size: u64) -> Self {
+    pub fn stopped(size: u64) -> Self {
         let members: Vec<Member> = (1..=size).map(|id| member(id, free_address().to_string())).collect();
         Self {
             directory: tempfile::tempdir().unwrap(),
@@ -177,16 +178,16 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn members(&self) -> &[Member] {
+    pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    pub(crate) fn data_dir_path(&self, node_index: usize) -> PathBuf {
+    pub fn data_dir_path(&self, node_index: usize) -> PathBuf {
         self.directory.path().join(format!("n{}", node_index + 1))
     }
 
     /// Opens a node's data directory, after waiting for a killed node to release it.
-    pub(crate) async fn open_data_dir(&self, node_index: usize) -> DataDir {
+    pub async fn open_data_dir(&self, node_index: usize) -> DataDir {
         eventually("the data directory is released", async || {
             match DataDir::open(&self.data_dir_path(node_index)) {
                 Ok(data_dir) => Some(data_dir),
@@ -198,22 +199,18 @@ impl Cluster {
     }
 
     /// Starts a node without a client API. The only forwarded request it handles is `ConfirmLeader`.
-    pub(crate) async fn start(&mut self, node_index: usize) {
+    pub async fn start(&mut self, node_index: usize) {
         self.try_start(node_index).await.unwrap();
     }
 
     /// Like `start`, but returns an error if Raft doesn't start.
-    pub(crate) async fn try_start(&mut self, node_index: usize) -> Result<(), StartError> {
+    pub async fn try_start(&mut self, node_index: usize) -> Result<(), StartError> {
         self.try_start_with(node_index, |raft| Arc::new(ConfirmLeaderHandler(raft)))
             .await
     }
 
     /// Starts a node. `new_handler` creates the handler for requests forwarded by other nodes.
-    pub(crate) async fn start_with(
-        &mut self,
-        node_index: usize,
-        new_handler: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>,
-    ) {
+    pub async fn start_with(&mut self, node_index: usize, new_handler: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>) {
         self.try_start_with(node_index, new_handler).await.unwrap();
     }
 
@@ -273,25 +270,20 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) fn kill(&mut self, node_index: usize) {
+    pub fn kill(&mut self, node_index: usize) {
         drop(self.nodes[node_index].take().expect("node is running"));
     }
 
-    pub(crate) fn node(&self, node_index: usize) -> &Node {
+    pub fn node(&self, node_index: usize) -> &Node {
         self.nodes[node_index].as_ref().expect("node is running")
     }
 
-    /// Starts a [`roster::node::Node`] on top of a running Raft node.
-    pub(crate) fn start_registry_node(&self, node_index: usize, format_delay: Duration) -> roster::node::Node {
-        self.node(node_index).start_node(Arc::new(SystemClock), format_delay)
-    }
-
-    pub(crate) fn running_nodes(&self) -> impl Iterator<Item = &Node> {
+    pub fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().flatten()
     }
 
     /// Waits for a leader and returns its node index and term.
-    pub(crate) async fn leader(&self) -> (usize, Term) {
+    pub async fn leader(&self) -> (usize, Term) {
         eventually("a leader", async || {
             let as_leader =
                 |(node_index, node): (usize, &Option<Node>)| Some((node_index, node.as_ref()?.leader_term()?));
@@ -301,7 +293,7 @@ impl Cluster {
     }
 
     /// Returns the index of a running follower.
-    pub(crate) async fn follower(&self) -> usize {
+    pub async fn follower(&self) -> usize {
         let (leader, _) = self.leader().await;
         let mut others =
             (0..self.nodes.len()).filter(|&node_index| node_index != leader && self.nodes[node_index].is_some());
@@ -309,7 +301,7 @@ impl Cluster {
     }
 
     /// Proposes an entry to the leader, retrying on errors that guarantee it wasn't appended.
-    pub(crate) async fn commit(&self, entry: Proposal) -> CommittedEntry {
+    pub async fn commit(&self, entry: Proposal) -> CommittedEntry {
         eventually("a commit", async || {
             let (node_index, term) = self.leader().await;
             match self.node(node_index).raft.propose(term, entry.clone()).await {
@@ -323,14 +315,14 @@ impl Cluster {
 
     /// Commits an entry that triggers a snapshot on the given node (and usually on all running nodes), and returns the
     /// entry's index. Requires [`Settings::short_log`].
-    pub(crate) async fn trigger_snapshot(&self, node_index: usize) -> LogIndex {
+    pub async fn trigger_snapshot(&self, node_index: usize) -> LogIndex {
         let committed = self.commit(self.node(node_index).snapshot_trigger_entry()).await;
         assert!(committed.applied.replies.iter().all(|reply| reply.result.is_err()));
         committed.index
     }
 
     /// Registers an instance for each number in the range, pipelining the proposals. Returns the last log index.
-    pub(crate) async fn register(&self, numbers: std::ops::Range<u64>) -> LogIndex {
+    pub async fn register(&self, numbers: std::ops::Range<u64>) -> LogIndex {
         let (node_index, term) = self.leader().await;
         let raft = &self.node(node_index).raft;
         let proposals: Vec<_> = numbers
@@ -350,7 +342,7 @@ impl Cluster {
     }
 
     /// Waits until all running nodes have applied the log through `index`, and compares their states.
-    pub(crate) async fn assert_equal_states_at(&self, index: LogIndex) {
+    pub async fn assert_equal_states_at(&self, index: LogIndex) {
         for node in self.running_nodes() {
             node.wait_until_applied(index).await;
         }

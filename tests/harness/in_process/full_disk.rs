@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::storage::{LogStorage, LogStore, Marker, RawEntry, StorageError, WriteCallback};
+use roster_raft::storage::{LogStorage, LogStore, Marker, RawEntry, StorageError, WriteCallback};
 
 type Completion = Box<dyn FnOnce() + Send>;
 

@@ -1,26 +1,18 @@
 //! Builds an in-process node from the same components as `roster server`. The node is given its identity up front, so
 //! it skips the bootstrap protocol.
 
-#[cfg(test)]
 mod cluster;
-#[cfg(test)]
 mod full_disk;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use roster::{
+use roster_api::transport::Connector;
+use roster_core::{
     model::{ClusterId, Member, NodeId, NodeName},
-    node::{Clock, Node, NodeParts},
-    peer::{BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers},
-    raft::{LOG_KEPT_ENTRIES, Raft, RaftOptions, SNAPSHOT_AFTER_BYTES, StartError, Timings},
-    storage::{Identity, LogStorage, SnapshotStore},
     watch::{Hub, HubLimits},
     wire::{
         FORMAT,
@@ -28,22 +20,25 @@ use roster::{
         log::Proposal,
     },
 };
-use roster_api::transport::Connector;
+use roster_raft::{
+    peer::{BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers},
+    raft::{LOG_KEPT_ENTRIES, Raft, RaftOptions, SNAPSHOT_AFTER_BYTES, StartError, Timings},
+    storage::{Identity, LogStorage, SnapshotStore},
+};
 use tokio::runtime::Handle;
 
-#[cfg(test)]
-pub(crate) use self::cluster::{Cluster, TIMEOUT, eventually};
+pub use self::cluster::{Cluster, TIMEOUT, eventually};
 use super::writes::padding_entry;
 
 /// The settings that a test may change. The defaults are those of `roster server`.
 #[derive(Clone, Copy)]
-pub(crate) struct Settings {
-    pub(crate) timings: Timings,
+pub struct Settings {
+    pub timings: Timings,
     /// The newest format version that the node supports.
-    pub(crate) format: u32,
-    pub(crate) hub_limits: HubLimits,
-    pub(crate) log_kept_entries: u64,
-    pub(crate) snapshot_after_bytes: u64,
+    pub format: u32,
+    pub hub_limits: HubLimits,
+    pub log_kept_entries: u64,
+    pub snapshot_after_bytes: u64,
 }
 
 impl Default for Settings {
@@ -61,7 +56,7 @@ impl Default for Settings {
 impl Settings {
     /// Returns settings for snapshot tests. `snapshot_after_bytes` is set so that normal writes don't trigger a
     /// snapshot, but one [`RaftNode::snapshot_trigger_entry`] does.
-    pub(crate) fn short_log(log_kept_entries: u64) -> Self {
+    pub fn short_log(log_kept_entries: u64) -> Self {
         Self {
             log_kept_entries,
             snapshot_after_bytes: 384 << 10,
@@ -70,18 +65,18 @@ impl Settings {
     }
 }
 
-/// The storage, peer and Raft components of a node. [`RaftNode::start_node`] builds a complete [`Node`] on top.
-pub(crate) struct RaftNode {
-    pub(crate) raft: Raft,
-    pub(crate) hub: Arc<Hub>,
-    pub(crate) peers: Arc<Peers>,
-    identity: Identity,
-    settings: Settings,
+/// The storage, peer and Raft components of a node. [`crate::start_node!`] builds a complete node on top.
+pub struct RaftNode {
+    pub raft: Raft,
+    pub hub: Arc<Hub>,
+    pub peers: Arc<Peers>,
+    pub identity: Identity,
+    pub settings: Settings,
 }
 
 impl RaftNode {
     /// Restores the state from `log` and `snapshots`, and starts Raft on `runtime`.
-    pub(crate) async fn start(
+    pub async fn start(
         identity: Identity,
         settings: Settings,
         log: impl LogStorage,
@@ -95,7 +90,7 @@ impl RaftNode {
 
     /// Like [`RaftNode::start`], but reuses an existing `Peers`, such as the one that the node used to join the
     /// cluster.
-    pub(crate) async fn start_with_peers(
+    pub async fn start_with_peers(
         identity: Identity,
         settings: Settings,
         log: impl LogStorage,
@@ -121,24 +116,8 @@ impl RaftNode {
         })
     }
 
-    /// Starts a complete [`Node`] on the current runtime.
-    pub(crate) fn start_node(&self, clock: Arc<dyn Clock>, format_delay: Duration) -> Node {
-        Node::start(NodeParts {
-            cluster_id: self.identity.cluster_id,
-            node_id: self.identity.node_id,
-            name: self.identity.name.clone(),
-            raft: self.raft.clone(),
-            hub: self.hub.clone(),
-            peers: self.peers.clone(),
-            clock,
-            quorum_timeout: self.settings.timings.election_max,
-            format_delay,
-            mounts: roster::mount::Mounts::new(Vec::new()).expect("the built-in mount is valid"),
-        })
-    }
-
     /// Returns the handlers for this node's peer port.
-    pub(crate) fn peer_handlers(&self, forwards: Arc<dyn ForwardHandler>) -> PeerHandlers {
+    pub fn peer_handlers(&self, forwards: Arc<dyn ForwardHandler>) -> PeerHandlers {
         PeerHandlers {
             cluster_id: self.identity.cluster_id,
             node_id: self.identity.node_id,
@@ -148,13 +127,36 @@ impl RaftNode {
     }
 
     /// Returns a no-op entry that is large enough to trigger a snapshot on this node.
-    pub(crate) fn snapshot_trigger_entry(&self) -> Proposal {
+    pub fn snapshot_trigger_entry(&self) -> Proposal {
         padding_entry(self.settings.snapshot_after_bytes.max(self.raft.next_snapshot_bytes()))
     }
 }
 
+/// Starts a complete `roster::node::Node` on top of a [`RaftNode`], on the current runtime.
+///
+/// This is a macro, so that this crate needn't depend on `roster`. That dependency would make Cargo compile `roster`
+/// twice for each run of its unit tests.
+#[macro_export]
+macro_rules! start_node {
+    ($raft_node:expr, $clock:expr, $format_delay:expr) => {{
+        let base: &$crate::in_process::RaftNode = $raft_node;
+        roster::node::Node::start(roster::node::NodeParts {
+            cluster_id: base.identity.cluster_id,
+            node_id: base.identity.node_id,
+            name: base.identity.name.clone(),
+            raft: base.raft.clone(),
+            hub: base.hub.clone(),
+            peers: base.peers.clone(),
+            clock: $clock,
+            quorum_timeout: base.settings.timings.election_max,
+            format_delay: $format_delay,
+            mounts: roster::mount::Mounts::new(Vec::new()).expect("the built-in mount is valid"),
+        })
+    }};
+}
+
 /// Returns a voting member with the given id and the name `n<id>`.
-pub(crate) fn member(id: u64, peer_address: String) -> Member {
+pub fn member(id: u64, peer_address: String) -> Member {
     Member {
         node_id: NodeId(id),
         name: NodeName::parse(&format!("n{id}")).expect("a letter and a number form a valid name"),
@@ -165,7 +167,7 @@ pub(crate) fn member(id: u64, peer_address: String) -> Member {
 }
 
 /// Returns the identity of a member of the test cluster.
-pub(crate) fn identity(member: &Member) -> Identity {
+pub fn identity(member: &Member) -> Identity {
     Identity {
         cluster_id: ClusterId::new(0xc0ffee).expect("the id is not zero"),
         node_id: member.node_id,
@@ -174,7 +176,7 @@ pub(crate) fn identity(member: &Member) -> Identity {
 }
 
 /// Returns a peer service that sends a fixed response to each Hello request, and counts these requests.
-pub(crate) fn peer_service(response: HelloResponse, hello_count: Arc<AtomicUsize>) -> PeerService {
+pub fn peer_service(response: HelloResponse, hello_count: Arc<AtomicUsize>) -> PeerService {
     PeerService::new(Arc::new(BootstrapStub { response, hello_count }))
 }
 

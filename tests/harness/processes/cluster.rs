@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use roster::wire::v1::{
+use roster_api::v1::{
     GetNodeStatusRequest, GetNodeStatusResponse, GetStateHashRequest, GrantLeaseRequest, ListNamespacesRequest,
     cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient,
 };
@@ -21,23 +21,23 @@ use tokio::time::Instant;
 use tonic::{Status, transport::Channel};
 
 use super::{Addresses, Node, log_check::unexpected_lines, open_log};
-use crate::harness::{loopback::free_address, poll};
+use crate::{loopback::free_address, poll};
 
 /// Upper bound on any wait, generous enough for a heavily loaded machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cluster of real processes.
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
+pub struct Cluster {
+    pub nodes: Vec<Node>,
     /// If true, unexpected warnings and errors in the logs fail the test.
-    pub(crate) check_logs: bool,
-    pub(crate) directory: TempDir,
+    pub check_logs: bool,
+    pub directory: TempDir,
 }
 
 impl Cluster {
     /// Starts `count` nodes and waits until each serves a linearizable read.
-    pub(crate) async fn start(count: usize) -> Self {
+    pub async fn start(count: usize) -> Self {
         let mut cluster = Self::stopped(count);
         for node in &mut cluster.nodes {
             node.start();
@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     /// Creates a cluster of `count` nodes, but starts none of them.
-    pub(crate) fn stopped(count: usize) -> Self {
+    pub fn stopped(count: usize) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let addresses = (0..count).map(|_| Addresses::direct(free_address(), free_address()));
         Self {
@@ -61,7 +61,7 @@ impl Cluster {
 
     /// Adds a node that will join the others, and returns it without starting it. It gets a new data directory even if
     /// its name has been used before.
-    pub(crate) fn add_node(&mut self, name: &str) -> &mut Node {
+    pub fn add_node(&mut self, name: &str) -> &mut Node {
         let directory = self.directory.path().join(self.nodes.len().to_string());
         std::fs::create_dir(&directory).unwrap();
         let mut node = Node::new(
@@ -79,7 +79,7 @@ impl Cluster {
     }
 
     /// Returns the client addresses of all nodes in the format of `--endpoints`.
-    pub(crate) fn endpoints(&self) -> String {
+    pub fn endpoints(&self) -> String {
         let addresses: Vec<_> = self
             .nodes
             .iter()
@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     /// Waits until a node reports that it is the leader, and returns its index.
-    pub(crate) async fn leader(&self) -> usize {
+    pub async fn leader(&self) -> usize {
         let leader = poll(TIMEOUT, POLL_INTERVAL, async || {
             for (index, node) in self.nodes.iter().enumerate() {
                 if node.try_pid().is_some() && node.status().await.is_ok_and(|status| status.role == "leader") {
@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     /// Checks that all nodes are running and have the same state at the same log index.
-    pub(crate) async fn assert_equal_states(&self) {
+    pub async fn assert_equal_states(&self) {
         let deadline = Instant::now() + TIMEOUT;
         let hashes = loop {
             match self.state_hashes().await {
@@ -140,7 +140,7 @@ impl Cluster {
     }
 
     /// Returns the log output of all nodes, for use in failure messages.
-    pub(crate) fn logs(&self) -> String {
+    pub fn logs(&self) -> String {
         self.nodes
             .iter()
             .map(|node| format!("--- {}\n{}", node.name, node.log()))
@@ -164,7 +164,7 @@ impl Drop for Cluster {
 /// Returns the path of the `roster` binary. Cargo sets `CARGO_BIN_EXE_roster` only for tests in the same package. Other
 /// tests fall back to `ROSTER_BIN`, then to the target directory.
 fn binary_path() -> PathBuf {
-    let from_cargo = option_env!("CARGO_BIN_EXE_roster").map(Into::into);
+    let from_cargo = std::env::var_os("CARGO_BIN_EXE_roster");
     if let Some(path) = from_cargo.or_else(|| std::env::var_os("ROSTER_BIN")) {
         return path.into();
     }
@@ -174,12 +174,12 @@ fn binary_path() -> PathBuf {
 
 /// Test helpers that panic on error.
 impl Node {
-    pub(crate) fn start(&mut self) {
+    pub fn start(&mut self) {
         self.start_with(Command::new(binary_path()));
     }
 
     /// Starts the process with a limit on its open files.
-    pub(crate) fn start_with_file_limit(&mut self, limit: u32) {
+    pub fn start_with_file_limit(&mut self, limit: u32) {
         let mut command = Command::new("prlimit");
         command.arg(format!("--nofile={limit}")).arg(binary_path());
         self.start_with(command);
@@ -194,7 +194,7 @@ impl Node {
 
     /// Suspends the process with SIGSTOP, and waits until all of its threads have stopped. The kernel keeps buffering
     /// data sent to its sockets.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         assert!(self.signal(Signal::STOP), "{} is not running", self.name);
         // Only one thread receives the signal. Until that thread is scheduled, the others can still answer a call.
         let process = WaitId::Pid(self.try_pid().expect("the process is running"));
@@ -203,18 +203,18 @@ impl Node {
     }
 
     /// Resumes the process with SIGCONT.
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         assert!(self.signal(Signal::CONT), "{} is not running", self.name);
     }
 
     /// Stops the process with SIGTERM and returns its exit code.
-    pub(crate) async fn terminate(&mut self) -> Option<i32> {
+    pub async fn terminate(&mut self) -> Option<i32> {
         assert!(self.signal(Signal::TERM), "{} is not running", self.name);
         self.wait_for_exit_code().await
     }
 
     /// Waits until the process exits, and returns its exit code.
-    pub(crate) async fn wait_for_exit_code(&mut self) -> Option<i32> {
+    pub async fn wait_for_exit_code(&mut self) -> Option<i32> {
         let status = poll(TIMEOUT, Duration::from_millis(20), async || self.exit_status()).await;
         self.kill();
         status
@@ -223,17 +223,17 @@ impl Node {
     }
 
     /// Waits until the node has logged `text`.
-    pub(crate) async fn wait_for_log(&self, text: &str) {
+    pub async fn wait_for_log(&self, text: &str) {
         let found = poll(TIMEOUT, POLL_INTERVAL, async || self.log().contains(text).then_some(())).await;
         assert!(found.is_some(), "{} didn't log {text:?}\n{}", self.name, self.log());
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         let pid = self.try_pid().expect("the node is running");
         pid.as_raw_nonzero().get().cast_unsigned()
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("http://{}", self.addresses.client)
     }
 
@@ -242,25 +242,25 @@ impl Node {
         result.map_err(|error| Status::from_error(error.into()))
     }
 
-    pub(crate) async fn channel(&self) -> Channel {
+    pub async fn channel(&self) -> Channel {
         self.connect().await.expect("the node accepts connections")
     }
 
-    pub(crate) async fn registry(&self) -> RegistryClient<Channel> {
+    pub async fn registry(&self) -> RegistryClient<Channel> {
         RegistryClient::new(self.channel().await)
     }
 
-    pub(crate) async fn leases(&self) -> LeasesClient<Channel> {
+    pub async fn leases(&self) -> LeasesClient<Channel> {
         LeasesClient::new(self.channel().await)
     }
 
-    pub(crate) async fn status(&self) -> Result<GetNodeStatusResponse, Status> {
+    pub async fn status(&self) -> Result<GetNodeStatusResponse, Status> {
         let mut client = ClusterClient::new(self.connect().await?);
         Ok(client.get_node_status(GetNodeStatusRequest {}).await?.into_inner())
     }
 
     /// Waits until the node serves a linearizable read.
-    pub(crate) async fn wait_ready(&self) {
+    pub async fn wait_ready(&self) {
         let response = poll(TIMEOUT, POLL_INTERVAL, async || {
             let mut client = RegistryClient::new(self.connect().await.ok()?);
             client.list_namespaces(ListNamespacesRequest::default()).await.ok()

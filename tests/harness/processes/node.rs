@@ -22,16 +22,16 @@ const LOG_TAIL_BYTES: u64 = 1_500;
 
 /// The addresses of a node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Addresses {
-    pub(crate) client: SocketAddr,
-    pub(crate) peer: SocketAddr,
+pub struct Addresses {
+    pub client: SocketAddr,
+    pub peer: SocketAddr,
     /// The address that other nodes connect to. It differs from `peer` if there is a proxy in between.
-    pub(crate) advertised: SocketAddr,
+    pub advertised: SocketAddr,
 }
 
 impl Addresses {
     /// Returns the addresses of a node without a proxy.
-    pub(crate) fn direct(client: SocketAddr, peer: SocketAddr) -> Self {
+    pub fn direct(client: SocketAddr, peer: SocketAddr) -> Self {
         Self {
             client,
             peer,
@@ -42,15 +42,15 @@ impl Addresses {
 
 /// A node, running or stopped. Dropping it kills its process.
 #[derive(Debug)]
-pub(crate) struct Node {
-    pub(crate) name: String,
-    pub(crate) addresses: Addresses,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) log_path: PathBuf,
+pub struct Node {
+    pub name: String,
+    pub addresses: Addresses,
+    pub data_dir: PathBuf,
+    pub log_path: PathBuf,
     /// The value of `--initial-cluster`, or empty to omit it.
-    pub(crate) initial_cluster: String,
+    pub initial_cluster: String,
     /// Extra command-line arguments, passed every time the node starts.
-    pub(crate) flags: Vec<String>,
+    pub flags: Vec<String>,
     child: Option<Child>,
     /// The exit status, set once `child` has been reaped. After that the PID may be reused, so it must not be
     /// signalled.
@@ -59,7 +59,7 @@ pub(crate) struct Node {
 
 impl Node {
     /// Returns the nodes `n1`, `n2`, … of a new cluster, with data and logs in `directory`. Doesn't start them.
-    pub(crate) fn cluster(directory: &Path, addresses: impl IntoIterator<Item = Addresses>) -> Vec<Self> {
+    pub fn cluster(directory: &Path, addresses: impl IntoIterator<Item = Addresses>) -> Vec<Self> {
         let members: Vec<_> = (1..).map(|number| format!("n{number}")).zip(addresses).collect();
         let initial_cluster: Vec<_> = members
             .iter()
@@ -74,7 +74,7 @@ impl Node {
     }
 
     /// Returns a node that isn't part of an initial cluster. Doesn't start it.
-    pub(crate) fn new(directory: &Path, name: String, addresses: Addresses) -> Self {
+    pub fn new(directory: &Path, name: String, addresses: Addresses) -> Self {
         Self {
             data_dir: directory.join(&name),
             log_path: directory.join(format!("{name}.log")),
@@ -88,7 +88,7 @@ impl Node {
     }
 
     /// Returns the `roster` command-line arguments for this node.
-    pub(crate) fn arguments(&self) -> Vec<String> {
+    pub fn arguments(&self) -> Vec<String> {
         let Addresses {
             client,
             peer,
@@ -112,7 +112,7 @@ impl Node {
     }
 
     /// Starts the node by running `command` (the `roster` binary) with the node's arguments, followed by `flags`.
-    pub(crate) fn spawn(&mut self, mut command: Command, flags: &[String], output: OwnedFd) -> io::Result<()> {
+    pub fn spawn(&mut self, mut command: Command, flags: &[String], output: OwnedFd) -> io::Result<()> {
         command.args(self.arguments()).args(flags);
         self.child = Some(spawn(command, output)?);
         self.exit_status = None;
@@ -120,23 +120,23 @@ impl Node {
     }
 
     /// Returns the process id, or `None` if the node wasn't started or has been killed.
-    pub(crate) fn try_pid(&self) -> Option<Pid> {
+    pub fn try_pid(&self) -> Option<Pid> {
         self.child.as_ref().map(Pid::from_child)
     }
 
     /// Returns true if the process is alive, even if it is paused.
-    pub(crate) fn is_running(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.is_some() && self.exit_status().is_none()
     }
 
     /// Returns the exit status, or `None` if the process is still running or was stopped by [`Node::kill`].
-    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.exit_status = self.child.as_mut()?.try_wait().ok()?;
         self.exit_status
     }
 
     /// Blocks until the process exits, and returns its exit status. Returns `None` after `timeout`.
-    pub(crate) fn wait_for_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
         let deadline = Instant::now() + timeout;
         while self.is_running() && Instant::now() <= deadline {
             thread::sleep(POLL_INTERVAL);
@@ -145,12 +145,12 @@ impl Node {
     }
 
     /// Sends a signal to the process. Returns false if there is no process.
-    pub(crate) fn signal(&self, signal: Signal) -> bool {
+    pub fn signal(&self, signal: Signal) -> bool {
         self.exit_status.is_none() && self.try_pid().is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 
     /// Sends SIGKILL and blocks until the process has exited.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         if let Some(mut child) = self.take_child() {
             child.wait().expect("the process is a child of this one");
@@ -158,12 +158,12 @@ impl Node {
     }
 
     /// Transfers ownership of the process to the caller. The node is then treated as stopped.
-    pub(crate) fn take_child(&mut self) -> Option<Child> {
+    pub fn take_child(&mut self) -> Option<Child> {
         self.child.take()
     }
 
     /// Returns the number of open file descriptors.
-    pub(crate) fn open_fd_count(&self) -> u64 {
+    pub fn open_fd_count(&self) -> u64 {
         let fd_dir = self.try_pid().map(|pid| format!("/proc/{}/fd", pid.as_raw_nonzero()));
         fd_dir
             .and_then(|fd_dir| fs::read_dir(fd_dir).ok())
@@ -171,27 +171,27 @@ impl Node {
     }
 
     /// Returns the resident memory in KiB.
-    pub(crate) fn resident_kib(&self) -> u64 {
+    pub fn resident_kib(&self) -> u64 {
         self.child.as_ref().map_or(0, |child| resident_kib(child.id()))
     }
 
     /// Returns everything that the node has logged.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         self.log_since(0)
     }
 
     /// Returns the tail of the log output, for use in failure reports.
-    pub(crate) fn log_tail(&self) -> String {
+    pub fn log_tail(&self) -> String {
         self.log_since(self.log_bytes().saturating_sub(LOG_TAIL_BYTES))
     }
 
     /// Returns the size of the node's log output, in bytes.
-    pub(crate) fn log_bytes(&self) -> u64 {
+    pub fn log_bytes(&self) -> u64 {
         fs::metadata(&self.log_path).map_or(0, |metadata| metadata.len())
     }
 
     /// Returns the log output starting at a byte offset.
-    pub(crate) fn log_since(&self, offset: u64) -> String {
+    pub fn log_since(&self, offset: u64) -> String {
         let log = fs::read(&self.log_path).unwrap_or_default();
         let start = usize::try_from(offset).map_or(log.len(), |start| start.min(log.len()));
         String::from_utf8_lossy(&log[start..]).into_owned()
@@ -205,7 +205,7 @@ impl Drop for Node {
 }
 
 /// Returns the resident memory of a process in KiB, or 0 if the process has exited.
-pub(crate) fn resident_kib(pid: u32) -> u64 {
+pub fn resident_kib(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     value
@@ -214,12 +214,12 @@ pub(crate) fn resident_kib(pid: u32) -> u64 {
 }
 
 /// Opens a log file for appending, so that a restart keeps the earlier output.
-pub(crate) fn open_log(path: &Path) -> io::Result<File> {
+pub fn open_log(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).open(path)
 }
 
 /// Starts a process whose stdout and stderr go to `output`.
-pub(crate) fn spawn(mut command: Command, output: OwnedFd) -> io::Result<Child> {
+pub fn spawn(mut command: Command, output: OwnedFd) -> io::Result<Child> {
     command
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)

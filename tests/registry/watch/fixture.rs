@@ -6,10 +6,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+pub(crate) use roster::watch::fixture::{select_all, services as select_services, spec_in_zone as spec};
 use roster::{
     model::{
         Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, LogIndex, Match,
-        MatchField, MatchOp, Metadata, Namespace, Revision, Scope, Selector, ServiceName, Status, Tags, Ttl,
+        MatchField, MatchOp, Namespace, Revision, Selector, ServiceName, Ttl,
     },
     registry::{ApplyResult, BatchRegister, Change, Command, Deregister, Entry, Register, Registry, State},
     watch::{ChangeKind, Delivery, Hub, HubLimits, RemovalReason, ResetReason, Start, Watch, WatchError},
@@ -332,22 +333,6 @@ pub(crate) fn key(namespace: &str, service: &str, id: &str) -> InstanceKey {
     )
 }
 
-pub(crate) fn spec(key: InstanceKey, zone: &str) -> InstanceSpec {
-    InstanceSpec {
-        key,
-        address: "10.0.0.1".into(),
-        ports: Box::default(),
-        weight: 100,
-        region: Default::default(),
-        zone: zone.into(),
-        version: Default::default(),
-        tags: Tags::default(),
-        metadata: Metadata::default(),
-        status: Status::Up,
-        incarnation: Incarnation(0),
-    }
-}
-
 /// Returns a command that registers a permanent instance in the default namespace.
 pub(crate) fn put(service: &str, id: &str, zone: &str) -> Command {
     register(spec(key("default", service, id), zone), LeaseMode::Permanent)
@@ -390,24 +375,6 @@ pub(crate) fn grant(number: u64, ttl_ms: u64) -> Command {
 
 pub(crate) fn ttl(ms: u64) -> Ttl {
     Ttl::from_ms(ms).unwrap()
-}
-
-pub(crate) fn select_all() -> Selector {
-    Selector {
-        namespace: None,
-        scope: Scope::All,
-        serving: false,
-        matches: Vec::new(),
-    }
-}
-
-pub(crate) fn select_services(names: &[&str]) -> Selector {
-    let names = names.iter().map(|name| ServiceName::parse(name).unwrap());
-    Selector {
-        namespace: Some(Namespace::default()),
-        scope: Scope::Services(names.collect()),
-        ..select_all()
-    }
 }
 
 pub(crate) fn in_zone(selector: Selector, zone: &str) -> Selector {

@@ -7,6 +7,7 @@
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
+use roster::wire::INTERNAL_DESCRIPTOR_SET;
 use roster::wire::{
     internal::{self, forward_request, forward_response, peer_client::PeerClient},
     v1::{ListMembersRequest, cluster_client::ClusterClient},
@@ -18,8 +19,6 @@ use super::{
     variants::{Variant, variants},
 };
 use crate::harness::processes::Cluster;
-
-const INTERNAL_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 
 /// The gRPC metadata of a peer call: the ids of the cluster, the sender and the receiver.
 #[derive(Clone)]

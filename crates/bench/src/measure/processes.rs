@@ -1,9 +1,12 @@
 //! Reads the CPU time and the memory of server processes from `/proc/PID/stat` and `/proc/PID/status`.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
-/// The unit of CPU times in `/proc` (`1 / USER_HZ`). It is 10 ms on all current Linux architectures.
-const CLOCK_TICK: Duration = Duration::from_millis(10);
+use procfs::{
+    FromRead as _,
+    process::{Stat, Status},
+    ticks_per_second,
+};
 
 /// The server processes on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,15 +64,13 @@ impl Processes {
             resident_bytes: Vec::new(),
         };
         for id in &self.0 {
-            let read = |file: &str| {
-                fs::read_to_string(format!("/proc/{id}/{file}")).map_err(|error| format!("process {id}: {error}"))
-            };
-            let stat = parse_cpu_time(&read("stat")?);
-            usage.cpu += stat.ok_or_else(|| format!("process {id}: /proc/{id}/stat has no CPU times"))?;
-            let status = parse_resident_bytes(&read("status")?);
-            usage
-                .resident_bytes
-                .push(status.ok_or_else(|| format!("process {id} has exited"))?);
+            let describe = |error| format!("process {id}: {error}");
+            let stat = Stat::from_file(format!("/proc/{id}/stat")).map_err(describe)?;
+            usage.cpu += Duration::from_millis((stat.utime + stat.stime) * 1_000 / ticks_per_second());
+            let status = Status::from_file(format!("/proc/{id}/status")).map_err(describe)?;
+            // A zombie has no resident memory.
+            let resident_kib = status.vmrss.ok_or_else(|| format!("process {id} has exited"))?;
+            usage.resident_bytes.push(resident_kib << 10);
         }
         Ok(usage)
     }
@@ -89,45 +90,9 @@ impl Processes {
     }
 }
 
-/// Parses the CPU time from `/proc/PID/stat`, where fields 14 and 15 are the user and system ticks. The process name in
-/// field 2 may contain spaces and parentheses, so fields are counted from the last closing parenthesis.
-fn parse_cpu_time(stat: &str) -> Option<Duration> {
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let mut ticks = fields.split_ascii_whitespace().skip(11);
-    let user: u32 = ticks.next()?.parse().ok()?;
-    let system: u32 = ticks.next()?.parse().ok()?;
-    Some(CLOCK_TICK * user + CLOCK_TICK * system)
-}
-
-/// Parses the `VmRSS` line of `/proc/PID/status`. Returns `None` for a zombie process, which has no such line.
-fn parse_resident_bytes(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kilobytes.checked_mul(1_024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cpu_time_parsing_handles_any_process_name() {
-        let rest = "S 1 2 3 4 5 4194304 100 200 300 400 250 150 7 8 20 0 9 0 100";
-        for name in ["roster", "a) b", "((", "1 2 3"] {
-            let stat = format!("4711 ({name}) {rest}");
-            assert_eq!(parse_cpu_time(&stat), Some(Duration::from_secs(4)), "{name}");
-        }
-        assert_eq!(parse_cpu_time("4711 (roster) S 1 2 3"), None);
-        assert_eq!(parse_cpu_time(""), None);
-    }
-
-    #[test]
-    fn zombie_has_no_resident_memory() {
-        let status = "Name:\troster\nVmPeak:\t  900 kB\nVmRSS:\t    1234 kB\nThreads:\t4\n";
-        assert_eq!(parse_resident_bytes(status), Some(1_234 * 1_024));
-        assert_eq!(parse_resident_bytes("Name:\troster\nState:\tZ (zombie)\n"), None);
-        assert_eq!(parse_resident_bytes("VmRSS:\tinvalid kB\n"), None);
-    }
 
     #[test]
     fn missing_process_error_includes_pid() {

@@ -203,8 +203,8 @@ impl Limits {
     pub(in crate::service) async fn admit_large_page(&self) -> fair_queue::Turn<'_> {
         let (_pending, _stage) = (self.admission.count_pending(LARGE_PAGE_COST), Stage::Admission.start());
         let turn = self.admission.large_page_queue.turn().await;
-        // A large page consumes several slots of the rate limit. Under overload, acquire them one at a time, so that queued
-        // calls can be admitted in between.
+        // A large page consumes several slots of the rate limit. Under overload, acquire them one at a time, so that
+        // queued calls can be admitted in between.
         let steps = if self.admission.is_overloaded() {
             LARGE_PAGE_COST
         } else {
@@ -220,8 +220,9 @@ impl Limits {
         turn
     }
 
-    /// Waits until memory is available to send a watch's changes. Unlike pages of results, changes don't count towards the
-    /// rate limit. A single write can wake thousands of watches, and that burst must not be mistaken for a flood of calls.
+    /// Waits until memory is available to send a watch's changes. Unlike pages of results, changes don't count towards
+    /// the rate limit. A single write can wake thousands of watches, and that burst must not be mistaken for a flood of
+    /// calls.
     pub(in crate::service) async fn wait_for_memory(&self) -> fair_queue::Turn<'_> {
         let turn = self.admission.memory_waiters.turn().await;
         while self.is_memory_exhausted() {

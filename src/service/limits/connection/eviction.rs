@@ -85,7 +85,13 @@ pub(in crate::service::limits) fn evict_largest(all: &Connections) {
     let victims = choose_victims(&connections, CHARGED_MAX_BYTES / 4 * 3);
     if let Some(first) = victims.first() {
         let (from, count, total) = (first.origin, victims.len(), all.charged_bytes());
-        tracing::warn!(%from, count, total, "closing connections with unread responses or incomplete requests");
+        tracing::warn!(
+            target: "roster::service::connection::eviction",
+            %from,
+            count,
+            total,
+            "closing connections with unread responses or incomplete requests"
+        );
     }
     victims.into_iter().for_each(Connection::evict);
 }

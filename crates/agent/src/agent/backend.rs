@@ -1,0 +1,160 @@
+//! The adapters' interface to the cluster. Reads are served from a local view, and writes return once they are visible
+//! in that view.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{TryStreamExt as _, stream};
+use roster_api::time::{duration_from_proto, duration_to_proto};
+use roster_client::{Client, new_incarnation};
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    error::{Error, Result},
+    snapshot::Snapshot,
+    view::View,
+};
+use crate::{
+    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Ttl},
+    mount::requests,
+    wire::{
+        Reason,
+        v1::{self, renew_result::Outcome},
+    },
+};
+
+/// The maximum number of attempts for a write that keeps conflicting with other writes.
+const ATTEMPTS_MAX: usize = 8;
+/// The number of concurrent writes for one request.
+pub(super) const WRITE_CONCURRENCY: usize = 32;
+
+pub(super) struct Backend {
+    pub(super) client: Client,
+    pub(super) view: View,
+}
+
+/// The result of renewing a lease.
+pub(super) enum RenewalResult {
+    Renewed { ttl: Duration, has_instances: bool },
+    NotFound,
+    Unconfirmed,
+}
+
+impl Backend {
+    /// Runs `attempt` on an up-to-date snapshot. Retries if the attempt fails because a record or a lease has changed
+    /// since the snapshot was taken.
+    pub(super) async fn retry_on_conflict<T, F>(&self, attempt: impl Fn(Arc<Snapshot>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        for _ in 1..ATTEMPTS_MAX {
+            match attempt(self.view.sync().await?).await {
+                Err(Error::Conflict) => {}
+                Err(error) if matches!(error.reason(), Some(Reason::RevisionMismatch | Reason::LeaseNotFound)) => {}
+                result => return result,
+            }
+        }
+        attempt(self.view.sync().await?).await
+    }
+
+    /// Writes a record that was parsed by a mount. Fails if the stored record has changed since `snapshot`.
+    pub(super) async fn put(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
+        let current = snapshot.instance(&spec.key).map(Arc::as_ref);
+        let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));
+        let result = put(new_incarnation()).await;
+        let result = match result.as_ref().err().and_then(Error::next_incarnation) {
+            Some(incarnation) if current.is_none() => put(incarnation).await,
+            _ => result,
+        };
+        result.map_err(fenced_to_conflict)
+    }
+
+    pub(super) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
+        let response = self.client.register(request).await?;
+        // Wait for the record's own revision. If the write changed nothing, the header's revision may be later.
+        let revision = response.instance.unwrap_or_default().mod_revision;
+        self.wait_until_visible(response.header.map(|header| v1::Header { revision, ..header }))
+            .await
+    }
+
+    /// Removes records. Each removal fails if its record has changed since it was read.
+    pub(super) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
+        stream::iter((0..records.len()).map(Ok))
+            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| {
+                self.deregister(requests::delete(&records[index]))
+            })
+            .await
+            .map_err(fenced_to_conflict)
+    }
+
+    pub(super) async fn deregister(&self, request: v1::DeregisterRequest) -> Result<()> {
+        self.wait_until_visible(self.client.deregister(request).await?.header)
+            .await
+    }
+
+    /// Grants a lease, or renews it if it exists.
+    pub(super) async fn grant(&self, lease_id: LeaseId, ttl: Ttl) -> Result<()> {
+        let request = v1::GrantLeaseRequest {
+            lease_id: lease_id.as_i64(),
+            ttl: Some(duration_to_proto(ttl.as_duration())),
+            request_id: String::new(),
+        };
+        Ok(self.client.grant_lease(request).await.map(drop)?)
+    }
+
+    pub(super) async fn revoke(&self, lease_id: LeaseId) -> Result<()> {
+        self.wait_until_visible(self.client.revoke_lease(lease_id.as_i64()).await?.header)
+            .await
+    }
+
+    pub(super) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> RenewalResult {
+        let response = self.client.with_timeout(timeout).renew(vec![lease_id.as_i64()]).await;
+        let response =
+            response.inspect_err(|error| tracing::debug!(target: "roster::agent::backend", %error, "renewal failed"));
+        let result = response.ok().and_then(|mut response| response.results.pop());
+        let result = result.unwrap_or_default();
+        match (result.outcome(), result.ttl.and_then(duration_from_proto)) {
+            (Outcome::Renewed, Some(ttl)) => RenewalResult::Renewed {
+                ttl,
+                has_instances: result.instances > 0,
+            },
+            (Outcome::NotFound, _) => RenewalResult::NotFound,
+            _ => RenewalResult::Unconfirmed,
+        }
+    }
+
+    async fn wait_until_visible(&self, header: Option<v1::Header>) -> Result<()> {
+        let header = header.unwrap_or_default();
+        self.view
+            .wait_for_revision(&header.cluster_id, header.revision)
+            .await
+            .map(drop)
+    }
+}
+
+/// Converts `FENCED` to a conflict, so that the write is retried. A write through a mount reuses the incarnation of the
+/// record that it read, so being fenced means that the record has changed.
+fn fenced_to_conflict(error: Error) -> Error {
+    match error.reason() {
+        Some(Reason::Fenced) => Error::Conflict,
+        _ => error,
+    }
+}
+
+/// Derives the id of a shared lease from a name. All agents must derive the same id, so the algorithm must never
+/// change.
+pub(super) fn lease_id_for(name: &[u8]) -> LeaseId {
+    let digest = Sha256::digest(name);
+    let bits = u64::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes"));
+    LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 | bits >> 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_lease_ids_never_change() {
+        // The SHA-256 of "abc" starts with ba7816bf8f01cfea.
+        assert_eq!(lease_id_for(b"abc"), LeaseId(0x6e9e_05af_e3c0_73fa));
+    }
+}

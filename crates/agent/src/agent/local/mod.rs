@@ -1,0 +1,379 @@
+//! The services that the agent keeps registered. They are either registered by Consul clients or defined in the agent's
+//! configuration file.
+
+mod capacity;
+mod check;
+mod host;
+mod reconcile;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher as _, RandomState},
+    io,
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use roster_client::new_incarnation;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::{Mutex as AsyncMutex, MutexGuard},
+    time::timeout,
+};
+
+use self::{
+    capacity::{Capacity, Reservation},
+    host::start_checks,
+    store::{FILE, Store},
+};
+pub(super) use self::{
+    check::{Check, CheckKind, CheckSpec, CheckStatus},
+    host::{Host, LocalService, Registration, ServiceDefinition},
+};
+use super::{
+    Config,
+    backend::Backend,
+    error::{Error, Result, StartError},
+};
+use crate::{
+    model::{Instance, InstanceKey, Namespace},
+    throttle::Throttle,
+    wire::{Reason, instance::key_to_proto, text::truncate, v1},
+};
+
+/// The maximum time that a registration waits for its first probe results. Waiting lets a healthy service be listed as
+/// soon as it is registered.
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_STRIPES: usize = 64;
+
+/// Determines whether registering a service again keeps the checks that the new registration doesn't list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExistingChecks {
+    Keep,
+    Replace,
+}
+
+/// The contents of the store.
+#[derive(Default, Serialize, Deserialize)]
+struct SavedState<Hosts> {
+    /// The agent's name. The agent's own host is stored in `hosts` under this name.
+    name: String,
+    hosts: Hosts,
+}
+
+pub(super) struct LocalState {
+    backend: Arc<Backend>,
+    name: String,
+    namespace: Namespace,
+    hosts: Mutex<BTreeMap<String, Host>>,
+    capacity: Capacity,
+    store: Option<Store>,
+    /// Striped locks, indexed by a hash of the host and the service id. A service's lock serializes both local changes
+    /// to the service and writes to its record in the registry.
+    locks: [AsyncMutex<()>; LOCK_STRIPES],
+    hasher: RandomState,
+}
+
+impl LocalState {
+    /// Loads the saved services. Services that came from the configuration file are replaced with the services that the
+    /// file defines now.
+    pub(super) async fn open(config: &Config, backend: Arc<Backend>) -> Result<Self, StartError> {
+        let to_error = |error| {
+            let path = config.data_dir.clone().unwrap_or_default();
+            StartError::DataDir { path, error }
+        };
+        let opened = config.data_dir.as_deref().map(Store::open).transpose();
+        let (store, saved) = opened.map_err(to_error)?.unzip();
+        let SavedState::<BTreeMap<String, Host>> { name, mut hosts } = saved.unwrap_or_default();
+        // The agent's name is part of each instance id. After a rename, existing drains and fencing would no longer
+        // apply to its instances.
+        if name != config.name && hosts.remove(&name).is_some_and(|own| !own.is_empty()) {
+            let reason = format!(
+                "it contains registrations from an agent named {name:?}: start with --name {name}, or remove {FILE} \
+                 and register the services again"
+            );
+            return Err(to_error(io::Error::other(reason)));
+        }
+        let mut configured = BTreeMap::new();
+        for Registration { definition, checks } in &config.services {
+            let invalid = |reason| StartError::InvalidService(format!("invalid service {:?}: {reason}", definition.id));
+            definition.validate(&config.namespace, &config.name).map_err(invalid)?;
+            let old = hosts
+                .get(&config.name)
+                .and_then(|host| host.services.get(&definition.id));
+            let incarnation = old.map_or_else(new_incarnation, |old| old.incarnation);
+            let mut service =
+                LocalService::new(definition.clone(), start_checks(checks.clone(), old), old, incarnation);
+            service.is_configured = true;
+            if configured.insert(definition.id.clone(), service).is_some() {
+                return Err(invalid("it is listed twice: give each one an `id`".into()));
+            }
+        }
+        for host in hosts.values_mut() {
+            host.services.retain(|_, service| !service.is_configured);
+        }
+        hosts
+            .entry(config.name.clone())
+            .or_default()
+            .services
+            .extend(configured);
+        let services = Self {
+            backend,
+            name: config.name.clone(),
+            namespace: config.namespace.clone(),
+            hosts: Mutex::new(hosts),
+            capacity: Capacity::default(),
+            store,
+            locks: std::array::from_fn(|_| AsyncMutex::default()),
+            hasher: RandomState::new(),
+        };
+        // Ignore a failure, which `save` has already logged. Reads and renewals don't use the disk, so the agent can
+        // still run.
+        let _ = services.save().await;
+        Ok(services)
+    }
+
+    /// Reads or changes the registrations of a host.
+    pub(super) fn with_host<T>(&self, name: &str, use_host: impl FnOnce(&mut Host) -> T) -> T {
+        let mut hosts = self.hosts.lock();
+        let host = hosts.entry(name.into()).or_default();
+        let result = use_host(host);
+        if host.is_empty() {
+            hosts.remove(name);
+        }
+        result
+    }
+
+    /// Registers a service, replacing any service with the same id. If the write fails, restores the previous service.
+    pub(super) async fn register(
+        &self,
+        host: &str,
+        registration: Registration,
+        existing: ExistingChecks,
+    ) -> Result<()> {
+        let Registration { definition, checks } = registration;
+        let key = definition.validate(&self.namespace, host).map_err(Error::Invalid)?;
+        let id = definition.id.clone();
+        let old = self.with_host(host, |host| host.services.get(&id).cloned());
+        let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;
+        let new_checks = start_checks(checks, old.as_ref());
+        // A check without a result keeps its initial status.
+        let _ = timeout(
+            FIRST_PROBE_TIMEOUT,
+            join_all(new_checks.values().map(Check::wait_for_result)),
+        )
+        .await;
+
+        let _guard = self.lock(host, &id).await?;
+        let snapshot = self.backend.view.sync().await?;
+        let (registered, old) = self.with_host(host, |host| {
+            if let Some(check_id) = new_checks.keys().find(|check_id| host.is_check_id_taken(check_id, &id)) {
+                let check_id = truncate(check_id);
+                return Err(Error::Invalid(format!(
+                    "CheckID: {check_id:?} is already in use: choose another, or deregister that check or its service"
+                )));
+            }
+            let old = host.services.get(&id);
+            let kept = old
+                .filter(|_| existing == ExistingChecks::Keep)
+                .map(|old| old.checks.clone());
+            let checks = kept.into_iter().flatten().chain(new_checks).collect();
+            let record = snapshot.instance(&key).map(Arc::as_ref);
+            let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
+            service.cluster_id.get_or_insert_with(|| snapshot.cluster_id.clone());
+            if record.is_none() {
+                // The record doesn't exist yet, so the first write builds it from the definition anyway. Clear the
+                // pending rewrite now, because clearing it after that write would require saving the state to disk
+                // again.
+                service.pending_rewrites = 0;
+            }
+            Ok((service.checks.clone(), host.services.insert(id.clone(), service)))
+        })?;
+        drop(reservation);
+        if let Err(error) = self.save_and_reconcile(host, &id).await {
+            self.with_host(host, |host| host.undo_registration(&id, old, &registered));
+            self.save().await?;
+            return Err(error);
+        }
+        match old.and_then(|old| Some((old.definition.key(&self.namespace, host)?, old.incarnation))) {
+            // The id was reused under another service name, so remove the record with the old name.
+            Some((old_key, incarnation)) if old_key != key => self.remove_record(&old_key, incarnation).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn save_and_reconcile(&self, host: &str, id: &str) -> Result<()> {
+        self.save().await?;
+        let result = self.reconcile_locked(host, id).await;
+        let Some(incarnation) = result.as_ref().err().and_then(Error::next_incarnation) else {
+            return result;
+        };
+        // Another agent may choose the same incarnation, so rewrite the record even if its incarnation already matches.
+        self.edit(host, id, |service| {
+            service.incarnation = incarnation;
+            service.request_rewrite();
+        })?;
+        self.save().await?;
+        self.reconcile_locked(host, id).await
+    }
+
+    /// Deregisters a service. Fails if the cluster is unavailable, but the agent still stops renewing the service's
+    /// lease, so the record expires.
+    pub(super) async fn deregister(&self, host: &str, id: &str) -> Result<()> {
+        let _guard = self.lock(host, id).await?;
+        self.deregister_locked(host, id).await
+    }
+
+    /// Turns maintenance mode on or off for one service, or for all services on the host if `id` is `None`.
+    pub(super) async fn set_maintenance(&self, host: &str, id: Option<&str>, reason: Option<String>) -> Result<()> {
+        let affected = self.with_host(host, |host| host.set_maintenance(id, reason));
+        let affected = affected.ok_or_else(|| unknown_id_error("service", id.unwrap_or_default()))?;
+        self.save().await?;
+        self.reconcile_all(host, affected).await
+    }
+
+    /// Adds a check to a service, or to all services of the host. Replaces any existing check with the same id.
+    pub(super) async fn add_check(&self, host: &str, service_id: Option<&str>, spec: CheckSpec) -> Result<()> {
+        let reservation = self.reserve(0, 1)?;
+        let (id, check) = (spec.id.clone(), Check::from(spec));
+        let _ = timeout(FIRST_PROBE_TIMEOUT, check.wait_for_result()).await;
+        let affected = self.with_host(host, |host| {
+            if let Some(service_id) = service_id.filter(|service_id| !host.services.contains_key(*service_id)) {
+                return Err(unknown_id_error("service", service_id));
+            }
+            host.remove_check(&id);
+            let service = service_id.and_then(|service_id| host.services.get_mut(service_id));
+            service
+                .map_or(&mut host.checks, |service| &mut service.checks)
+                .insert(id.clone(), check);
+            Ok(host.find_check(&id).map(|(_, affected)| affected).unwrap_or_default())
+        })?;
+        drop(reservation);
+        self.save().await?;
+        self.reconcile_all(host, affected).await
+    }
+
+    pub(super) async fn remove_check(&self, host: &str, id: &str) -> Result<()> {
+        let affected = self.with_host(host, |host| host.remove_check(id));
+        let affected = affected.ok_or_else(|| unknown_id_error("check", id))?;
+        self.save().await?;
+        self.reconcile_all(host, affected).await
+    }
+
+    /// Sets the status of a TTL check.
+    pub(super) async fn update_check(&self, host: &str, id: &str, status: CheckStatus, output: String) -> Result<()> {
+        let found = self.with_host(host, |host| host.find_check(id));
+        let (check, affected) = found.ok_or_else(|| unknown_id_error("check", id))?;
+        if !matches!(check.spec.kind, CheckKind::Ttl(_)) {
+            return Err(Error::Invalid(format!("check {id:?} is not a TTL check")));
+        }
+        if check.update(status, output) {
+            self.save().await?;
+        }
+        self.reconcile_all(host, affected).await
+    }
+
+    async fn deregister_locked(&self, host: &str, id: &str) -> Result<()> {
+        let service = self.with_host(host, |host| host.services.remove(id));
+        let service = service.ok_or_else(|| unknown_id_error("service", id))?;
+        let saved = self.save().await;
+        if let Some(key) = service.definition.key(&self.namespace, host) {
+            self.remove_record(&key, service.incarnation).await?;
+        }
+        Ok(saved?)
+    }
+
+    async fn remove_record(&self, key: &InstanceKey, incarnation: i64) -> Result<()> {
+        let request = v1::DeregisterRequest {
+            key: Some(key_to_proto(key)),
+            incarnation,
+            ..Default::default()
+        };
+        match self.backend.deregister(request).await {
+            // The record belongs to a later registration.
+            Err(error) if error.reason() == Some(Reason::Fenced) => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn forget(&self, host: &str, id: &str) -> Result<()> {
+        tracing::info!(
+            target: "roster::agent::local",
+            host,
+            id,
+            "no longer managing a service: it was deregistered, or replaced through another agent"
+        );
+        self.with_host(host, |host| host.services.remove(id));
+        Ok(self.save().await?)
+    }
+
+    fn edit(&self, host: &str, id: &str, change: impl FnOnce(&mut LocalService)) -> Result<()> {
+        let edited = self.with_host(host, |host| host.services.get_mut(id).map(change));
+        edited.ok_or_else(|| unknown_id_error("service", id))
+    }
+
+    async fn lock(&self, host: &str, id: &str) -> Result<MutexGuard<'_, ()>> {
+        let [hash, ..] = self.hasher.hash_one((host, id)).to_le_bytes();
+        let guard = timeout(LOCK_TIMEOUT, self.locks[usize::from(hash) % LOCK_STRIPES].lock()).await;
+        guard.map_err(|_| Error::Busy)
+    }
+
+    fn reserve(&self, services: usize, checks: usize) -> Result<Reservation<'_>> {
+        self.capacity.reserve(self.hosts.lock().values(), services, checks)
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let Some(store) = &self.store else { return Ok(()) };
+        let encode = || {
+            serde_json::to_vec(&SavedState {
+                name: self.name.clone(),
+                hosts: &*self.hosts.lock(),
+            })
+        };
+        static ERRORS: Throttle = Throttle::new(Duration::from_secs(30));
+        let result = store.save(encode).await;
+        if let Some(error) = result.as_ref().err().filter(|_| ERRORS.allow()) {
+            tracing::error!(
+                target: "roster::agent::local",
+                %error,
+                "cannot save the registrations: new ones fail until --data-dir is writable"
+            );
+        }
+        result
+    }
+}
+
+/// Returns the host name for a remote caller. The name must not contain a colon, because instance ids of the form
+/// `ID:HOST` are split at the last colon.
+pub(super) fn remote_host(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => address.to_string(),
+        IpAddr::V6(address) => format!("{:x}.ip6", address.to_bits()),
+    }
+}
+
+/// Returns the incarnation for a registration. Reuses the current incarnation if the agent already owns the record.
+/// Otherwise, chooses a higher incarnation than the record's, to fence the previous owner.
+fn choose_incarnation(old: Option<&LocalService>, record: Option<&Instance>) -> i64 {
+    match (old, record) {
+        (Some(old), Some(record)) if old.lease_if_owner(record).is_some() => old.incarnation,
+        (_, Some(record)) => new_incarnation().max(record.spec.incarnation.as_i64().saturating_add(1)),
+        (_, None) => new_incarnation(),
+    }
+}
+
+/// Returns the error for an unknown id. The message has the same prefix as Consul's error, because clients match on
+/// that prefix.
+pub(super) fn unknown_id_error(kind: &str, id: &str) -> Error {
+    Error::NotFound(format!(
+        "Unknown {kind} ID {:?}: it is not registered with this agent",
+        truncate(id)
+    ))
+}

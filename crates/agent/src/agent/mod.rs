@@ -1,0 +1,190 @@
+//! The agent: an ordinary cluster client that serves the Consul, DNS, Redis and ZooKeeper protocols (ADR 23).
+//!
+//! ```text
+//! consul ──► local ─────┐              registrations that the agent keeps alive and checks
+//! consul, dns ──────────┼──► backend   a watched view of the registry; writes wait for the view to catch up
+//! redis, zookeeper ─────┘              through mounts
+//! ```
+//!
+//! Adapters only translate between protocols. They store no instances, and don't depend on each other or on server
+//! code. The parsers are public for the fuzz targets.
+//!
+//! Each adapter runs on dedicated threads, because its load depends on its clients and on the size of the registry.
+//! Lease renewals for local services use a dedicated thread and dedicated connections. The view, the probes and the
+//! writes for local services run on the caller's runtime.
+
+mod backend;
+mod config;
+mod connection;
+pub mod consul;
+mod context;
+pub mod dns;
+mod error;
+mod local;
+mod memory;
+mod path_index;
+pub mod redis;
+mod snapshot;
+mod threads;
+mod view;
+pub mod zookeeper;
+
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc};
+
+use futures_util::FutureExt as _;
+use roster_client::Client;
+use tokio::{
+    net::{TcpListener, UdpSocket},
+    runtime::Handle,
+};
+
+use self::{backend::Backend, context::Context, local::LocalState, threads::BackgroundRuntime, view::View};
+pub use self::{
+    config::{Config, Protocol, Settings},
+    error::StartError,
+    snapshot::Snapshot,
+};
+use crate::listen::listen;
+
+const THREADS_PER_ADAPTER: usize = 2;
+
+/// The sockets of an adapter, and the threads that serve them.
+struct Listener {
+    protocol: Protocol,
+    address: SocketAddr,
+    tcp: TcpListener,
+    udp: Option<UdpSocket>,
+    threads: BackgroundRuntime,
+}
+
+impl Listener {
+    fn bind(protocol: Protocol, address: SocketAddr, threads: BackgroundRuntime) -> io::Result<Self> {
+        // A socket belongs to the runtime in which it is created.
+        let runtime = threads.handle().clone();
+        let _entered = runtime.enter();
+        let tcp = listen(address)?;
+        let address = tcp.local_addr()?;
+        let bind_udp = || {
+            let socket = std::net::UdpSocket::bind(address)?;
+            socket.set_nonblocking(true)?;
+            UdpSocket::from_std(socket)
+        };
+        let udp = (protocol == Protocol::Dns).then(bind_udp).transpose()?;
+        Ok(Self {
+            protocol,
+            address,
+            tcp,
+            udp,
+            threads,
+        })
+    }
+
+    /// Serves up to `limit` connections until the returned threads are dropped.
+    fn spawn(self, context: Arc<Context>, limit: usize) -> BackgroundRuntime {
+        let Self {
+            protocol,
+            address,
+            tcp,
+            udp,
+            threads,
+        } = self;
+        tracing::info!(target: "roster::agent", protocol = protocol.name(), %address, connections = limit, "listening");
+        if let Some(socket) = udp {
+            threads.handle().spawn(dns::serve_udp(socket, Arc::clone(&context)));
+        }
+        let handle = move |connection| match protocol {
+            Protocol::Consul => consul::serve(connection, Arc::clone(&context)).boxed(),
+            Protocol::Dns => dns::serve_tcp(connection, Arc::clone(&context)).boxed(),
+            Protocol::Redis => redis::serve(connection, Arc::clone(&context)).boxed(),
+            Protocol::Zookeeper => zookeeper::serve(connection, Arc::clone(&context)).boxed(),
+        };
+        threads
+            .handle()
+            .spawn(connection::serve(protocol.name(), limit, tcp, handle));
+        threads
+    }
+}
+
+/// An agent whose ports are bound.
+pub struct Agent {
+    context: Arc<Context>,
+    listeners: Vec<Listener>,
+    renewal_thread: BackgroundRuntime,
+}
+
+impl Agent {
+    /// Binds the ports, and loads the registrations of the previous run.
+    pub async fn start(config: Config, client: Client) -> Result<Self, StartError> {
+        let mut listeners = Vec::new();
+        for &(protocol, address) in &config.listeners {
+            let threads =
+                BackgroundRuntime::start(protocol.name(), THREADS_PER_ADAPTER).map_err(StartError::Threads)?;
+            let listener = Listener::bind(protocol, address, threads);
+            listeners.push(listener.map_err(|error| StartError::Listen {
+                protocol,
+                address,
+                error,
+            })?);
+        }
+        let renewal_thread = BackgroundRuntime::start("renewals", 1).map_err(StartError::Threads)?;
+        let client = client.with_runtime(Handle::current());
+        let view = View::new(client.clone(), config.mounts.clone());
+        let backend = Arc::new(Backend { client, view });
+        let local = LocalState::open(&config, Arc::clone(&backend)).await?;
+        let context = Arc::new(Context {
+            config,
+            backend,
+            local,
+            sessions: Default::default(),
+            main_runtime: Handle::current(),
+        });
+        Ok(Self {
+            context,
+            listeners,
+            renewal_thread,
+        })
+    }
+
+    pub fn addresses(&self) -> Vec<(Protocol, SocketAddr)> {
+        let listeners = self.listeners.iter();
+        listeners
+            .map(|listener| (listener.protocol, listener.address))
+            .collect()
+    }
+
+    /// Returns a future that completes once the running agent has loaded the registry.
+    pub fn ready(&self) -> impl Future<Output = ()> + use<> {
+        let backend = Arc::clone(&self.context.backend);
+        async move { drop(backend.view.wait_until_loaded().await) }
+    }
+
+    /// Serves clients until the future is dropped. The agent's instances then remain registered until their leases
+    /// expire, so that they don't disappear while the agent restarts.
+    pub async fn run(self) -> Infallible {
+        let Self {
+            context,
+            listeners,
+            renewal_thread,
+        } = self;
+        let limit = connection::limit(listeners.len());
+        let spawn = |listener: Listener| listener.spawn(Arc::clone(&context), limit);
+        let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
+        renewal_thread.handle().spawn(renew_leases(Arc::clone(&context)));
+        tokio::select! {
+            never = context.local.run() => never,
+            never = context.backend.view.run() => never,
+            never = log_readiness(&context) => never,
+        }
+    }
+}
+
+async fn renew_leases(context: Arc<Context>) -> Infallible {
+    let client = context.backend.client.with_runtime(Handle::current());
+    context.local.renew_leases(&client).await
+}
+
+async fn log_readiness(context: &Context) -> Infallible {
+    let revision = context.backend.view.wait_until_loaded().await.revision;
+    tracing::info!(target: "roster::agent", name = context.config.name, %revision, "ready");
+    std::future::pending().await
+}

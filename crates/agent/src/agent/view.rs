@@ -1,0 +1,270 @@
+//! The agent's copy of the registry, from which all adapters serve reads.
+//!
+//! A single watch keeps the copy current. The copy never reverts to an older revision: on startup, the agent performs a
+//! linearizable read and serves nothing until the copy has reached that read's revision, and an interrupted watch
+//! resumes where it stopped. If the cluster loses its quorum, the last known state remains readable.
+
+use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
+
+use roster_api::time::duration_to_proto;
+use roster_client::{Client, WatchEvent, Watcher};
+use tokio::{
+    sync::{broadcast, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    error::{Error, Result},
+    snapshot::{Change, Snapshot},
+};
+use crate::{mount::Mounts, throttle::Throttle, wire::v1};
+
+/// The interval between progress messages on the watch. If a revision changes no instance (for example, a lease grant),
+/// the view only learns of it from a progress message. Writes wait for the view to catch up, so the interval is as
+/// short as the API allows.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between the round trips that measure the age of the view.
+const AGE_INTERVAL: Duration = Duration::from_millis(500);
+/// The watch fails over to another node if the current node has sent nothing for this long.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The watch also fails over if the node's state is older than this. With slow disks and links, a healthy node's age
+/// can reach 4 s.
+const NODE_MAX_AGE: Duration = Duration::from_secs(5);
+/// The maximum time that a write waits for the view to catch up. This is long enough for the watch to fail over once.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
+/// If its view is older than this, the agent warns, and reports that it isn't ready.
+const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The number of snapshots that are buffered for cursors. A cursor that lags by more than this number skips to the
+/// newest snapshot.
+const CURSOR_BACKLOG: usize = 256;
+
+/// The current snapshot, and the task that updates it.
+pub(super) struct View {
+    client: Client,
+    mounts: Mounts,
+    /// `None` until the agent has loaded the registry.
+    current: watch::Sender<Option<Arc<Snapshot>>>,
+    changes: broadcast::Sender<Arc<Snapshot>>,
+    warnings: Throttle,
+}
+
+impl View {
+    pub(super) fn new(client: Client, mounts: Mounts) -> Self {
+        Self {
+            client,
+            mounts,
+            current: watch::Sender::new(None),
+            changes: broadcast::Sender::new(CURSOR_BACKLOG),
+            warnings: Throttle::new(WARNING_INTERVAL),
+        }
+    }
+
+    /// Returns the last known state.
+    pub(super) fn snapshot(&self) -> Result<Arc<Snapshot>> {
+        self.current.borrow().clone().ok_or(Error::NotLoaded)
+    }
+
+    /// Fails unless the view is loaded and recent.
+    pub(super) fn ensure_recent(&self) -> Result<()> {
+        let is_recent = self.snapshot()?.age().is_some_and(|age| age <= VIEW_MAX_AGE);
+        if is_recent { Ok(()) } else { Err(Error::Outdated) }
+    }
+
+    /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.
+    pub(super) async fn sync(&self) -> Result<Arc<Snapshot>> {
+        let header = self.read_header().await?;
+        self.wait_for_revision(&header.cluster_id, header.revision).await
+    }
+
+    /// Waits until the view includes a revision.
+    pub(super) async fn wait_for_revision(&self, cluster_id: &str, revision: i64) -> Result<Arc<Snapshot>> {
+        let has_reached = |view: &Snapshot| view.cluster_id == cluster_id && view.revision.as_i64() >= revision;
+        let result = timeout(CATCH_UP_TIMEOUT, self.wait_for(has_reached)).await;
+        result.map_err(|_| Error::Behind)
+    }
+
+    pub(super) async fn wait_until_loaded(&self) -> Arc<Snapshot> {
+        self.wait_for(|_| true).await
+    }
+
+    async fn wait_for(&self, condition: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
+        let mut current = self.current.subscribe();
+        let result = current.wait_for(|view| view.as_deref().is_some_and(&condition)).await;
+        (result.ok().and_then(|view| view.clone())).expect("`self` holds the sender, and the condition excludes `None`")
+    }
+
+    /// Returns a cursor at the last known state.
+    pub(super) fn cursor(&self) -> Result<Cursor> {
+        // Subscribe first, so that no later snapshot is missed.
+        let changes = self.changes.subscribe();
+        let snapshot = self.snapshot()?;
+        Ok(Cursor { snapshot, changes })
+    }
+
+    /// Keeps the view current.
+    pub(super) async fn run(&self) -> Infallible {
+        loop {
+            let Err(error) = self.follow().await;
+            self.warn_if_outdated(&error);
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn follow(&self) -> Result<Infallible, roster_client::Error> {
+        let request = v1::WatchRequest {
+            selector: Some(v1::Selector {
+                all_namespaces: true,
+                scope: Some(v1::selector::Scope::AllServices(true)),
+                ..Default::default()
+            }),
+            start: None,
+            progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
+            max_age: Some(duration_to_proto(NODE_MAX_AGE)),
+        };
+        let watcher = Watcher::new(self.client.clone(), request).with_age_interval(AGE_INTERVAL);
+        let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
+        let mut next = self
+            .snapshot()
+            .as_deref()
+            .cloned()
+            .unwrap_or_else(|_| Snapshot::new(self.mounts.clone()));
+        let mut changes = Vec::new();
+        loop {
+            let event = watcher.next_with(|index, received| {
+                if index == 0 {
+                    changes.clear();
+                }
+                changes.extend(take(received).into_iter().filter_map(Change::from_proto));
+            });
+            match event.await? {
+                WatchEvent::Step(step) => next.apply_step(&step, take(&mut changes)),
+                WatchEvent::Progress(message) => next.record_progress(&message),
+                WatchEvent::Interrupted(error) => self.warn_if_outdated(&error),
+                WatchEvent::Resumed(node) => tracing::info!(target: "roster::agent::view", %node, "watch resumed"),
+            }
+            // The age is only known once the watch has caught up with a linearizable read from the same cluster.
+            let now = Instant::now();
+            if let Some(age) = watcher.age() {
+                next.current_at = now.checked_sub(age);
+                if let Some(old) = self.snapshot().ok().filter(|old| old.cluster_id != next.cluster_id) {
+                    next.rolled_back_leases = next.changed_leases(&old);
+                }
+                self.publish(Arc::new(next.clone()));
+            }
+        }
+    }
+
+    fn publish(&self, snapshot: Arc<Snapshot>) {
+        self.current.send_modify(|current| {
+            if let Some(current) = current
+                .as_ref()
+                .filter(|current| current.cluster_id != snapshot.cluster_id)
+            {
+                tracing::warn!(
+                    target: "roster::agent::view",
+                    old = current.cluster_id,
+                    new = snapshot.cluster_id,
+                    "the cluster has been replaced"
+                );
+            }
+            if current
+                .as_ref()
+                .is_none_or(|current| current.sequence != snapshot.sequence)
+            {
+                // Sending fails only if no `Cursor` is subscribed to the channel.
+                let _ = self.changes.send(Arc::clone(&snapshot));
+            }
+            *current = Some(snapshot);
+        });
+    }
+
+    /// Makes a minimal linearizable read to learn the cluster id and the current revision.
+    async fn read_header(&self) -> Result<v1::Header, roster_client::Error> {
+        let request = v1::ListNamespacesRequest {
+            page_size: 1,
+            ..Default::default()
+        };
+        Ok(self.client.list_namespaces(request).await?.header.unwrap_or_default())
+    }
+
+    fn warn_if_outdated(&self, error: &roster_client::Error) {
+        let age = self.snapshot().ok().and_then(|snapshot| snapshot.age());
+        if age.is_none_or(|age| age > VIEW_MAX_AGE) && self.warnings.allow() {
+            let age_s = age.map(|age| age.as_secs());
+            tracing::warn!(
+                target: "roster::agent::view",
+                age_s,
+                %error,
+                "cannot watch the cluster, so local data is stale"
+            );
+        }
+    }
+}
+
+/// Yields the view's snapshots in order. Skips snapshots if the reader falls behind.
+pub(super) struct Cursor {
+    pub(super) snapshot: Arc<Snapshot>,
+    changes: broadcast::Receiver<Arc<Snapshot>>,
+}
+
+impl Cursor {
+    /// Waits for a change, moves to the new snapshot and returns the previous one. Cancel-safe.
+    pub(super) async fn advance(&mut self) -> Arc<Snapshot> {
+        loop {
+            match self.changes.recv().await {
+                Ok(next) if next.sequence > self.snapshot.sequence => {
+                    return std::mem::replace(&mut self.snapshot, next);
+                }
+                Ok(_) => {}
+                Err(broadcast::error::RecvError::Lagged(_)) => self.skip_backlog(),
+                Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
+            }
+        }
+    }
+
+    /// Like [`Cursor::advance`], but returns `None` if the cursor has seen all changes.
+    pub(super) fn try_advance(&mut self) -> Option<Arc<Snapshot>> {
+        loop {
+            match self.changes.try_recv() {
+                Ok(next) if next.sequence > self.snapshot.sequence => {
+                    return Some(std::mem::replace(&mut self.snapshot, next));
+                }
+                Ok(_) => {}
+                Err(broadcast::error::TryRecvError::Lagged(_)) => self.skip_backlog(),
+                Err(_) => return None,
+            }
+        }
+    }
+
+    /// Discards all buffered snapshots except the newest. If the cursor resumed at the oldest snapshot, it would
+    /// immediately lag and skip again. Skipping is expensive, because the reader must then compute its own diff: only
+    /// diffs between consecutive snapshots are shared among readers.
+    fn skip_backlog(&mut self) {
+        while self.changes.len() > 1 {
+            drop(self.changes.try_recv());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lagging_cursor_skips_to_the_newest_snapshot() {
+        let (sender, changes) = broadcast::channel(4);
+        let mut cursor = Cursor {
+            snapshot: Arc::default(),
+            changes,
+        };
+        let mut snapshot = Snapshot::default();
+        for _ in 0..10 {
+            snapshot.sequence += 1;
+            sender.send(Arc::new(snapshot.clone())).unwrap();
+        }
+        assert_eq!(cursor.try_advance().unwrap().sequence, 0);
+        assert_eq!(cursor.snapshot.sequence, 10);
+    }
+}

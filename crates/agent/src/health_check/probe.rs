@@ -1,0 +1,464 @@
+//! The probes of a health check: TCP, HTTP, gRPC and commands.
+
+use std::{fmt::Display, io, process::Stdio, str::FromStr, time::Duration};
+
+use http::{Request, Response, Uri, header};
+use http_body_util::BodyExt as _;
+use hyper_util::rt::TokioIo;
+use roster_api::v1;
+use roster_client::host_port;
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, kill_process_group},
+};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
+    net::TcpStream,
+    process::{Child, Command},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status, body::Body, transport::Endpoint};
+use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
+use tower::ServiceExt as _;
+
+use super::resolver;
+
+const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
+pub(super) const NO_FILE_DESCRIPTORS: &str = "out of file descriptors";
+/// The maximum number of response bytes that a probe buffers. An agent runs thousands of probes against untrusted
+/// targets.
+const RESPONSE_MAX_BYTES: u16 = 16 << 10;
+/// The maximum number of bytes that a probe reads. A target could otherwise occupy a thread with endless 1xx responses
+/// or HTTP/2 pings.
+const INPUT_MAX_BYTES: u64 = 64 << 10;
+const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
+
+/// A probe as the user wrote it. An omitted host or port may be filled in from the instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeSpec {
+    Tcp,
+    /// A GET request. An empty host means the instance's address.
+    Http {
+        host: String,
+        port: u16,
+        path: String,
+    },
+    Grpc {
+        service: String,
+    },
+    Exec {
+        command: String,
+    },
+}
+
+impl FromStr for ProbeSpec {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = || format!("invalid check {text:?}: expected {SYNTAX}");
+        match text.split_once(':').unwrap_or((text, "")) {
+            ("tcp", "") => Ok(Self::Tcp),
+            ("grpc", service) => Ok(Self::Grpc {
+                service: service.into(),
+            }),
+            ("exec", command) if !command.trim().is_empty() => Ok(Self::Exec {
+                command: command.into(),
+            }),
+            ("http", rest) if rest.starts_with("//") => parse_url(text).ok_or_else(invalid),
+            ("https", _) => Err("HTTPS checks are not supported: use 'exec:curl -fs https://…'".into()),
+            _ => Err(invalid()),
+        }
+    }
+}
+
+fn parse_url(text: &str) -> Option<ProbeSpec> {
+    let uri: Uri = text.parse().ok()?;
+    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
+    let has_port = authority.as_str() != authority.host();
+    Some(ProbeSpec::Http {
+        host: authority.host().trim_matches(['[', ']']).into(),
+        port: if has_port {
+            authority.port_u16().filter(|&port| port > 0)?
+        } else {
+            80
+        },
+        path: uri
+            .query()
+            .map_or_else(|| uri.path().into(), |query| format!("{}?{query}", uri.path())),
+    })
+}
+
+impl ProbeSpec {
+    /// Fills in the host and the port from the instance. Returns `None` if the probe needs a TCP port and the instance
+    /// has none.
+    pub fn resolve(&self, address: &str, ports: &[v1::Port]) -> Option<Probe> {
+        let tcp_ports = || ports.iter().filter(|port| !port.protocol.eq_ignore_ascii_case("udp"));
+        let to_address = |port: &v1::Port| {
+            host_port(
+                if port.address.is_empty() {
+                    address
+                } else {
+                    &port.address
+                },
+                port.number,
+            )
+        };
+        Some(match self.clone() {
+            Self::Tcp => Probe::Tcp {
+                address: to_address(tcp_ports().next()?),
+            },
+            Self::Http { host, port, path } => {
+                let address = host_port(if host.is_empty() { address } else { &host }, port.into());
+                Probe::Http { address, path }
+            }
+            Self::Grpc { service } => {
+                let port = tcp_ports().find(|port| port.name == "grpc").or(tcp_ports().next())?;
+                Probe::Grpc {
+                    address: to_address(port),
+                    service,
+                }
+            }
+            Self::Exec { command } => Probe::Exec { command },
+        })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Probe {
+    /// Succeeds if the address accepts a connection.
+    Tcp { address: String },
+    /// Succeeds if a GET request returns a 2xx status.
+    Http { address: String, path: String },
+    /// Succeeds if the standard gRPC health service reports SERVING.
+    Grpc { address: String, service: String },
+    /// Succeeds if the shell command exits with 0.
+    Exec { command: String },
+}
+
+impl Probe {
+    /// Runs the probe once, on a new connection. On failure, returns a short reason that never includes output from the
+    /// instance.
+    pub(super) async fn run(&self, timeout: Duration) -> Result<(), String> {
+        let probe = async {
+            match self {
+                Self::Tcp { address } => connect(address).await.map(drop),
+                Self::Http { address, path } => http_get(address, path).await,
+                Self::Grpc { address, service } => grpc_check(address, service).await,
+                Self::Exec { command } => exec(command).await,
+            }
+        };
+        tokio::time::timeout(timeout, probe)
+            .await
+            .unwrap_or_else(|_| Err("timeout".into()))
+    }
+}
+
+fn lacks_descriptors(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+async fn connect(address: &str) -> Result<TcpStream, String> {
+    let reason = |error: &io::Error| match error.kind() {
+        io::ErrorKind::ConnectionRefused => "connection refused".into(),
+        _ if lacks_descriptors(error) => NO_FILE_DESCRIPTORS.into(),
+        _ => log_and_map_error("cannot connect")(error),
+    };
+    let addresses = resolver::resolve(address).await.map_err(|error| reason(&error))?;
+    TcpStream::connect(addresses.as_slice())
+        .await
+        .map_err(|error| reason(&error))
+}
+
+fn limit_input(stream: TcpStream) -> TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin> {
+    let (input, output) = stream.into_split();
+    TokioIo::new(tokio::io::join(input.take(INPUT_MAX_BYTES), output))
+}
+
+async fn http_get(address: &str, path: &str) -> Result<(), String> {
+    let request = Request::get(path)
+        .header(header::HOST, address)
+        .header(header::USER_AGENT, USER_AGENT);
+    let request = request
+        .body(String::new())
+        .map_err(log_and_map_error("invalid address"))?;
+    let handshake = hyper::client::conn::http1::Builder::new()
+        .max_buf_size(RESPONSE_MAX_BYTES.into())
+        .handshake(limit_input(connect(address).await?));
+    let (mut sender, connection) = handshake.await.map_err(log_and_map_error("http error"))?;
+    let response = sender.send_request(request);
+    tokio::pin!(response);
+    // Poll the connection future too, because it drives the I/O. Once it completes, `response` is ready, possibly with
+    // an error.
+    let response = tokio::select! {
+        response = &mut response => response,
+        _ = connection => response.await,
+    };
+    let response = response.map_err(|error| match error.is_parse_too_large() {
+        true => "http headers too large".into(),
+        false => log_and_map_error("no http response")(error),
+    })?;
+    match response.status() {
+        status if status.is_success() => Ok(()),
+        status => Err(format!("http {}", status.as_u16())),
+    }
+}
+
+async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(log_and_map_error("invalid address"))?;
+    let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
+    let stream = connect(address).await?;
+    stream.set_nodelay(true).map_err(log_and_map_error("cannot connect"))?;
+    let mut stream = Some(limit_input(stream));
+    let connector = tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or("connection closed")));
+    let probe_ended = CancellationToken::new();
+    let endpoint = endpoint.executor(ProbeExecutor(probe_ended.clone()));
+    let _guard = probe_ended.drop_guard();
+    let channel = endpoint
+        .connect_with_connector(connector)
+        .await
+        .map_err(log_and_map_error("cannot connect"))?;
+    let response = HealthClient::new(channel.map_response(without_error_details))
+        .max_decoding_message_size(RESPONSE_MAX_BYTES.into())
+        .check(HealthCheckRequest {
+            service: service.into(),
+        })
+        .await;
+    let response = response.map_err(|status| match status.code() {
+        Code::Unimplemented => "no grpc.health.v1 service".into(),
+        code => format!("grpc {}", roster_client::code_name(code)),
+    })?;
+    match response.get_ref().status() {
+        ServingStatus::Serving => Ok(()),
+        status => Err(format!("grpc {}", status.as_str_name())),
+    }
+}
+
+/// Runs the background tasks of a gRPC connection, and cancels them when the probe ends. A graceful close would hang
+/// forever if the target stopped reading.
+struct ProbeExecutor(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for ProbeExecutor {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
+}
+
+/// Removes the details of a gRPC error, because tonic panics if they aren't valid Base64.
+fn without_error_details(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().remove(Status::GRPC_STATUS_DETAILS);
+    response.map(|body| {
+        Body::new(body.map_frame(|mut frame| {
+            if let Some(trailers) = frame.trailers_mut() {
+                trailers.remove(Status::GRPC_STATUS_DETAILS);
+            }
+            frame
+        }))
+    })
+}
+
+async fn exec(command: &str) -> Result<(), String> {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", command]).process_group(0);
+    shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut group = match shell.spawn() {
+        Err(error) if lacks_descriptors(&error) => return Err(NO_FILE_DESCRIPTORS.into()),
+        result => ProcessGroup(result.map_err(log_and_map_error("cannot start sh"))?),
+    };
+    match group
+        .0
+        .wait()
+        .await
+        .map_err(log_and_map_error("cannot wait for the command"))?
+        .code()
+    {
+        Some(0) => Ok(()),
+        Some(code) => Err(format!("exit {code}")),
+        None => Err("killed by a signal".into()),
+    }
+}
+
+/// The leader of a process group. Dropping this value kills the whole group, unless the leader has already been reaped.
+struct ProcessGroup(Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(id) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
+            && let Err(error) = kill_process_group(id, Signal::KILL)
+        {
+            tracing::debug!(target: "roster::health_check::probe", %error, "cannot kill a check command");
+        }
+    }
+}
+
+/// Returns a function that logs an error's details and maps the error to `reason`.
+fn log_and_map_error<E: Display>(reason: &str) -> impl FnOnce(E) -> String {
+    move |error| {
+        tracing::debug!(target: "roster::health_check::probe", %error, reason, "probe failed");
+        reason.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    fn resolve(text: &str) -> Option<Probe> {
+        let ports = ["dns=53/udp", "http=80", "grpc=90"].map(|text| {
+            let (name, rest) = text.split_once('=').unwrap();
+            let (number, protocol) = rest.split_once('/').unwrap_or((rest, ""));
+            v1::Port {
+                name: name.into(),
+                number: number.parse().unwrap(),
+                protocol: protocol.into(),
+                address: String::new(),
+            }
+        });
+        text.parse::<ProbeSpec>().ok()?.resolve("::1", &ports)
+    }
+
+    #[test]
+    fn probes_default_to_the_instance_address() {
+        let http = |address: &str, path: &str| {
+            Some(Probe::Http {
+                address: address.into(),
+                path: path.into(),
+            })
+        };
+        assert_eq!(
+            resolve("tcp"),
+            Some(Probe::Tcp {
+                address: "[::1]:80".into()
+            })
+        );
+        assert_eq!(
+            resolve("grpc:a.B"),
+            Some(Probe::Grpc {
+                address: "[::1]:90".into(),
+                service: "a.B".into()
+            })
+        );
+        assert_eq!(resolve("http://:81/health?full"), http("[::1]:81", "/health?full"));
+        assert_eq!(resolve("http://web"), http("web:80", "/"));
+        assert_eq!(resolve("http://[::2]:81"), http("[::2]:81", "/"));
+        assert_eq!(ProbeSpec::Tcp.resolve("::1", &[]), None);
+        for text in [
+            "",
+            "tcp:80",
+            "exec:",
+            "http:8080",
+            "http://:0/",
+            "http://:99999/",
+            "http://a@b/",
+            "https://b/",
+        ] {
+            assert_eq!(resolve(text), None, "{text:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn http_probe_requires_a_2xx_status() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let probe = Probe::Http {
+            address: listener.local_addr().unwrap().to_string(),
+            path: "/".into(),
+        };
+        for (response, expected) in [
+            ("HTTP/1.1 204 No Content\r\n\r\n", Ok(())),
+            ("HTTP/1.0 200 OK\r\n\r\nbody", Ok(())),
+            ("HTTP/1.1 302 Found\r\n\r\n", Err("http 302")),
+            ("secret\r\n", Err("no http response")),
+            ("", Err("no http response")),
+        ] {
+            let serve = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert!(stream.read(&mut [0; 1_024]).await.unwrap() > 0);
+                stream.write_all(response.as_bytes()).await.unwrap();
+            };
+            let (result, ()) = tokio::join!(probe.run(TIMEOUT), serve);
+            assert_eq!(result, expected.map_err(String::from), "{response:?}");
+        }
+        assert_eq!(probe.run(Duration::from_millis(50)).await, Err("timeout".into()));
+    }
+
+    #[tokio::test]
+    async fn grpc_probe_ignores_invalid_error_details() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let respond = async |request: bytes::Bytes| {
+            let error = [(Status::GRPC_STATUS, "14"), (Status::GRPC_STATUS_DETAILS, "!")];
+            let error = http::HeaderMap::from_iter(error.map(|(key, value)| (key, value.parse().unwrap())));
+            if request.ends_with(b"headers") {
+                return (error, axum::body::Body::empty());
+            }
+            let body = String::new().with_trailers(std::future::ready(Some(Ok(error))));
+            (http::HeaderMap::new(), axum::body::Body::new(body))
+        };
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+        for place in ["headers", "trailers"] {
+            assert_eq!(grpc_check(&address, place).await, Err("grpc UNAVAILABLE".into()));
+        }
+    }
+
+    #[tokio::test]
+    async fn probes_reject_large_responses() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let header = async || ([("large", "a".repeat(3 * usize::from(RESPONSE_MAX_BYTES)))], "");
+        // A gRPC message header that declares a length of 1 MiB.
+        let message = async || &[0_u8, 0, 0x10, 0, 0][..];
+        let router = axum::Router::new().route("/", axum::routing::get(header));
+        tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());
+        assert_eq!(http_get(&address, "/").await, Err("http headers too large".into()));
+        assert_eq!(grpc_check(&address, "").await, Err("grpc OUT_OF_RANGE".into()));
+    }
+
+    #[tokio::test]
+    async fn exec_probe_reports_the_exit_code() {
+        assert_eq!(resolve("exec:true").unwrap().run(TIMEOUT).await, Ok(()));
+        assert_eq!(resolve("exec:exit 3").unwrap().run(TIMEOUT).await, Err("exit 3".into()));
+    }
+
+    #[tokio::test]
+    async fn abandoned_command_is_killed_with_its_children() {
+        // The grandchild keeps a connection open for as long as it lives.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let probe = resolve(&format!(
+            "exec:bash -c 'exec sleep 60 3<>/dev/tcp/127.0.0.1/{port}' & wait"
+        ))
+        .unwrap();
+        let mut stream = tokio::select! {
+            result = probe.run(TIMEOUT) => panic!("the probe ended: {result:?}"),
+            accepted = listener.accept() => accepted.unwrap().0,
+        };
+        assert_eq!(
+            tokio::time::timeout(TIMEOUT, stream.read(&mut [0]))
+                .await
+                .unwrap()
+                .unwrap(),
+            0
+        );
+    }
+
+    #[tokio::test]
+    async fn grpc_probe_disconnects_target_that_never_reads() {
+        const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+        const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0pingping";
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, pings) = (listener.local_addr().unwrap().to_string(), PING.repeat(1_000));
+        let flood = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(SETTINGS).await.unwrap();
+            while stream.write_all(&pings).await.is_ok() {}
+        };
+        let both = async { tokio::join!(grpc_check(&address, ""), flood) };
+        let (result, ()) = tokio::time::timeout(TIMEOUT, both).await.unwrap();
+        result.unwrap_err();
+    }
+}

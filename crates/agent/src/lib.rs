@@ -1,0 +1,9 @@
+//! The agent and the health checks, which are clients of a cluster.
+//!
+//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+
+pub mod agent;
+pub mod health_check;
+
+use roster_core::{model, mount, wire};
+use roster_runtime::{allowed_hosts, blocking, budget, file_limit, files, listen, query, throttle};

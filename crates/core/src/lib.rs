@@ -1,0 +1,12 @@
+//! The registry's types, state machine, encodings and watches.
+//!
+//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+
+pub mod lease_clock;
+pub mod model;
+pub mod mount;
+pub mod registry;
+pub mod watch;
+pub mod wire;
+
+use roster_runtime::fair_queue;

@@ -1,0 +1,158 @@
+//! Creates a CA, and certificates for nodes.
+//!
+//! ```text
+//! DIR/ca.crt, DIR/ca.key                                   the CA; its key must not be copied to the nodes
+//! DIR/NAME/tls.crt, DIR/NAME/tls.key, DIR/NAME/ca.crt      the directory for one node's `--tls`
+//! ```
+
+use std::{
+    fs::{self, DirBuilder},
+    io,
+    net::IpAddr,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PublicKeyData as _,
+};
+use roster_api::tls::parse_certificates;
+use x509_parser::extensions::GeneralName;
+
+use super::{
+    TlsError,
+    credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE},
+};
+use crate::{files, model::NodeName};
+
+const CA_KEY_FILE: &str = "ca.key";
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+const CA_VALIDITY: Duration = DAY.saturating_mul(3_650);
+/// The default validity of a node's certificate.
+pub const NODE_VALIDITY: Duration = DAY.saturating_mul(365);
+/// Certificates are backdated by this much, for hosts whose clocks are behind.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3_600);
+/// The host names included in every node certificate, so that clients can connect locally or through port forwarding.
+const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const PUBLIC_MODE: u32 = 0o644;
+
+/// A certificate authority whose certificate and key are stored in a directory. All methods block on disk I/O.
+pub struct Authority {
+    directory: PathBuf,
+    certificate_pem: String,
+    issuer: Issuer<'static, KeyPair>,
+    /// True if the CA was just created, rather than loaded from existing files.
+    pub is_new: bool,
+}
+
+impl Authority {
+    /// Opens the CA in `directory`, or creates one if there is none.
+    pub fn open(directory: &Path) -> Result<Self, TlsError> {
+        let (certificate_path, key_path) = (directory.join(CA_FILE), directory.join(CA_KEY_FILE));
+        let is_new = !certificate_path.exists() && !key_path.exists();
+        if is_new {
+            let (certificate, key) = new_ca().map_err(TlsError::at(&certificate_path))?;
+            write_file(&key_path, &key, files::PRIVATE_MODE)?;
+            write_file(&certificate_path, &certificate, PUBLIC_MODE)?;
+        }
+        let read = |path| fs::read_to_string(path).map_err(TlsError::at(path));
+        let certificate_pem = read(&certificate_path)?;
+        let key = KeyPair::from_pem(&read(&key_path)?).map_err(TlsError::at(&key_path))?;
+        // While the CA is being replaced, the file holds several certificates.
+        let certificates = parse_certificates(certificate_pem.as_bytes()).map_err(TlsError::at(&certificate_path))?;
+        let has_key = |der: &[u8]| {
+            x509_parser::parse_x509_certificate(der)
+                .is_ok_and(|(_, certificate)| certificate.public_key().raw == key.subject_public_key_info())
+        };
+        let certificate = certificates.iter().find(|certificate| has_key(certificate));
+        let certificate = certificate.ok_or(format!("the key doesn't match {CA_FILE}"));
+        let issuer = Issuer::from_ca_cert_der(certificate.map_err(TlsError::at(&key_path))?, key);
+        Ok(Self {
+            directory: directory.to_owned(),
+            certificate_pem,
+            issuer: issuer.map_err(TlsError::at(&certificate_path))?,
+            is_new,
+        })
+    }
+
+    /// Issues a certificate and key for a node, writes them to the node's directory along with the CA certificate, and
+    /// returns the directory's path. Replaces any existing certificate and key. If `hosts` is empty, reuses the hosts
+    /// from the existing certificate.
+    pub fn issue(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<PathBuf, TlsError> {
+        let directory = self.directory.join(name.as_str());
+        let hosts = match hosts {
+            [] => read_hosts(&directory.join(CERTIFICATE_FILE)).unwrap_or_default(),
+            hosts => hosts.to_vec(),
+        };
+        let (certificate, key) = self.sign(name, &hosts, validity).map_err(TlsError::at(&directory))?;
+        write_file(&directory.join(CA_FILE), &self.certificate_pem, PUBLIC_MODE)?;
+        write_file(&directory.join(KEY_FILE), &key, files::PRIVATE_MODE)?;
+        write_file(&directory.join(CERTIFICATE_FILE), &certificate, PUBLIC_MODE)?;
+        Ok(directory)
+    }
+
+    /// Returns a new certificate and its key, in PEM format.
+    fn sign(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<(String, String), rcgen::Error> {
+        let local_hosts = LOCAL_HOSTS.map(String::from).into_iter();
+        let hosts = hosts
+            .iter()
+            .cloned()
+            .chain(local_hosts.filter(|host| !hosts.contains(host)));
+        let mut params = new_params(name.as_str(), hosts.collect(), validity)?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))
+    }
+}
+
+/// Returns the host names and IP addresses in a certificate file, or `None` if it is missing or invalid.
+fn read_hosts(path: &Path) -> Option<Vec<String>> {
+    let chain = parse_certificates(&fs::read(path).ok()?).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+            Some(address.ok()?.to_string())
+        }
+        _ => None,
+    };
+    let names = &certificate.subject_alternative_name().ok()??.value.general_names;
+    Some(names.iter().filter_map(host).collect())
+}
+
+/// Returns the certificate and the key of a new CA, in PEM format.
+fn new_ca() -> Result<(String, String), rcgen::Error> {
+    // OpenSSL finds issuers by name, so a CA and its successor need different names.
+    let name = format!("Roster CA {:08x}", rand::random::<u32>());
+    let mut params = new_params(&name, Vec::new(), CA_VALIDITY)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let key = KeyPair::generate()?;
+    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
+fn new_params(common_name: &str, hosts: Vec<String>, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    let now = SystemTime::now();
+    params.not_before = (now - CLOCK_SKEW_MAX).into();
+    params.not_after = (now + validity.min(CA_VALIDITY)).into();
+    Ok(params)
+}
+
+/// Replaces a file atomically, because a running node may read it at any time.
+fn write_file(path: &Path, contents: &str, mode: u32) -> Result<(), TlsError> {
+    let write = || -> io::Result<()> {
+        let directory = path.parent().unwrap_or(path);
+        DirBuilder::new().recursive(true).mode(0o755).create(directory)?;
+        files::write_atomically(path, &files::unique_extension(), contents.as_bytes(), mode)
+    };
+    write().map_err(TlsError::at(path))
+}

@@ -1,0 +1,198 @@
+//! Holds a node's certificates, and reloads them when their files change.
+
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use rustls::{ClientConfig, ServerConfig, pki_types::CertificateDer};
+use tokio::sync::watch;
+
+use super::{
+    Port, TlsConfig,
+    credentials::{ClientPortCredentials, KeyPairFiles, PeerCredentials, PeerFiles},
+};
+use crate::{blocking, throttle::Throttle};
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which a node reconnects to its peers, to pick up their renewed certificates. Otherwise, a connection
+/// would be closed when the certificate from its handshake expires, even if the peer has a new certificate by then.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(3_600);
+const RELOAD_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The period before a certificate expires during which the node logs warnings.
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3_600);
+const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {reason}", path.display())]
+pub struct TlsError {
+    path: PathBuf,
+    reason: String,
+}
+
+impl TlsError {
+    /// Returns a function that attributes an error to a file.
+    pub(super) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
+        move |error| Self {
+            path: path.to_owned(),
+            reason: error.to_string(),
+        }
+    }
+}
+
+/// A node's current certificates. Clones share their state.
+#[derive(Clone)]
+pub struct Tls(Arc<Inner>);
+
+struct Inner {
+    config: TlsConfig,
+    peer: ArcSwap<PeerCredentials>,
+    client_port: ArcSwap<ClientPortCredentials>,
+    /// Notifies open connections that they must verify their certificates again.
+    verifications: watch::Sender<()>,
+    reload_error: Mutex<Option<String>>,
+}
+
+impl Tls {
+    /// Reads and verifies the certificates. Blocks on disk I/O.
+    pub fn load(config: &TlsConfig) -> Result<Self, TlsError> {
+        let peer = PeerCredentials::new(PeerFiles::read(&config.directory)?)?;
+        let client_port = ClientPortCredentials::new(KeyPairFiles::read(&config.client_directory)?)?;
+        Ok(Self(Arc::new(Inner {
+            config: config.clone(),
+            peer: ArcSwap::from_pointee(peer),
+            client_port: ArcSwap::from_pointee(client_port),
+            verifications: watch::Sender::default(),
+            reload_error: Mutex::new(None),
+        })))
+    }
+
+    pub(super) fn is_optional(&self) -> bool {
+        self.0.config.is_optional
+    }
+
+    pub(super) fn dialer_config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0.peer.load().dialer)
+    }
+
+    pub(super) fn server_config(&self, port: Port) -> Arc<ServerConfig> {
+        match port {
+            Port::Client => Arc::clone(&self.0.client_port.load().server),
+            Port::Peer => Arc::clone(&self.0.peer.load().server),
+        }
+    }
+
+    /// Returns the shortest time until expiry among the node's certificates.
+    pub fn time_until_expiry(&self) -> Duration {
+        let expires_at = self.0.peer.load().expires_at.min(self.0.client_port.load().expires_at);
+        expires_at.duration_since(SystemTime::now()).unwrap_or_default()
+    }
+
+    /// Returns true if one of the node's certificates expires within [`EXPIRY_WARNING_PERIOD`], or has expired.
+    pub fn expires_soon(&self) -> bool {
+        self.time_until_expiry() < EXPIRY_WARNING_PERIOD
+    }
+
+    /// Returns the error if reloading the files keeps failing. The node continues to use the previous certificates.
+    pub fn reload_error(&self) -> Option<String> {
+        self.0.reload_error.lock().clone()
+    }
+
+    /// Waits until another node's certificate is no longer valid, and returns the reason.
+    pub(super) async fn wait_until_invalid(&self, chain: &[CertificateDer<'_>]) -> rustls::Error {
+        let mut checks = self.0.verifications.subscribe();
+        loop {
+            checks.changed().await.expect("`self` owns the sender");
+            if let Err(error) = self.0.peer.load().verifier.verify(chain) {
+                return error;
+            }
+        }
+    }
+
+    /// Reloads the certificates when their files change. Calls `reconnect` when this node should reconnect to its
+    /// peers. Runs until the runtime shuts down.
+    pub async fn reload_periodically(self, reconnect: impl Fn()) {
+        let reconnects = Throttle::new(RECONNECT_INTERVAL);
+        // A new throttle always allows the first call. Make that call now, so that the first periodic reconnect happens
+        // after a full interval.
+        reconnects.allow();
+        let error_log = Throttle::new(RELOAD_ERROR_LOG_INTERVAL);
+        let expiry_log = Throttle::new(EXPIRY_LOG_INTERVAL);
+        let (mut last_error, mut reported_error) = (None, None);
+        loop {
+            if self.expires_soon() && expiry_log.allow() {
+                let hours_left = self.time_until_expiry().as_secs() / 3_600;
+                tracing::warn!(
+                    target: "roster::transport::tls",
+                    hours_left,
+                    "a certificate expires soon or has expired: renew it"
+                );
+            }
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let tls = self.clone();
+            let Ok(results) = blocking::run(move || tls.reload()).await else {
+                return;
+            };
+            let error = results
+                .iter()
+                .find_map(|result| result.as_ref().err().map(TlsError::to_string));
+            // Report an error only if it occurs twice in a row, because the certificate and key files aren't replaced
+            // atomically as a pair.
+            let persistent = error.clone().filter(|_| error == last_error);
+            self.0.reload_error.lock().clone_from(&persistent);
+            match &persistent {
+                Some(error) if error_log.allow() || persistent != reported_error => {
+                    tracing::error!(
+                        target: "roster::transport::tls",
+                        error,
+                        "cannot reload the certificates: still using the previous ones"
+                    );
+                }
+                None if reported_error.is_some() && error.is_none() => {
+                    tracing::info!(target: "roster::transport::tls", "the certificate files are valid again");
+                }
+                _ => {}
+            }
+            (last_error, reported_error) = (error, persistent);
+            if results.iter().any(|result| matches!(result, Ok(true))) {
+                tracing::info!(target: "roster::transport::tls", "certificates reloaded");
+            }
+            if matches!(results, [Ok(true), _]) || reconnects.allow() {
+                // Reconnect now, but wait until a later iteration to re-verify the old connections, so that their calls
+                // have time to finish.
+                reconnect();
+            } else {
+                self.0.verifications.send_replace(());
+            }
+        }
+    }
+
+    /// Reloads the credentials for the peer port and for the client port, in that order. Each result is true if the
+    /// credentials have changed. The results are separate, so that a broken `--client-tls` directory can't delay a CA
+    /// rotation. Blocks on disk I/O.
+    fn reload(&self) -> [Result<bool, TlsError>; 2] {
+        let config = &self.0.config;
+        let peer = PeerFiles::read(&config.directory).and_then(|files| {
+            let has_changed = files != self.0.peer.load().files;
+            if has_changed {
+                self.0.peer.store(Arc::new(PeerCredentials::new(files)?));
+            }
+            Ok(has_changed)
+        });
+        if peer.is_err() && config.client_directory == config.directory {
+            return [peer, Ok(false)];
+        }
+        let client_port = KeyPairFiles::read(&config.client_directory).and_then(|files| {
+            let has_changed = files != self.0.client_port.load().files;
+            if has_changed {
+                self.0.client_port.store(Arc::new(ClientPortCredentials::new(files)?));
+            }
+            Ok(has_changed)
+        });
+        [peer, client_port]
+    }
+}

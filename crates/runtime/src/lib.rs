@@ -1,0 +1,13 @@
+//! Limits, ports, files and metrics. Nothing here knows the registry.
+//!
+//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+
+pub mod files;
+mod limits;
+pub mod metrics;
+mod net;
+
+pub use self::{
+    limits::{blocking, budget, fair_queue, quota, throttle},
+    net::{allowed_hosts, file_limit, listen, query},
+};
