@@ -78,14 +78,15 @@ pub(super) struct BoundPort {
 }
 
 impl BoundPort {
-    /// Binds a port. Rejects non-loopback addresses unless `allows_remote` is set.
-    pub(super) async fn bind(config: &PortConfig, allows_remote: bool) -> Result<Self, ServerError> {
+    /// Binds a port. Rejects non-loopback addresses unless `allows_remote` is set, and the addresses of `others`.
+    pub(super) async fn bind(config: &PortConfig, allows_remote: bool, others: &[Self]) -> Result<Self, ServerError> {
         let error_context = format!("cannot listen on --{} {}", config.setting, config.listen);
         let to_error = || ServerError::system(&error_context);
         let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
         for address in tokio::net::lookup_host(&config.listen).await.map_err(to_error())? {
             config.check_loopback(address, allows_remote)?;
-            result = result.or_else(|_| listen::bind(address));
+            let others = others.iter().map(|other| &other.socket);
+            result = result.or_else(|_| listen::bind(address, others));
         }
         let socket = result.map_err(to_error())?;
         // If the configured port is 0, advertise the port that the OS assigned.
@@ -247,7 +248,7 @@ where
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let connection = TokioIo::new(FrameLimits::new().wrap(connection));
+    let connection = TokioIo::new(FrameLimits::default().wrap(connection));
     let connection = builder.serve_connection(connection, TowerToHyperService::new(service));
     tokio::pin!(connection);
     let serve = poll_fn(|cx| {

@@ -74,6 +74,11 @@ impl Ports {
         peer_service: PeerService,
         raft_runtime: &Handle,
     ) -> Result<Self, ServerError> {
+        let clients = clients
+            .into_iter()
+            .map(BoundPort::listen)
+            .collect::<Result<Vec<_>, _>>()?;
+        let peer = peer.listen()?;
         let ports = Self {
             api: Api::default(),
             monitored_node: Arc::default(),
@@ -97,15 +102,14 @@ impl Ports {
         let stop = ports.stop_client_port.clone();
         let admin_server = admin_socket::serve(storage.data_dir, service.clone(), stop.clone());
         ports.tasks.spawn(admin_server);
-        for port in clients {
-            let socket = port.listen()?;
+        for socket in clients {
             let (quotas, service) = (quotas.clone(), service.clone());
             ports
                 .tasks
                 .spawn(listener::serve(socket, quotas, tls.clone(), service, stop.clone()));
         }
         let shutdown = ports.stop_peer_port.clone().cancelled_owned();
-        let peer_server = peer::serve(peer.listen()?, tls, ports.peer_service.clone(), shutdown);
+        let peer_server = peer::serve(peer, tls, ports.peer_service.clone(), shutdown);
         raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer listener failed")));
         Ok(ports)
     }
@@ -273,10 +277,10 @@ fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Pe
 async fn bind(config: &Config) -> Result<((Vec<BoundPort>, BoundPort), Addresses), ServerError> {
     let mut clients = Vec::new();
     for port in [&config.client].into_iter().chain(&config.extra_client_ports) {
-        clients.push(BoundPort::bind(port, config.allows_remote).await?);
+        clients.push(BoundPort::bind(port, config.allows_remote, &clients).await?);
     }
     let client = &clients[0];
-    let peer = BoundPort::bind(&config.peer, config.allows_remote).await?;
+    let peer = BoundPort::bind(&config.peer, config.allows_remote, &clients).await?;
     tracing::info!(
         node = %config.name,
         client_addr = %client.address,

@@ -136,7 +136,7 @@ impl Method {
     fn unknown(path: &str) -> &'static Self {
         let service = service_name(path);
         let is_guarded = |method: &Self| method.access == Access::Token && service_name(method.path) == service;
-        if path.starts_with(ETCD_PREFIX) {
+        if !service.is_empty() && path.starts_with(ETCD_PREFIX) {
             const { &method(ETCD_PREFIX, Change, Unary) }
         } else if service.contains('.') && METHODS.iter().any(is_guarded) {
             const { &method("", Change, Unary) }
@@ -256,6 +256,22 @@ mod tests {
             assert_eq!(Some(actual), expected.remove(method.path), "{}", method.path);
         }
         assert!(expected.is_empty(), "add these to METHODS: {expected:?}");
+    }
+
+    /// A read that is listed as a change would bypass the limits on reads, and a login bypasses authentication.
+    #[test]
+    fn only_the_expected_methods_are_changes_or_logins() {
+        let names = |is_selected: fn(&&Method) -> bool| {
+            let methods = METHODS.iter().filter(is_selected);
+            let mut names = Vec::from_iter(methods.filter_map(|method| method.path.rsplit('/').next()));
+            names.sort_unstable();
+            names.join(" ")
+        };
+        let changes = "Authenticate ChangeSettings Compact CreateToken DeleteRange DeltaAggregatedResources Deregister \
+                       Drain LeaseRevoke ListTokens PromoteMembers RemoveMember RevokeLease RevokeToken SaveSnapshot \
+                       SetAnonymousAccess TransferLeadership Undrain Update";
+        assert_eq!(names(|method| method.kind == Change), changes);
+        assert_eq!(names(|method| method.access == Access::Login), "Authenticate");
     }
 
     #[test]

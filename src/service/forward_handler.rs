@@ -91,7 +91,7 @@ pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Res
         ClusterCall::AuthStatus(_) => response.auth_status = Some(local_auth_status(node)),
         ClusterCall::CheckIn(_) => node.request_check_in(),
         ClusterCall::CountWatchers(request) => {
-            response.watcher_count = Some(count_locally(Limits::of_process(), node, request).await?)
+            response.watcher_count = Some(count_locally(Limits::of_process(), node, request).await?);
         }
         ClusterCall::StateHashAt(index) => {
             let result = node.state_hash(Some(LogIndex(index)), deadline).await;

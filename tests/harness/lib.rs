@@ -1,6 +1,6 @@
 //! Starts nodes for tests, fault injection, simulation and benchmarks.
 //!
-//! - [`in_process`] assembles a node from the library. The caller can replace its disk, clock and network.
+//! - `in_process` assembles a node from the library. The caller can replace its disk, clock and network.
 //! - [`processes`] runs `roster server`.
 //!
 //! Each module also provides a `Cluster` type for tests. It uses free ports and a temporary directory, and panics on

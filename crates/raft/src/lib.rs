@@ -1,6 +1,7 @@
 //! Replication: Raft, its storage, and the connections between nodes.
 //!
 //! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+#![cfg(feature = "server")]
 
 pub mod peer;
 pub mod raft;

@@ -81,7 +81,7 @@ impl ClusterShares {
                 continue;
             };
             let share = self.pending[limit as usize].try_acquire(holder, written);
-            let share = share.expect("the budget has no limit");
+            let share = share.expect("the budget has no limit, and a message is smaller than 4 GiB");
             let all_written = share.holder_usage();
             shares.push(share);
             let added @ 1.. = limit.added_by(command, Some(state)) else {

@@ -1,4 +1,4 @@
-//! The limits of the client port. [`Limits`] owns all budgets, queues and counters, and each
+//! The limits of the gRPC services. [`Limits`] owns all their budgets, queues and counters, and each
 //! [`Connection`](connection::Connection) refers to it.
 //!
 //! A request passes these checks, in this order. `Api::serve` makes 3 to 5, and [`Limits::admit_write`] makes 6.

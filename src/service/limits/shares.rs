@@ -1,4 +1,4 @@
-//! The key under which all limits count a token's usage (ADR 28).
+//! The key under which the budgets and queues count a token's usage (ADR 28).
 
 use crate::{budget, model::Token};
 

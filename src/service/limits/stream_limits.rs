@@ -100,10 +100,8 @@ impl StreamLimits {
         holder: Option<Holder>,
         limit: usize,
     ) -> Result<Share, Box<ApiError>> {
-        let budget = self.event_streams.clone().with_rule(Rule::Remainder(limit));
-        budget
-            .try_acquire(holder, 1)
-            .map_err(|_| share_exceeded("event streams"))
+        let share = self.event_streams.try_acquire_under(Rule::Remainder(limit), holder, 1);
+        share.map_err(|_| share_exceeded("event streams"))
     }
 
     /// Counts a streaming call that requires no token (a health watch or reflection) towards the stream limits. Returns

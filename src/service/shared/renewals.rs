@@ -25,6 +25,8 @@ pub(in crate::service) type RenewalOutcomes = Option<Vec<RenewalOutcome>>;
 
 /// Renews the leases in `ids`. An element that is `None` represents an invalid id and is skipped. If the authorization
 /// check finds that a lease doesn't exist, its id is also set to `None`. [`Node::renew`] applies its own timeout.
+///
+/// [`Node::renew`]: crate::node::Node::renew
 pub(in crate::service) async fn renew_valid_ids(
     caller: &Caller,
     ids: &mut [Option<LeaseId>],

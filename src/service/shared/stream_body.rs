@@ -1,7 +1,7 @@
 //! Encodes streaming responses, and stops sending them once the caller's token is revoked.
 //!
 //! tonic's encoder keeps its buffer for as long as a stream is open, so an idle watch would hold as much memory as its
-//! largest message. Handlers therefore return an empty placeholder stream to tonic, and [`Api`](super::Api) replaces
+//! largest message. Handlers therefore return an empty placeholder stream to tonic, and [`Api`](crate::service::Api) replaces
 //! the response body with the actual stream.
 
 use std::{

@@ -17,6 +17,8 @@ from typing import Any
 Item = dict[str, Any]
 # A macro of released_paths.rs, the path of a parent, and a name in that parent.
 Entry = tuple[str, str, str]
+# Programs only name the modules of these crates through `roster`, which re-exports them.
+PART_CRATES = ("roster_runtime", "roster_core", "roster_raft", "roster_agent")
 
 
 def is_generic(definition: Item) -> bool:
@@ -62,6 +64,14 @@ class Crate:
                 yield from (item["name"] for item in members if not is_generic(item["inner"].get("function", {})))
 
 
+def public_paths(crates: dict[str, Crate]) -> set[Entry]:
+    own = {entry for name, crate in crates.items() if name not in PART_CRATES for entry in crate.walk(name, crate.root)}
+    exported = {name for _, parent, name in own if parent == "roster"}
+    lower = [crate for name, crate in crates.items() if name in PART_CRATES]
+    parts = {entry for crate in lower for entry in crate.walk("roster", crate.root)}
+    return own | {entry for entry in parts if entry[1] != "roster" and entry[1].split("::")[1] in exported}
+
+
 def recorded() -> Iterator[Entry]:
     for file in Path(__file__).parent.glob("*.paths"):
         for macro, parent, names in re.findall(r"(\w+)!\((\S+):\s([^)]*)\)", file.read_text()):
@@ -80,4 +90,4 @@ if __name__ == "__main__":
     if len(sys.argv) < 2:
         sys.exit(__doc__)
     crates = [Crate(Path(argument)) for argument in sys.argv[1:]]
-    print(render({entry for crate in crates for entry in crate.walk(crate.root["name"], crate.root)} - set(recorded())))
+    print(render(public_paths({crate.root["name"]: crate for crate in crates}) - set(recorded())))

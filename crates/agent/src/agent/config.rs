@@ -134,6 +134,7 @@ pub struct Config {
     pub(super) allowed_hosts: AllowedHosts,
     pub(super) dns_ttl: Duration,
     pub(super) dns_max_age: Option<Duration>,
+    #[doc(hidden)]
     pub mounts: Mounts,
     pub(super) services: Vec<Registration>,
 }

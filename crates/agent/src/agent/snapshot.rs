@@ -92,7 +92,7 @@ impl Change {
                     %key,
                     %error,
                     "hiding an instance that this version cannot read"
-                )
+                );
             }
             None => {}
         }

@@ -129,6 +129,7 @@ impl PeerService {
     }
 
     /// Records the calls of other clusters in `other_clusters`.
+    #[doc(hidden)]
     pub fn with_other_clusters(self, other_clusters: OtherClusters) -> Self {
         Self { other_clusters, ..self }
     }

@@ -99,9 +99,11 @@ impl Raft {
     /// Proposes an entry as the leader of `term`. The entry is enqueued before this method returns, so entries are
     /// appended in call order. Dropping the future doesn't cancel the proposal.
     ///
-    /// Next, openraft stores the entry with [`Log::append`](Log#method.append) and, in parallel, replicates it with
-    /// [`RaftConnection::stream_append`](super::network::RaftConnection#method.stream_append). The future completes
-    /// when [`StateMachine::publish`] sends the result.
+    /// Next, openraft stores the entry with [`Log::append`](super::log::Log#method.append) and, in parallel,
+    /// replicates it with [`RaftConnection::stream_append`](super::network::RaftConnection#method.stream_append). The
+    /// future completes when [`StateMachine::publish`] sends the result.
+    ///
+    /// [`StateMachine::publish`]: super::state_machine::StateMachine::publish
     pub fn propose(
         &self,
         term: Term,
@@ -157,11 +159,13 @@ impl Raft {
     }
 
     /// Returns the time to allow for a commit, judging by the recent ones.
+    #[doc(hidden)]
     pub fn commit_allowance(&self) -> Duration {
         self.shared.log.commit_allowance()
     }
 
     /// Returns the time that commits currently take at least.
+    #[doc(hidden)]
     pub fn steady_commit_latency(&self) -> Duration {
         self.shared.log.steady_commit_latency()
     }
@@ -225,6 +229,8 @@ impl Raft {
     }
 
     /// Returns a receiver for the first fatal error. See [`RaftOptions::fatal`].
+    ///
+    /// [`RaftOptions::fatal`]: super::RaftOptions::fatal
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.shared.log.fatal.subscribe()
     }

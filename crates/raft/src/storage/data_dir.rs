@@ -99,6 +99,7 @@ impl DataDir {
     }
 
     /// Returns true if the directory at `path` has an identity file, without opening or locking the directory.
+    #[doc(hidden)]
     pub fn has_identity(path: &Path) -> bool {
         path.join(IDENTITY_FILE).exists()
     }
@@ -133,11 +134,13 @@ impl DataDir {
     }
 
     /// Returns true if the node in the directory at `path` has been removed from its cluster.
+    #[doc(hidden)]
     pub fn is_removed(path: &Path) -> bool {
         path.join(REMOVED_FILE).exists()
     }
 
     /// Records that the node has been removed from its cluster. Blocks on disk I/O.
+    #[doc(hidden)]
     pub fn mark_removed(&self) -> io::Result<()> {
         let text =
             "This node was removed from its cluster. To add it again, start it with --join and an empty directory.\n";

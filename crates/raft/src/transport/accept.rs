@@ -51,6 +51,7 @@ impl Port {
     }
 }
 
+#[doc(hidden)]
 pub struct Acceptor {
     listener: TcpListener,
     port: Port,
@@ -148,6 +149,7 @@ impl Acceptor {
 
 /// An accepted connection. It counts towards the limit until it is dropped. The first read or write performs the
 /// handshake, so that a slow client can't delay the accept loop.
+#[doc(hidden)]
 pub struct Connection {
     pub address: IpAddr,
     stream: MaybeDone<BoxFuture<'static, io::Result<Accepted>>>,

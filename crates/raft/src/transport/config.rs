@@ -14,9 +14,12 @@ pub struct TlsConfig {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum Port {
     /// At the connection limit, the caller of [`Acceptor::accept`] may evict an existing connection. If no connection
     /// is evicted, the new connection is closed immediately, so that its client fails over to another node.
+    ///
+    /// [`Acceptor::accept`]: super::Acceptor::accept
     Client,
     /// At the connection limit, a new connection evicts the oldest pending connection from the IP address with the most
     /// pending connections. This keeps non-members from locking out the members.

@@ -31,6 +31,7 @@ use rustls::{
 use super::TlsError;
 
 /// The file names in a certificate directory, as in a Kubernetes secret.
+#[doc(hidden)]
 pub const CA_FILE: &str = "ca.crt";
 pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
 pub(super) const KEY_FILE: &str = "tls.key";

@@ -33,6 +33,7 @@ const HEADERS_TYPE: u8 = 1;
 const SETTINGS_TYPE: u8 = 4;
 
 /// Fails all reads once the client has sent too many SETTINGS frames or trailers. HTTP/1 passes through unchanged.
+#[doc(hidden)]
 pub struct FrameLimits {
     frames: FrameScanner,
     period_start: Instant,
@@ -41,8 +42,8 @@ pub struct FrameLimits {
     trailers: u32,
 }
 
-impl FrameLimits {
-    pub fn new() -> Self {
+impl Default for FrameLimits {
+    fn default() -> Self {
         Self {
             frames: FrameScanner::Preface { received: 0 },
             period_start: Instant::now(),
@@ -51,7 +52,9 @@ impl FrameLimits {
             trailers: 0,
         }
     }
+}
 
+impl FrameLimits {
     fn inspect(&mut self, data: &[u8]) -> io::Result<()> {
         let mut settings = 0;
         self.frames.scan(data, |kind, stream| match kind {
@@ -161,7 +164,7 @@ mod tests {
         let data_frame = [&[0, 0, 9, 0, 0, 0, 0, 0, 1], &EMPTY_SETTINGS[..]].concat();
         let connection = [PREFACE, &EMPTY_SETTINGS, &data_frame, &EMPTY_SETTINGS].concat();
         for read_bytes in 1..=connection.len() {
-            let mut limit = FrameLimits::new();
+            let mut limit = FrameLimits::default();
             connection
                 .chunks(read_bytes)
                 .for_each(|read| limit.inspect(read).unwrap());
@@ -172,12 +175,12 @@ mod tests {
     #[test]
     fn http1_has_no_limit() {
         let request = [b"PUT /v1/keys/a HTTP/1.1\r\n\r\n", &EMPTY_SETTINGS.repeat(1_000)[..]].concat();
-        FrameLimits::new().inspect(&request).unwrap();
+        FrameLimits::default().inspect(&request).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn limit_applies_to_each_period() {
-        let (mut limit, allowed) = (FrameLimits::new(), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
+        let (mut limit, allowed) = (FrameLimits::default(), EMPTY_SETTINGS.repeat(SETTINGS_MAX as usize));
         limit.inspect(&[PREFACE, &allowed].concat()).unwrap();
         tokio::time::advance(PERIOD).await;
         limit.inspect(&allowed).unwrap();
@@ -188,7 +191,7 @@ mod tests {
     fn only_a_few_requests_may_have_trailers() {
         let headers =
             |count| Vec::from_iter((0..count).flat_map(|n: u8| [0, 0, 0, HEADERS_TYPE, 0, 0, 0, 0, 2 * n + 1]));
-        let mut limit = FrameLimits::new();
+        let mut limit = FrameLimits::default();
         limit.inspect(&[PREFACE, &headers(100), &headers(8)].concat()).unwrap();
         limit.inspect(&headers(1)).unwrap_err();
     }

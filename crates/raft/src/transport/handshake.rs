@@ -25,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Port, ReadFilter, Tls, cert_validity::CertValidityFilter};
 use crate::{budget::Share, throttle::Throttle};
 
+#[doc(hidden)]
 pub const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_FIRST_BYTE: u8 = 0x16;
@@ -45,6 +46,7 @@ pub(super) struct Accepted {
 }
 
 #[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
 pub enum Handshake {
     Complete,
     /// The client connected in plaintext to a port that requires TLS. The client's requests must be answered with an

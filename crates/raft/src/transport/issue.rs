@@ -31,6 +31,7 @@ const CA_KEY_FILE: &str = "ca.key";
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3_650);
 /// The default validity of a node's certificate.
+#[doc(hidden)]
 pub const NODE_VALIDITY: Duration = DAY.saturating_mul(365);
 /// Certificates are backdated by this much, for hosts whose clocks are behind.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3_600);
@@ -39,6 +40,7 @@ const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const PUBLIC_MODE: u32 = 0o644;
 
 /// A certificate authority whose certificate and key are stored in a directory. All methods block on disk I/O.
+#[doc(hidden)]
 pub struct Authority {
     directory: PathBuf,
     certificate_pem: String,

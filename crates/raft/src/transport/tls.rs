@@ -87,17 +87,20 @@ impl Tls {
     }
 
     /// Returns the shortest time until expiry among the node's certificates.
+    #[doc(hidden)]
     pub fn time_until_expiry(&self) -> Duration {
         let expires_at = self.0.peer.load().expires_at.min(self.0.client_port.load().expires_at);
         expires_at.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
     /// Returns true if one of the node's certificates expires within [`EXPIRY_WARNING_PERIOD`], or has expired.
+    #[doc(hidden)]
     pub fn expires_soon(&self) -> bool {
         self.time_until_expiry() < EXPIRY_WARNING_PERIOD
     }
 
     /// Returns the error if reloading the files keeps failing. The node continues to use the previous certificates.
+    #[doc(hidden)]
     pub fn reload_error(&self) -> Option<String> {
         self.0.reload_error.lock().clone()
     }
@@ -115,6 +118,7 @@ impl Tls {
 
     /// Reloads the certificates when their files change. Calls `reconnect` when this node should reconnect to its
     /// peers. Runs until the runtime shuts down.
+    #[doc(hidden)]
     pub async fn reload_periodically(self, reconnect: impl Fn()) {
         let reconnects = Throttle::new(RECONNECT_INTERVAL);
         // A new throttle always allows the first call. Make that call now, so that the first periodic reconnect happens

@@ -54,8 +54,8 @@ struct Account {
 #[derive(Debug)]
 pub struct Share<H: Copy + Ord = ()> {
     of_capacity: Option<OwnedSemaphorePermit>,
-    _of_holder: Option<OwnedSemaphorePermit>,
-    booking: Option<Booking<H>>,
+    /// Boxed, because the agent keeps a share without a booking for each watched path.
+    booking: Option<Box<Booking<H>>>,
 }
 
 /// An amount in a holder's account.
@@ -68,6 +68,7 @@ struct Booking<H: Copy + Ord> {
     held: usize,
     total: usize,
     free: Option<Arc<Semaphore>>,
+    of_holder: Option<OwnedSemaphorePermit>,
 }
 
 impl<H: Copy + Ord> Budget<H> {
@@ -110,24 +111,22 @@ impl<H: Copy + Ord> Budget<H> {
 
     /// Reserves `amount`, or fails immediately.
     pub fn try_acquire(&self, holder: Option<H>, amount: usize) -> Result<Share<H>, Exceeded> {
+        self.try_acquire_under(self.rule, holder, amount)
+    }
+
+    /// Like [`Self::try_acquire`], for a budget whose rule only the caller knows.
+    pub fn try_acquire_under(&self, rule: Rule, holder: Option<H>, amount: usize) -> Result<Share<H>, Exceeded> {
         if amount <= self.exempt_size {
             return Ok(Share::default());
         }
-        let booking = self.book(holder, amount);
-        let of_holder = booking.as_ref().map_or(Ok(None), |booking| self.check_rule(booking));
-        // A request that breaks the rule must not take capacity from others, not even briefly.
-        match of_holder {
-            Ok(_of_holder) => {
-                let of_capacity = Some(try_take(&self.free, amount).ok_or(Exceeded::Capacity)?);
-                Ok(Share {
-                    of_capacity,
-                    _of_holder,
-                    booking,
-                })
-            }
-            Err(_) if amount > self.free.available_permits() => Err(Exceeded::Capacity),
-            Err(error) => Err(error),
+        let mut booking = self.book(rule, holder, amount);
+        // Check the rule first: a request that breaks it must not take capacity from others, not even briefly.
+        if booking.as_mut().is_some_and(|booking| !booking.try_confirm(rule)) {
+            let fits = amount <= self.free.available_permits();
+            return Err(if fits { Exceeded::Rule } else { Exceeded::Capacity });
         }
+        let of_capacity = Some(try_take(&self.free, amount).ok_or(Exceeded::Capacity)?);
+        Ok(Share { of_capacity, booking })
     }
 
     /// Waits until `amount` is free, and reserves it. Waiters are served in order. An amount that could never be free
@@ -143,22 +142,19 @@ impl<H: Copy + Ord> Budget<H> {
         if amount <= self.exempt_size {
             return Share::default();
         }
-        let booking = self.book(holder, amount);
-        let _of_holder = match (self.rule, booking.as_ref().and_then(|booking| booking.free.as_ref())) {
-            (Rule::Fixed(limit), Some(free)) => Some(take(free, amount.min(limit)).await),
-            _ => None,
-        };
-        let of_capacity = Some(take(&self.free, amount.min(self.capacity)).await);
-        Share {
-            of_capacity,
-            _of_holder,
-            booking,
+        let mut booking = self.book(self.rule, holder, amount);
+        if let (Rule::Fixed(limit), Some(booking)) = (self.rule, &mut booking)
+            && let Some(free) = &booking.free
+        {
+            booking.of_holder = Some(take(free, amount.min(limit)).await);
         }
+        let of_capacity = Some(take(&self.free, amount.min(self.capacity)).await);
+        Share { of_capacity, booking }
     }
 
     /// Adds `amount` to the holder's account, unless there is no rule.
-    fn book(&self, holder: Option<H>, amount: usize) -> Option<Booking<H>> {
-        let fixed_limit = match self.rule {
+    fn book(&self, rule: Rule, holder: Option<H>, amount: usize) -> Option<Box<Booking<H>>> {
+        let fixed_limit = match rule {
             Rule::None => return None,
             Rule::Fixed(limit) => holder.map(|_| limit.min(Semaphore::MAX_PERMITS)),
             Rule::Remainder(_) => None,
@@ -170,29 +166,15 @@ impl<H: Copy + Ord> Budget<H> {
         });
         account.held += amount;
         *total += amount;
-        Some(Booking {
+        Some(Box::new(Booking {
             usage: Arc::clone(&self.usage),
             holder,
             amount,
             held: account.held,
             total: *total,
             free: account.free.clone(),
-        })
-    }
-
-    /// Checks a booking against the rule. Under [`Rule::Fixed`], returns its part of the holder's limit.
-    fn check_rule(&self, booking: &Booking<H>) -> Result<Option<OwnedSemaphorePermit>, Exceeded> {
-        if let Rule::Remainder(limit) = self.rule
-            && booking.holder.is_some()
-            && booking.held > limit.saturating_sub(booking.total)
-        {
-            return Err(Exceeded::Rule);
-        }
-        let permit = booking
-            .free
-            .as_ref()
-            .map(|free| try_take(free, booking.amount).ok_or(Exceeded::Rule));
-        permit.transpose()
+            of_holder: None,
+        }))
     }
 }
 
@@ -235,8 +217,21 @@ impl<H: Copy + Ord> Default for Share<H> {
     fn default() -> Self {
         Self {
             of_capacity: None,
-            _of_holder: None,
             booking: None,
+        }
+    }
+}
+
+impl<H: Copy + Ord> Booking<H> {
+    /// Returns false if the booking breaks `rule`. Under [`Rule::Fixed`], takes its part of the holder's limit.
+    fn try_confirm(&mut self, rule: Rule) -> bool {
+        match (rule, &self.free) {
+            (Rule::Remainder(limit), _) if self.holder.is_some() => self.held <= limit.saturating_sub(self.total),
+            (Rule::Fixed(_), Some(free)) => {
+                self.of_holder = try_take(free, self.amount);
+                self.of_holder.is_some()
+            }
+            _ => true,
         }
     }
 }

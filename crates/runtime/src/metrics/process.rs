@@ -47,7 +47,7 @@ fn log_error<T>(result: io::Result<T>) -> Option<T> {
             target: "roster::metrics::process",
             %error,
             "cannot read the process's metrics"
-        )
+        );
     };
     result.inspect_err(log).ok()
 }

@@ -12,11 +12,19 @@ const BACKLOG: u32 = 4_096;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    start_listening(bind(address)?)
+    start_listening(bind(address, [])?)
 }
 
 /// Fails if the port is in use. Connections are refused until [`start_listening`] is called.
-pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+///
+/// The kernel only reports a conflict with a socket that listens, so pass the caller's `others` that don't yet.
+pub fn bind<'a>(address: SocketAddr, others: impl IntoIterator<Item = &'a TcpSocket>) -> io::Result<TcpSocket> {
+    if others
+        .into_iter()
+        .any(|other| other.local_addr().is_ok_and(|bound| bound == address))
+    {
+        return Err(add_hint(rustix::io::Errno::ADDRINUSE.into()));
+    }
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -66,6 +74,13 @@ mod tests {
 
     /// The number of simultaneous clients, chosen to exceed tokio's default listen backlog of 128.
     const CLIENTS: usize = 500;
+
+    #[test]
+    fn address_cannot_be_bound_twice_before_it_listens() {
+        let first = bind("127.0.0.1:0".parse().unwrap(), []).unwrap();
+        let error = bind(first.local_addr().unwrap(), [&first]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+    }
 
     #[tokio::test]
     async fn listener_accepts_many_clients_at_once() {

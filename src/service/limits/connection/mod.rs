@@ -199,11 +199,8 @@ impl Connection {
     /// success, in which case the connection can't be evicted in favor of a new connection.
     fn try_reserve_slot(&self) -> bool {
         if let (None, Some(caller)) = (self.share.get(), self.first_caller.get()) {
-            let budget = self.limits.connections.protected.clone();
-            if let Ok(share) = budget
-                .with_rule(Rule::Remainder(self.limit))
-                .try_acquire(caller.holder, 1)
-            {
+            let budget = &self.limits.connections.protected;
+            if let Ok(share) = budget.try_acquire_under(Rule::Remainder(self.limit), caller.holder, 1) {
                 self.share.get_or_init(|| share);
             }
         }

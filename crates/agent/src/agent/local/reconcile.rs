@@ -254,7 +254,7 @@ async fn renew(client: &Client, mut lease_ids: Vec<i64>, warnings: &Throttle) ->
     match denial {
         Some(error) if !any_allowed => return Err(error),
         Some(error) if warnings.allow() => {
-            tracing::warn!(target: "roster::agent::local::reconcile", %error, "cannot renew some leases")
+            tracing::warn!(target: "roster::agent::local::reconcile", %error, "cannot renew some leases");
         }
         _ => {}
     }

@@ -321,7 +321,7 @@ fn log_rejection(result: &RequestResult<Writer>) {
             tracing::info!(
                 target: "roster::agent::zookeeper",
                 "rejecting a ZooKeeper request: sequential nodes, ACLs and multi are not supported"
-            )
+            );
         }
         Err(Error::NotFound(reason)) => {
             tracing::warn!(
@@ -342,7 +342,7 @@ fn log_rejection(result: &RequestResult<Writer>) {
                 target: "roster::agent::zookeeper",
                 reason = %error,
                 "rejecting a ZooKeeper write: invalid instance"
-            )
+            );
         }
     }
 }

@@ -11,6 +11,8 @@ use crate::{
 };
 
 /// The validated form of a [`LeaseMode`]: the lease to attach an instance to, if any.
+///
+/// [`LeaseMode`]: crate::model::LeaseMode
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TargetLease {
     /// The lease that already belongs exclusively to this instance. Its TTL may change.

@@ -48,6 +48,8 @@ impl Registry {
     /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is
     ///    deferred, either by this limit or by an expiry guard, is still listed and can be renewed.
     /// 3. The commands run in order. Retries of already applied requests are deduplicated.
+    ///
+    /// [`REMOVALS_PER_ENTRY`]: super::REMOVALS_PER_ENTRY
     pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
         let state = &mut self.state;
         state.clock = state.clock.max(entry.stamp);

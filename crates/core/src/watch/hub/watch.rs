@@ -25,6 +25,8 @@ use crate::{
 /// The factor by which [`HubLimits::catch_up_cost`] is raised for a watcher that fell behind while receiving a snapshot
 /// or catching up. The higher limit prevents the watcher from being reset repeatedly, and is enough to evaluate a
 /// typical selector against every change in a full history.
+///
+/// [`HubLimits::catch_up_cost`]: crate::watch::HubLimits::catch_up_cost
 const REPEATED_CATCH_UP_FACTOR: usize = 10;
 
 /// An open watch. Dropping it closes the watch.

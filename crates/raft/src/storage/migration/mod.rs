@@ -34,6 +34,7 @@ struct OldData {
 
 /// Migrates the directory if it has data of release 9021821, or completes an interrupted migration. Must be called
 /// before the log or the snapshots are opened. Blocks on disk I/O.
+#[doc(hidden)]
 pub fn migrate(data_dir: &DataDir) -> Result<(), OpenError> {
     if data_dir.identity().is_none() {
         return Ok(());
