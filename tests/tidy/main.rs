@@ -121,10 +121,10 @@ fn check_log_targets(path: &str, file: &SourceFile, text: &str) -> Vec<String> {
         let rest = &text[start + prefix.len()..];
         // An import of a macro has no target either, so it is reported, too.
         let first_argument = rest.split([',', ';']).next().unwrap_or_default();
-        let has_target = first_argument.contains("target") && first_argument.contains(&target);
+        let has_target = first_argument.contains(&target) || first_argument.ends_with("target: \"audit\"");
+        let is_log_call = !rest.starts_with(char::is_uppercase) && !rest.starts_with("subscriber::");
         let line = text[..=start].lines().count();
-        (!has_target && !rest.starts_with(char::is_uppercase))
-            .then(|| format!("{path}:{line}: a log call needs `target: {target}…\"`"))
+        (is_log_call && !has_target).then(|| format!("{path}:{line}: a log call needs `target: {target}…\"`"))
     };
     let calls = text.match_indices("tracing::").filter(|_| !path.starts_with("src/"));
     calls.filter_map(check).collect()

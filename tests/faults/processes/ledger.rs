@@ -6,7 +6,7 @@ use super::{results::RunResults, shell};
 
 const LEDGER_PATH: &str = "docs/faults-ledger.md";
 
-/// What a campaign adds to the row of its harness. The date and commit are added when it is written.
+/// The counts that a campaign adds to the row of its harness. The date and commit are added when it is written.
 #[derive(Clone, Debug)]
 pub(crate) struct LedgerRow<'a> {
     pub(crate) harness: &'a str,
