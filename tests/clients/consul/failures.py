@@ -229,7 +229,6 @@ def failed_registration_keeps_checks_and_maintenance(harness):
         poll("the service has another check", lambda: "added" in check_ids(), TIMEOUT_S)
         with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)):
             assert_equal(failing.result().status, 500, "status of the registration")
-            pipe.unlink()
         require({"kept", "added"} <= set(check_ids()), f"got the checks {check_ids()}")
         wait_for_statuses(cluster, "undone", {"undone:host11": "DRAINING"})
 
