@@ -15,8 +15,11 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A learner must keep up for this long before it is promoted.
 const PROBATION: Duration = Duration::from_secs(10);
-/// A learner keeps up if it acknowledges each entry within this time, which allows for a slow disk.
-const LAG_MAX: Duration = Duration::from_secs(4);
+/// A learner keeps up if it acknowledges each entry within this time. It allows for syncs of 1.5 s: under load, an
+/// entry waits for room in the window of appends, for the sync in progress, and for its own sync.
+const LAG_MAX: Duration = Duration::from_secs(6);
+/// A learner's probation starts again if the leader doesn't hear from it for this long.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A voter is back if the leader has heard from it within this time. It is below the silence that admits a replacement.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -66,7 +69,7 @@ async fn check_learners(node: &Node, probations: &mut BTreeMap<NodeId, Probation
             .and_then(|it| it.since_contact)
             .is_some_and(|age| age <= within)
     };
-    let contact_timeout = LAG_MAX.max(node.0.parts.quorum_timeout);
+    let contact_timeout = CONTACT_TIMEOUT.max(node.0.parts.quorum_timeout);
     probations.retain(|id, _| has_responded(*id, contact_timeout));
     for learner in members.iter().filter(|member| !member.voter) {
         let (id, now) = (learner.node_id, Instant::now());
@@ -137,7 +140,7 @@ mod tests {
     #[test]
     fn learner_passes_only_after_it_has_kept_up() {
         assert_eq!(passes_after(|_| 0), Some(10));
-        assert_eq!(passes_after(|_| 3), Some(10));
+        assert_eq!(passes_after(|_| 6), Some(10));
         assert_eq!(passes_after(|second| if second <= 20 { 100 } else { 0 }), Some(30));
         assert_eq!(passes_after(|_| 8), None);
     }
