@@ -49,7 +49,9 @@ impl Summary {
             let state = ClusterState::Split;
             return Self { state, summary };
         }
-        let has_leader = statuses.any(|status| status.lease_clock_running && !status.leader.is_empty());
+        let has_leader = statuses.any(|status| {
+            status.lease_clock_running && !status.leader.is_empty() && !reports_no_quorum(nodes, &status.leader)
+        });
         let voters = Voters::count(nodes, has_leader);
         // Without a member list, the voters can't be counted, so assume that the cluster is serving if it has a leader.
         let is_serving = has_leader && (voters.total == 0 || voters.working >= voters.quorum());
@@ -83,6 +85,15 @@ impl Summary {
     pub(super) fn is_split(&self) -> bool {
         self.state == ClusterState::Split
     }
+}
+
+/// Returns true if the node `leader` says that it has no quorum. Followers whose disks are stalled can't tell, because
+/// they still exchange heartbeats with it.
+fn reports_no_quorum(nodes: &[NodeStatusResult], leader: &str) -> bool {
+    let statuses = nodes.iter().filter_map(|node| node.result.as_ref().ok());
+    statuses
+        .filter(|status| status.role == "leader" && status.leader == leader && !status.lease_clock_running)
+        .any(|status| status.alarms.iter().any(|alarm| alarm.kind == "NO_QUORUM"))
 }
 
 /// Lists the nodes of each cluster, if there is more than one.
