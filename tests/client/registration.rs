@@ -53,6 +53,31 @@ async fn registration_renews_lease_until_closed() {
 }
 
 #[tokio::test]
+async fn leases_of_a_client_share_one_stream() {
+    let registry = Registry::new();
+    let [node] = start_nodes(&registry);
+    let client = new_client(&[&node]);
+    let mut renewals = Vec::new();
+    for _ in 0..100 {
+        let request = v1::GrantLeaseRequest {
+            ttl: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
+            ..Default::default()
+        };
+        let lease = client.grant_lease(request).await.unwrap().lease.unwrap();
+        let keep_alive = KeepAlive::start(client.clone(), lease.lease_id, Duration::from_secs(60));
+        renewals.push((lease.lease_id, keep_alive));
+    }
+    for (lease_id, keep_alive) in &mut renewals {
+        let Some(KeepAliveEvent::Renewed { response, .. }) = with_timeout("a renewal", keep_alive.next()).await else {
+            panic!("lease {lease_id} wasn't renewed");
+        };
+        let renewed: Vec<_> = response.results.iter().map(|result| result.lease_id).collect();
+        assert_eq!(renewed, [*lease_id]);
+    }
+    assert_eq!(node.call_count("keep_alive"), 1);
+}
+
+#[tokio::test]
 async fn unconfirmed_renewal_triggers_failover() {
     let registry = Registry::new();
     let [first, second] = start_nodes(&registry);

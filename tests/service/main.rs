@@ -5,6 +5,7 @@ mod abuse;
 mod backups;
 mod bench;
 mod boundary_values;
+mod client_library;
 mod deposed_leaders;
 mod drains;
 #[cfg(feature = "etcd-client-tests")]

@@ -5,7 +5,7 @@
 //! the response, it includes every write that was acknowledged before that time. No clocks are compared.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use roster_api::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Client, ClockInstant, Error, nodes::Node};
+use crate::{Client, ClockInstant, Error, lock, nodes::Node};
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The timeout is long, because a response waits behind the messages of the watch, and is useful however late it is.
@@ -66,14 +66,10 @@ impl AgeTracker {
         self.task = None;
     }
 
-    /// Returns an upper bound on the age of the view, which has reached the position `view`.
-    pub(crate) fn age(&self, view: &v1::Position) -> Option<Duration> {
-        lock(&self.round_trips).advance(view).map(ClockInstant::elapsed)
+    /// Returns the latest time at which a view that has reached the position `view` is known to have been current.
+    pub(crate) fn current_at(&self, view: &v1::Position) -> Option<ClockInstant> {
+        lock(&self.round_trips).advance(view)
     }
-}
-
-fn lock(round_trips: &Mutex<RoundTrips>) -> MutexGuard<'_, RoundTrips> {
-    round_trips.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn read_position(client: &Client, node: &Node, request: v1::ListRequest) -> Result<v1::Position, Error> {

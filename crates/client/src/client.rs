@@ -86,6 +86,7 @@ pub(crate) struct TimedResponse<R> {
 pub struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) options: Options,
+    pub(crate) namespace: String,
 }
 
 impl Client {
@@ -93,7 +94,19 @@ impl Client {
     #[must_use]
     pub fn new(endpoints: Endpoints, options: Options) -> Self {
         let nodes = Arc::new(Nodes::new(endpoints, &options));
-        Self { nodes, options }
+        Self {
+            nodes,
+            options,
+            namespace: String::new(),
+        }
+    }
+
+    /// Sets the namespace for the methods that take the name of a service, such as [`Client::discover`]. A request
+    /// message always names its own namespace.
+    #[must_use]
+    pub fn with_namespace(mut self, namespace: impl Into<String>) -> Self {
+        self.namespace = namespace.into();
+        self
     }
 
     /// Returns a client with the same connections and a different timeout.

@@ -11,17 +11,13 @@ use roster_api::{
     error::{ApiError, Reason},
     is_same_lineage,
     time::duration_from_proto,
-    v1::{self, leases_client::LeasesClient, renew_result::Outcome},
+    v1::{self, renew_result::Outcome},
 };
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
-    Client, ClockInstant, Error, ErrorKind,
-    nodes::{Node, next_message, stream_closed},
-    retry::ATTEMPT_TIMEOUT_MIN,
+    Client, ClockInstant, Error, ErrorKind, nodes::Node, renewal_stream::RenewalStream, retry::ATTEMPT_TIMEOUT_MIN,
 };
 
 /// The maximum time that a node waits for a renewal to commit before it responds with `UNCONFIRMED`. For short leases,
@@ -34,8 +30,6 @@ const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(250);
 /// The maximum backoff after a lease renewal has failed on every node. The backoff is also capped at a tenth of the
 /// TTL.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// The capacity of a stream's request queue.
-const REQUEST_QUEUE_CAPACITY: usize = 2;
 /// The maximum number of unread events. Further events are dropped, because renewals must not wait for the application.
 const EVENT_QUEUE_CAPACITY: usize = 64;
 /// The client reports a lease as lost this long before its earliest possible expiry, so that the application is
@@ -73,49 +67,9 @@ pub(crate) struct LeaseRenewer {
     pub(crate) renew_after: Duration,
     /// The lease is treated as gone if it has fewer instances than this.
     pub(crate) min_instances: i32,
-}
-
-/// A keep-alive stream to one node.
-struct RenewalStream {
-    requests: mpsc::Sender<v1::RenewRequest>,
-    responses: Streaming<v1::RenewResponse>,
-}
-
-impl RenewalStream {
-    /// Opens a stream, sends the first renewal and waits for its response.
-    async fn open(
-        node: &Node,
-        channel: Channel,
-        request: v1::RenewRequest,
-    ) -> Result<(Self, v1::RenewResponse), Status> {
-        let seq = request.seq;
-        let (requests, rx) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-        // Queue the renewal first, because a node may wait for the first request before sending the response headers.
-        requests.try_send(request).map_err(|_| stream_closed())?;
-        let response = LeasesClient::new(channel)
-            .keep_alive(node.request(ReceiverStream::new(rx)))
-            .await?;
-        let responses = response.into_inner();
-        let mut stream = Self { requests, responses };
-        let response = stream.receive(seq).await?;
-        Ok((stream, response))
-    }
-
-    async fn renew(&mut self, request: v1::RenewRequest) -> Result<v1::RenewResponse, Status> {
-        let seq = request.seq;
-        self.requests.send(request).await.map_err(|_| stream_closed())?;
-        self.receive(seq).await
-    }
-
-    /// Waits for the response with this `seq`, and skips all others.
-    async fn receive(&mut self, seq: i64) -> Result<v1::RenewResponse, Status> {
-        loop {
-            let response = next_message(&mut self.responses).await?;
-            if response.seq == seq {
-                return Ok(response);
-            }
-        }
-    }
+    /// True once a node has rejected a shared stream. It does so if the token may not renew one of the leases, and only
+    /// a stream for each lease shows which one.
+    pub(crate) needs_own_stream: bool,
 }
 
 /// Limits a backoff delay, so that one more attempt fits into the lease's `remaining` time. If it is too late for that,
@@ -164,21 +118,31 @@ impl LeaseRenewer {
         is_slow: &mut bool,
         emit: &mut impl FnMut(KeepAliveEvent),
     ) -> Result<StopReason, Error> {
-        let mut open_stream: Option<RenewalStream> = None;
-        let mut request = v1::RenewRequest {
-            seq: 1,
-            lease_ids: vec![self.lease_id],
-        };
+        if !self.needs_own_stream {
+            let stream = node.shared_renewal_stream(&self.client.options)?;
+            match self.renew_on_stream(node, &stream, is_slow, emit).await {
+                Err(error) if stream.is_shared() && is_fatal_renewal_error(&error) => self.needs_own_stream = true,
+                result => return result,
+            }
+        }
+        let stream = node.new_renewal_stream(&self.client.options)?;
+        self.renew_on_stream(node, &stream, is_slow, emit).await
+    }
+
+    async fn renew_on_stream(
+        &mut self,
+        node: &Arc<Node>,
+        stream: &RenewalStream,
+        is_slow: &mut bool,
+        emit: &mut impl FnMut(KeepAliveEvent),
+    ) -> Result<StopReason, Error> {
         while !self.valid_until().has_passed() {
             let sent_at = self.client.now();
             let timeout = self.response_timeout(*is_slow).min(self.valid_until().remaining());
-            let (mut stream, response) = if let Some(mut stream) = open_stream {
-                let response = node.await_response(timeout, stream.renew(request.clone())).await?;
-                (stream, response)
-            } else {
-                let call = RenewalStream::open(node, node.channel(&self.client.options)?, request.clone());
-                node.await_response(timeout, call).await?
-            };
+            let result = node
+                .await_response(timeout, stream.renew(self.lease_id, self.ttl))
+                .await;
+            let response = result.inspect_err(|_| stream.retire())?;
             if !self.on_response(&response, sent_at).map_err(|kind| node.error(kind))? {
                 return Ok(StopReason::Gone);
             }
@@ -186,14 +150,10 @@ impl LeaseRenewer {
             self.client.discover_members(node);
             let valid_until = self.valid_until();
             emit(KeepAliveEvent::Renewed { response, valid_until });
-            request.seq += 1;
-            // Poll the stream between renewals, so that a broken stream triggers failover immediately.
-            if let Ok(Err(status)) =
-                tokio::time::timeout(self.time_until_next_renewal(), stream.receive(request.seq)).await
-            {
+            // Watch the stream between renewals, so that a broken stream triggers failover immediately.
+            if let Ok(status) = tokio::time::timeout(self.time_until_next_renewal(), stream.failed()).await {
                 return Err(node.error(ErrorKind::from_status(&status, Duration::ZERO)));
             }
-            open_stream = Some(stream);
         }
         Ok(StopReason::Overdue)
     }
@@ -295,6 +255,7 @@ impl KeepAlive {
             ttl,
             renew_after: Duration::ZERO,
             min_instances: 0,
+            needs_own_stream: false,
             cluster_id: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(keep_alive(renewer, tx)));

@@ -1,10 +1,25 @@
 //! The client library for registering, discovering and watching instances.
 //!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use roster_client::{Balancer, Client, Policy};
+//!
+//! let client = Client::from_env()?;
+//! let registration = client.register_port("web", 8080).await?;
+//! let web = Balancer::new(&client.discover("web").await?, Policy::Weighted);
+//! println!("http://{}/", web.pick()?);
+//! registration.close().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! * [`Client`]: one method per RPC. If a node can't be reached or has no leader or quorum, the call is retried on the
 //!   next node until its deadline. Each write has a `request_id`, so it takes effect at most once, even if it is
 //!   retried.
 //! * [`Registration`]: keeps one instance registered in the background. It renews the lease, re-registers if the lease
 //!   is lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
+//! * [`Discovery`]: a live list of a service's instances, which outlasts an outage of the cluster.
+//! * [`Balancer`]: chooses one of those instances for each call. [`ServiceChannel`] does so for a tonic client.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances. It can also
 //!   measure the age of that view.
@@ -19,25 +34,37 @@
 
 mod age;
 mod backup;
+mod balancer;
+mod channel;
 mod client;
 mod clock;
 mod discovery;
+mod drain;
 mod endpoints;
+mod environment;
 mod error;
 mod keep_alive;
+mod members;
 mod nodes;
 mod random;
 mod registration;
+mod renewal_stream;
 mod retry;
 mod rpc;
 mod token;
 mod view;
 mod watcher;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use backup::BackupDownload;
+pub use balancer::{Balancer, BalancerOptions, NoInstance, Pick, Policy};
+pub use channel::ServiceChannel;
 pub use client::{Client, Options};
 pub use clock::{Clock, ClockInstant};
+pub use discovery::{Discovery, DiscoveryError, DiscoveryOptions, Instances};
 pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_port};
+pub use environment::EnvironmentError;
 pub use error::{Error, ErrorKind};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};
 pub use random::request_id;
@@ -47,3 +74,8 @@ pub use roster_api::error::code_name;
 pub use token::Token;
 pub use view::View;
 pub use watcher::{Step, WatchEvent, Watcher};
+
+/// Locks a mutex, even if another thread has panicked while holding it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,7 +1,7 @@
 //! Per-node connections and round-robin failover.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -12,7 +12,10 @@ use tokio::{
 };
 use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
 
-use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, Token, random::random_u64, retry::CommitSpeed};
+use crate::{
+    Endpoint, Endpoints, Error, ErrorKind, Options, Token, lock, random::random_u64, renewal_stream::RenewalStream,
+    retry::CommitSpeed,
+};
 
 /// The interval at which a client looks for new members.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
@@ -29,6 +32,8 @@ pub(crate) struct Node {
     token: Option<Token>,
     /// One channel for each value of [`Options::runtime`].
     channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
+    /// The shared renewal stream of each channel, which is open while a lease uses it.
+    renewal_streams: Mutex<Vec<(Option<runtime::Id>, Weak<RenewalStream>)>>,
 }
 
 impl Node {
@@ -38,6 +43,7 @@ impl Node {
             cluster_id,
             token: options.token.clone(),
             channels: Mutex::default(),
+            renewal_streams: Mutex::default(),
         })
     }
 
@@ -55,6 +61,28 @@ impl Node {
         let channel = connector.channel(&transport);
         channels.push((runtime_id, channel.clone()));
         Ok(channel)
+    }
+
+    /// Returns the renewal stream that the client's leases share.
+    pub(crate) fn shared_renewal_stream(&self, options: &Options) -> Result<Arc<RenewalStream>, Error> {
+        let runtime_id = options.runtime.as_ref().map(Handle::id);
+        let mut streams = lock(&self.renewal_streams);
+        let current = streams.iter().find(|(id, _)| *id == runtime_id);
+        if let Some(stream) = current.and_then(|(_, stream)| stream.upgrade())
+            && stream.try_share()
+        {
+            return Ok(stream);
+        }
+        let stream = self.new_renewal_stream(options)?;
+        streams.retain(|(id, _)| *id != runtime_id);
+        streams.push((runtime_id, Arc::downgrade(&stream)));
+        Ok(stream)
+    }
+
+    pub(crate) fn new_renewal_stream(&self, options: &Options) -> Result<Arc<RenewalStream>, Error> {
+        let channel = self.channel(options)?;
+        let _entered = options.runtime.as_ref().map(Handle::enter);
+        Ok(Arc::new(RenewalStream::spawn(channel, self.request(()))))
     }
 
     /// Builds a request for this node. A request to a discovered node carries the cluster id, so that it is rejected if

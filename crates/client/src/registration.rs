@@ -76,8 +76,9 @@ pub enum RegistrationState {
 /// the instance immediately.
 #[derive(Debug)]
 pub struct Registration {
+    pub(crate) client: Client,
     key: v1::InstanceKey,
-    record: watch::Sender<v1::Instance>,
+    pub(crate) record: watch::Sender<v1::Instance>,
     state_rx: watch::Receiver<RegistrationState>,
     shutdown: CancellationToken,
     task: AbortOnDropHandle<Result<v1::DeregisterResponse, Error>>,
@@ -98,7 +99,7 @@ impl Registration {
         let (state, state_rx) = watch::channel(RegistrationState::Registering { last_error: None });
         let shutdown = CancellationToken::new();
         let task = RegistrationTask {
-            client,
+            client: client.clone(),
             ttl: ttl.unwrap_or(DEFAULT_TTL),
             record: record_rx,
             state,
@@ -108,6 +109,7 @@ impl Registration {
         };
         let task = AbortOnDropHandle::new(tokio::spawn(task.run(shutdown.clone())));
         Self {
+            client,
             key,
             record,
             state_rx,
@@ -380,6 +382,7 @@ impl RegistrationTask {
             sent_at: registration.sent_at,
             renew_after,
             min_instances: 1,
+            needs_own_stream: false,
         };
         let on_event = |event| match event {
             KeepAliveEvent::Renewed { response, valid_until } => {

@@ -20,6 +20,14 @@ pub struct View {
 }
 
 impl View {
+    pub(crate) fn from_list(list: v1::ListResponse) -> Self {
+        let entry = |instance: v1::Instance| Some((key_of(instance.key.as_ref()?), Arc::new(instance)));
+        Self {
+            instances: list.instances.into_iter().filter_map(entry).collect(),
+            position: list.position,
+        }
+    }
+
     /// Returns the instances, ordered by key.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<v1::Instance>> {
         self.instances.values()

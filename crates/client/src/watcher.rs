@@ -72,6 +72,7 @@ pub struct Watcher {
     request: v1::WatchRequest,
     keep_view: bool,
     idle_timeout: Option<Duration>,
+    first_message_timeout_min: Duration,
     view: View,
     age_tracker: Option<AgeTracker>,
     /// The messages received so far for an update that spans several messages. They are applied together.
@@ -100,6 +101,7 @@ impl Watcher {
             request,
             keep_view: true,
             idle_timeout: None,
+            first_message_timeout_min: FIRST_MESSAGE_TIMEOUT_MIN,
             view: View::default(),
             age_tracker: None,
             buffer: Vec::new(),
@@ -142,7 +144,31 @@ impl Watcher {
     /// its cluster. A healthy watch's age stays below that interval plus the progress interval and a round trip.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        self.age_tracker.as_ref()?.age(self.position()?)
+        self.current_at().map(ClockInstant::elapsed)
+    }
+
+    /// Returns the time from which [`Watcher::age`] counts.
+    pub(crate) fn current_at(&self) -> Option<ClockInstant> {
+        self.age_tracker.as_ref()?.current_at(self.position()?)
+    }
+
+    /// Continues from `view` and its position.
+    pub(crate) fn with_view(mut self, view: View) -> Self {
+        self.view = view;
+        self
+    }
+
+    /// Sets the timeout for every message, including the first one of a stream.
+    pub(crate) fn set_message_timeout(&mut self, timeout: Duration) {
+        self.idle_timeout = Some(timeout);
+        self.first_message_timeout_min = timeout;
+    }
+
+    /// Closes the stream, so that the watch resumes on the next node. Returns `reason` as that node's error.
+    pub(crate) fn leave_node(&mut self, reason: ErrorKind) -> Error {
+        self.close_stream();
+        self.choose_next_node();
+        self.node.error(reason)
     }
 
     /// Returns the selected instances as of the last complete update.
@@ -208,7 +234,7 @@ impl Watcher {
     async fn receive(&mut self) -> Result<v1::WatchResponse, Error> {
         let mut timeout = self.idle_timeout.unwrap_or_else(|| self.progress_timeout());
         if self.stable_at.is_none() {
-            timeout = timeout.max(FIRST_MESSAGE_TIMEOUT_MIN);
+            timeout = timeout.max(self.first_message_timeout_min);
         }
         let stream = match &mut self.stream {
             Some(stream) => stream,
@@ -278,6 +304,15 @@ impl Watcher {
 
     /// Fails over to the next node, or returns the error if it is permanent.
     fn fail_over(&mut self, error: Error) -> Result<WatchEvent, Error> {
+        self.close_stream();
+        if error.is_permanent() {
+            return Err(error);
+        }
+        self.choose_next_node();
+        Ok(WatchEvent::Interrupted(error))
+    }
+
+    fn close_stream(&mut self) {
         if self.stable_at.take().is_some_and(ClockInstant::has_passed) {
             self.backoff = self.client.backoff(BACKOFF_MAX);
         }
@@ -286,13 +321,12 @@ impl Watcher {
             tracker.stop();
         }
         self.buffer.clear();
-        if error.is_permanent() {
-            return Err(error);
-        }
+    }
+
+    fn choose_next_node(&mut self) {
         self.is_interrupted = true;
         self.client.nodes.fail_over(&self.node);
         self.retry_at = self.backoff.on_failure().map(|delay| self.client.now().after(delay));
-        Ok(WatchEvent::Interrupted(error))
     }
 
     /// Returns the stream's default idle timeout.

@@ -1,0 +1,167 @@
+//! The task that keeps a discovery's list up to date, and decides when to leave a node.
+//!
+//! A hung node sends nothing, and a cut-off node reports a growing age. But so do all nodes of a cluster with slow
+//! disks or links. The task therefore becomes more patient each time that it has left every node for these reasons.
+
+use std::{sync::Arc, time::Duration};
+
+use roster_api::{
+    error::{ApiError, Reason},
+    time::{duration_from_proto, duration_to_proto},
+    v1::{self, watch_request::Start},
+};
+use tokio::time::sleep;
+
+use super::list::SharedList;
+use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between the linearizable reads that bound the age.
+const AGE_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest silence, and the highest age, that is tolerated from a node at first.
+const PATIENCE_MIN: Duration = Duration::from_secs(2);
+const PATIENCE_DOUBLINGS_MAX: usize = 3;
+/// The maximum backoff after an error that the watcher doesn't retry, such as a revoked token.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// The result of a linearizable list.
+pub(super) struct Listed {
+    pub(super) view: View,
+    pub(super) sent_at: ClockInstant,
+}
+
+impl Listed {
+    pub(super) async fn read(client: &Client, selector: &v1::Selector) -> Result<Self, Error> {
+        let sent_at = client.now();
+        let request = v1::ListRequest {
+            selector: Some(selector.clone()),
+            ..Default::default()
+        };
+        let view = View::from_list(client.list_all(request).await?);
+        Ok(Self { view, sent_at })
+    }
+}
+
+pub(super) struct Follower {
+    client: Client,
+    selector: v1::Selector,
+    list: Arc<SharedList>,
+    empty_grace: Duration,
+    /// The end of the grace period, while the view is empty and the list isn't.
+    keep_until: Option<ClockInstant>,
+    /// The number of nodes that were silent or stale since the last healthy one.
+    slow_nodes: usize,
+}
+
+impl Follower {
+    pub(super) fn new(client: Client, selector: v1::Selector, list: Arc<SharedList>, empty_grace: Duration) -> Self {
+        Self {
+            client,
+            selector,
+            list,
+            empty_grace,
+            keep_until: None,
+            slow_nodes: 0,
+        }
+    }
+
+    /// Follows the list from `listed`, or from a list of its own. Never returns: an operator can correct even a
+    /// permanent error, such as a missing grant.
+    pub(super) async fn run(mut self, listed: Option<Listed>) {
+        let mut backoff = self.client.backoff(BACKOFF_MAX);
+        let mut result = match listed {
+            Some(listed) => Ok(listed),
+            None => self.read_list().await,
+        };
+        loop {
+            let error = match result {
+                Ok(listed) => self.watch(listed).await,
+                Err(error) => error,
+            };
+            if self.list.error().is_none_or(|last| last.reason() != error.reason()) {
+                tracing::warn!(%error, "cannot follow the instances, keeping the last list");
+            }
+            self.list.set_error(Some(error));
+            sleep(backoff.next_delay()).await;
+            result = self.read_list().await;
+        }
+    }
+
+    async fn read_list(&mut self) -> Result<Listed, Error> {
+        let listed = Listed::read(&self.client, &self.selector).await?;
+        self.publish(&listed.view, true, Some(listed.sent_at));
+        Ok(listed)
+    }
+
+    /// Applies the changes after `listed`, until the watch fails permanently.
+    async fn watch(&mut self, listed: Listed) -> Error {
+        let first_position = listed.view.position().cloned().unwrap_or_default();
+        let request = v1::WatchRequest {
+            selector: Some(self.selector.clone()),
+            start: Some(Start::After(first_position.clone())),
+            progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
+            max_age: None,
+        };
+        let mut watcher = Watcher::new(self.client.clone(), request)
+            .with_age_interval(AGE_INTERVAL)
+            .with_view(listed.view);
+        loop {
+            watcher.set_message_timeout(self.patience());
+            let (header, is_changed) = match watcher.next().await {
+                Ok(WatchEvent::Step(mut step)) => (step.messages.pop().and_then(|last| last.header), true),
+                Ok(WatchEvent::Progress(message)) => (message.header, false),
+                Ok(WatchEvent::Resumed(_)) => continue,
+                Ok(WatchEvent::Interrupted(error)) => {
+                    self.slow_nodes += usize::from(matches!(error.kind, ErrorKind::Timeout(_)));
+                    self.list.set_error(Some(error));
+                    continue;
+                }
+                Err(error) => return error,
+            };
+            let is_first_cluster = watcher
+                .position()
+                .is_some_and(|position| position.cluster_id == first_position.cluster_id);
+            let current_at = watcher.current_at().or(is_first_cluster.then_some(listed.sent_at));
+            self.publish(watcher.view(), is_changed, current_at);
+
+            let age = header.map_or(Duration::ZERO, |header| node_age(&header));
+            if age > self.patience() {
+                self.slow_nodes += 1;
+                let detail = ApiError::new(Reason::TooStale, "the node has lost contact with the quorum");
+                self.list
+                    .set_error(Some(watcher.leave_node(ErrorKind::Api(Box::new(detail)))));
+                continue;
+            }
+            self.list.set_error(None);
+            // Only an idle watch has caught up. Another large step may follow a step.
+            if age <= PATIENCE_MIN && !is_changed {
+                self.slow_nodes = 0;
+            }
+        }
+    }
+
+    fn patience(&self) -> Duration {
+        let rounds = self.slow_nodes / self.client.nodes.count();
+        PATIENCE_MIN * (1 << rounds.min(PATIENCE_DOUBLINGS_MAX))
+    }
+
+    /// Shows `view` to the readers, unless it has just become empty.
+    fn publish(&mut self, view: &View, is_changed: bool, current_at: Option<ClockInstant>) {
+        if view.is_empty() && !self.list.instances().is_empty() {
+            let now = self.client.now();
+            if !self.keep_until.get_or_insert(now.after(self.empty_grace)).has_passed() {
+                return;
+            }
+        }
+        if self.keep_until.take().is_some() || is_changed {
+            self.list.replace(view.instances().cloned().collect());
+        }
+        self.list.set_current_at(current_at);
+    }
+}
+
+/// Returns the age of the state from which a node sent a message.
+fn node_age(header: &v1::Header) -> Duration {
+    let unknown = if header.stale { Duration::MAX } else { Duration::ZERO };
+    header.age.and_then(duration_from_proto).unwrap_or(unknown)
+}

@@ -1,0 +1,175 @@
+//! A live list of instances that many readers share, and that outlasts an outage of the cluster.
+
+mod cache;
+mod follow;
+mod list;
+
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
+
+use roster_api::v1::{self, selector::Scope};
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::list::Instances;
+pub(crate) use self::list::Subscriber;
+use self::{
+    cache::Cache,
+    follow::{Follower, Listed},
+    list::SharedList,
+};
+use crate::{Client, Error};
+
+/// The optional behaviour of a [`Discovery`].
+#[derive(Clone, Debug, Default)]
+pub struct DiscoveryOptions {
+    /// A file that keeps the list, so that a process can start while the cluster is unavailable. Each selector needs a
+    /// file of its own.
+    pub cache_file: Option<PathBuf>,
+    /// If the list becomes empty, the previous list stays in use for this time. That bridges the moment in which a
+    /// recreated cluster waits for the instances to register again.
+    pub empty_grace: Duration,
+}
+
+/// The reason why a [`Discovery`] didn't start.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoveryError {
+    /// The cluster rejected the request, or it is unavailable and no list is cached.
+    #[error(transparent)]
+    Call(#[from] Error),
+    /// The cache file can't be read or written, or has other contents.
+    #[error("cannot use the cache file {}: {source}", path.display())]
+    Cache {
+        /// The path of the file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+/// The instances that match a selector, kept up to date in the background. Reading them does no I/O.
+///
+/// A discovery leaves a hung or cut-off node within 3 s. If no node can serve it, it keeps the last list, and its
+/// [age](Discovery::age) grows. Clones share the list, and the watch ends when the last one is dropped.
+#[derive(Clone, Debug)]
+pub struct Discovery {
+    list: Arc<SharedList>,
+    selector: Arc<v1::Selector>,
+    _tasks: Arc<Vec<AbortOnDropHandle<()>>>,
+}
+
+impl Client {
+    /// Returns the selector for the instances of a service that can receive traffic.
+    #[must_use]
+    pub fn serving_selector(&self, service: &str) -> v1::Selector {
+        v1::Selector {
+            namespace: self.namespace.clone(),
+            scope: Some(Scope::Services(v1::Services {
+                names: vec![service.into()],
+            })),
+            serving: true,
+            ..Default::default()
+        }
+    }
+
+    /// Starts a [`Discovery`] of the instances of a service that can receive traffic.
+    pub async fn discover(&self, service: &str) -> Result<Discovery, DiscoveryError> {
+        let selector = self.serving_selector(service);
+        Discovery::start(self.clone(), selector, DiscoveryOptions::default()).await
+    }
+}
+
+impl Discovery {
+    /// Reads the list and starts following it. The list includes every write that was acknowledged before this call,
+    /// unless it comes from the cache file.
+    pub async fn start(
+        client: Client,
+        selector: v1::Selector,
+        options: DiscoveryOptions,
+    ) -> Result<Self, DiscoveryError> {
+        let cache = options.cache_file.map(|path| Cache::new(path, selector.clone()));
+        let cached = match &cache {
+            Some(cache) => cache.load().await?,
+            None => None,
+        };
+        let list = Arc::new(SharedList::default());
+        let listed = match (Listed::read(&client, &selector).await, cached) {
+            (Ok(listed), _) => {
+                list.replace(listed.view.instances().cloned().collect());
+                list.set_current_at(Some(listed.sent_at));
+                Some(listed)
+            }
+            (Err(error), Some(cached)) if !error.is_permanent() => {
+                tracing::warn!(%error, "cluster is unavailable, using the cached instances");
+                list.replace(cached);
+                list.set_error(Some(error));
+                None
+            }
+            (Err(error), _) => return Err(error.into()),
+        };
+        let mut tasks = Vec::new();
+        if let Some(cache) = cache {
+            if listed.is_some() {
+                cache.save(list.instances()).await?;
+            }
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(cache.follow(list.changes()))));
+        }
+        let follower = Follower::new(client, selector.clone(), Arc::clone(&list), options.empty_grace);
+        tasks.push(AbortOnDropHandle::new(tokio::spawn(follower.run(listed))));
+        Ok(Self {
+            list,
+            selector: Arc::new(selector),
+            _tasks: Arc::new(tasks),
+        })
+    }
+
+    /// Returns the instances, ordered by key.
+    #[must_use]
+    pub fn instances(&self) -> Instances {
+        self.list.instances()
+    }
+
+    /// Returns an upper bound on the age of the list: it includes every write that was acknowledged longer ago. With a
+    /// healthy cluster, the bound stays below 3 s, and changes arrive within milliseconds.
+    ///
+    /// Returns `None` for a list from the cache file, and for a moment after the cluster has been restored or replaced.
+    #[must_use]
+    pub fn age(&self) -> Option<Duration> {
+        self.list.age()
+    }
+
+    /// Returns the latest error while no node serves the watch.
+    #[must_use]
+    pub fn error(&self) -> Option<Error> {
+        self.list.error()
+    }
+
+    /// Waits until the list satisfies `condition`, and returns that list. To wait for the next change, test
+    /// `!Arc::ptr_eq` with the previous list.
+    pub async fn wait_for(&self, mut condition: impl FnMut(&Instances) -> bool) -> Instances {
+        let mut changes = self.list.changes();
+        loop {
+            let instances = Arc::clone(&changes.borrow_and_update());
+            if condition(&instances) {
+                return instances;
+            }
+            changes.changed().await.expect("this discovery holds the sender");
+        }
+    }
+
+    /// Gives `subscriber` the current list, and then each new one before any reader sees it.
+    pub(crate) fn subscribe(&self, subscriber: &Arc<dyn Subscriber>) {
+        self.list.subscribe(subscriber);
+    }
+
+    /// Names the selected services, for error messages.
+    pub(crate) fn describe(&self) -> String {
+        let services = match &self.selector.scope {
+            Some(Scope::Services(services)) => services.names.join(", "),
+            Some(Scope::ServicePrefix(prefix)) => format!("{prefix}*"),
+            Some(Scope::AllServices(_)) | None => "any service".into(),
+        };
+        match self.selector.namespace.as_str() {
+            "" => services,
+            namespace => format!("{services} in the namespace {namespace}"),
+        }
+    }
+}
