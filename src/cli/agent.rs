@@ -10,7 +10,7 @@ use clap::Args;
 use roster_client::{Client, Endpoints, Options};
 use rustix::process::Signal;
 
-use super::{failure::Failure, instance::local_address, session::Session, signals::Signals};
+use super::{failure::Failure, session::Session, signals::Signals};
 use crate::{
     agent::{Agent, Settings},
     file_limit,
@@ -91,11 +91,11 @@ impl AgentArgs {
 async fn wait_for_address(endpoints: &Endpoints) -> IpAddr {
     let warnings = Throttle::new(WARNING_INTERVAL);
     loop {
-        match local_address(endpoints).await {
+        match endpoints.local_address().await {
             Ok(address) => return address,
             Err(error) if warnings.allow() => {
                 tracing::warn!(
-                    error,
+                    %error,
                     "cannot detect this host's address, retrying; use --address to set it"
                 );
             }

@@ -78,14 +78,18 @@ fn parse_check_duration(text: &str) -> Result<Duration, String> {
 
 /// Runs the health check and writes its result to the instance record. Prints each change in the instance's health or
 /// registration state.
-pub(super) async fn monitor(check: &HealthCheck, registration: &mut Registration, session: &mut Session) -> Infallible {
+pub(super) async fn monitor(
+    check: &HealthCheck,
+    registration: &mut Registration,
+    mut reporter: RegistrationReporter,
+    session: &mut Session,
+) -> Infallible {
     let publisher = Publisher::new(session.client.clone(), registration);
     let name = format_key(registration.key());
     let output = RefCell::new(&mut session.output);
     let (probed_tx, mut probed) = watch::channel(Health::Starting(None));
     let (to_publish, to_publish_rx) = watch::channel(Health::Starting(None));
     let report = async {
-        let mut reporter = RegistrationReporter::default();
         loop {
             tokio::select! {
                 Ok(()) = probed.changed() => {

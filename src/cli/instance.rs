@@ -1,21 +1,28 @@
 //! Builds instance records from command-line options, and formats them for display.
 
 use std::{
-    io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::IpAddr,
     time::{Duration, SystemTime},
 };
 
 use clap::Args;
-use roster_api::{limits::WEIGHT_DEFAULT, v1};
-use roster_client::{Endpoint, Endpoints, host_port};
-use tokio::net::{UdpSocket, lookup_host};
+use roster_api::{
+    limits::WEIGHT_DEFAULT,
+    time::duration_to_proto,
+    v1::{self, register_request::Hold},
+};
+use roster_client::host_port;
 
 use super::{
     failure::Failure,
+    output::Output,
     session::Session,
     table::{Table, age_or_dash, duration_or_dash, or_dash},
     values::{parse_duration, parse_instance_key, parse_metadata_entry, parse_port, parse_status},
+};
+use crate::{
+    model::InstanceId,
+    wire::command::{Write, WriteRequest},
 };
 
 /// The options that describe an instance, for `register` and `run`.
@@ -29,7 +36,7 @@ pub(super) struct InstanceArgs {
     id: Option<String>,
     /// IP address or host name of the instance [default: the local address used to reach the cluster]
     #[arg(long)]
-    pub(super) address: Option<String>,
+    address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
     #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]
     pub(super) ports: Vec<v1::Port>,
@@ -55,7 +62,7 @@ pub(super) struct InstanceArgs {
     #[arg(long, value_parser = parse_status)]
     pub(super) status: Option<v1::instance::Status>,
     /// Fencing token: increase it on each restart, so that an old process cannot modify the instance [default: the
-    /// current time with `roster run` or --hold, otherwise none]
+    /// Unix time in nanoseconds with `roster run` or --hold, otherwise whatever replaces the existing record]
     #[arg(long, value_name = "N")]
     incarnation: Option<i64>,
     /// Time after which the instance expires unless its lease is renewed, 1s to 24h [default: 15s]
@@ -64,20 +71,65 @@ pub(super) struct InstanceArgs {
 }
 
 impl InstanceArgs {
-    pub(super) fn key(&self, session: &Session) -> Result<v1::InstanceKey, Failure> {
+    fn key(&self, session: &Session) -> Result<v1::InstanceKey, Failure> {
         parse_instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref())
     }
 
     /// Builds the instance record from the options. Fails if `--address` is missing and there is no route to the
     /// cluster.
     pub(super) async fn build_record(&self, session: &Session) -> Result<v1::Instance, Failure> {
-        let mut key = self.key(session)?;
         let no_route = |error| Failure::Unavailable(format!("{error}; set the address of the instance with --address"));
         let endpoints = session.client.endpoints();
         let address = match &self.address {
             Some(address) => address.clone(),
-            None => local_address(endpoints).await.map_err(no_route)?.to_string(),
+            None => endpoints.local_address().await.map_err(no_route)?.to_string(),
         };
+        self.record_at(session, address)
+    }
+
+    /// Builds the record, and checks it as a node would. Without `--address`, its address is empty, because detecting
+    /// it may block on DNS.
+    pub(super) fn validated_record(&self, session: &Session) -> Result<v1::Instance, Failure> {
+        const ANY_NAME: &str = "localhost";
+        let record = self.record_at(session, self.address.clone().unwrap_or_else(|| ANY_NAME.into()))?;
+        let ttl = self.ttl.map(duration_to_proto);
+        let request = WriteRequest::Register(v1::RegisterRequest {
+            instance: Some(record.clone()),
+            hold: Some(Hold::OwnLease(v1::OwnLease { ttl })),
+            ..Default::default()
+        });
+        let any_id = || InstanceId::parse(ANY_NAME).expect("the name is a valid id");
+        Write::new(request, any_id).map_err(|errors| Failure::Usage(format!("invalid instance: {errors}")))?;
+        let address = self
+            .address
+            .as_ref()
+            .map(|_| record.address.clone())
+            .unwrap_or_default();
+        Ok(v1::Instance { address, ..record })
+    }
+
+    /// Warns of an address such as `0.0.0.0`, which a server can listen on, but a client can't connect to.
+    pub(super) fn warn_of_wildcard_address(&self, output: &mut Output) {
+        let address = self.address.as_deref().unwrap_or_default();
+        if (address.trim_matches(['[', ']']).parse()).is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+            output.print_note(&format!(
+                "warning: other hosts can't connect to {address}, and replicas with this address replace each other; \
+                 leave out --address to register this host's address"
+            ));
+        }
+    }
+
+    /// Explains an argument of the form `SERVICE/ID`, which is easily mistaken for `NAMESPACE/SERVICE`.
+    pub(super) fn slash_hint(&self) -> Option<String> {
+        let (service, id) = self.service.split_once('/').filter(|(_, id)| !id.contains('/'))?;
+        Some(format!(
+            "{service}/{id} is the instance {id:?} of the service {service:?}; for the service {id:?} in the namespace \
+             {service:?}, write `{id} --namespace {service}`"
+        ))
+    }
+
+    fn record_at(&self, session: &Session, address: String) -> Result<v1::Instance, Failure> {
+        let mut key = self.key(session)?;
         if key.id.is_empty() {
             key.id = self.default_id(&address).unwrap_or_default();
         }
@@ -111,39 +163,8 @@ impl InstanceArgs {
     fn default_id(&self, address: &str) -> Option<String> {
         let id = format!("{address}:{}", self.ports.first()?.number);
         // Some addresses, such as `::1`, don't form a valid id.
-        crate::model::InstanceId::parse(&id).is_ok().then_some(id)
+        InstanceId::parse(&id).is_ok().then_some(id)
     }
-}
-
-/// Returns the local IP address used to reach the first routable endpoint. If no endpoint is routable, returns the last
-/// error.
-pub(super) async fn local_address(endpoints: &Endpoints) -> Result<IpAddr, String> {
-    let mut last_error = String::new();
-    for endpoint in endpoints.as_slice() {
-        match local_address_for(endpoint).await {
-            Ok(address) => return Ok(address),
-            Err(error) => last_error = format!("no route to {endpoint}: {error}"),
-        }
-    }
-    Err(last_error)
-}
-
-async fn local_address_for(endpoint: &Endpoint) -> io::Result<IpAddr> {
-    let mut last_error = io::Error::other("the host name did not resolve to any address");
-    for remote in lookup_host((endpoint.host(), endpoint.port())).await? {
-        let wildcard: IpAddr = if remote.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
-        let socket = UdpSocket::bind((wildcard, 0)).await?;
-        // Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
-        match socket.connect(remote).await {
-            Ok(()) => return socket.local_addr().map(|local| local.ip()),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 /// Returns the port's own address if it has one, or else the instance's address.
@@ -321,11 +342,5 @@ mod tests {
         let mut instance = instance();
         instance.status = 99;
         assert_eq!(status_name(&instance), "DOWN");
-    }
-
-    #[tokio::test]
-    async fn local_address_is_loopback_for_local_cluster() {
-        let endpoints = "127.0.0.1:7400".parse().expect("valid endpoints");
-        assert_eq!(local_address(&endpoints).await, Ok(Ipv4Addr::LOCALHOST.into()));
     }
 }

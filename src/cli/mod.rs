@@ -20,6 +20,7 @@ mod etcd;
 mod explain;
 mod failure;
 mod health;
+mod init;
 mod instance;
 mod kv;
 mod lease;
@@ -166,6 +167,18 @@ Examples:
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
+    if init::is_pid_1()
+        && let Ok(Arguments { global, command }) = Arguments::try_parse()
+        && matches!(command, Command::Run(_) | Command::Lock(_) | Command::Elect(_))
+    {
+        match init::run() {
+            Ok(code) => return code,
+            Err(failure) => {
+                let mut output = Output::new(global.output, io::stdout(), io::stderr());
+                output.print_note(&format!("orphans won't be reaped: {failure}"));
+            }
+        }
+    }
     run(env::args_os())
 }
 

@@ -46,18 +46,29 @@ pub(super) fn start_failure(program: &OsStr, error: &io::Error) -> Failure {
     Failure::CannotStart(format!("cannot start {}: {error}", program.to_string_lossy()), code)
 }
 
-/// Waits until the child exits, forwarding signals to it in the meantime.
-pub(super) async fn supervise(child: &mut Child, signals: &mut Signals) -> Result<ExitStatus, Failure> {
+/// Waits until the child exits, forwarding signals to it in the meantime. Returns `None` on SIGTERM, which it doesn't
+/// forward.
+pub(super) async fn supervise_until_sigterm(
+    child: &mut Child,
+    signals: &mut Signals,
+) -> Result<Option<ExitStatus>, Failure> {
     loop {
         let signal = tokio::select! {
-            result = wait(child) => return result,
+            result = wait(child) => return result.map(Some),
             signal = signals.next() => signal,
         };
-        let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground();
-        if !is_from_terminal {
+        if signal == Signal::TERM {
+            return Ok(None);
+        }
+        if !is_from_terminal(signal) {
             forward_signal(child, signal);
         }
     }
+}
+
+/// Returns true if the terminal has sent the signal, and so has also sent it to the child.
+pub(super) fn is_from_terminal(signal: Signal) -> bool {
+    [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground()
 }
 
 pub(super) async fn wait(child: &mut Child) -> Result<ExitStatus, Failure> {
@@ -120,7 +131,10 @@ mod tests {
         ] {
             let mut child = spawn(&argv(&["sh", "-c", script])).unwrap();
             let mut signals = Signals::listen(FORWARDED_SIGNALS).unwrap();
-            let status = supervise(&mut child, &mut signals).await.unwrap();
+            let status = supervise_until_sigterm(&mut child, &mut signals)
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(exit_code(status), ExitCode::from(code), "{script}");
         }
     }

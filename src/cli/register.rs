@@ -7,11 +7,11 @@ use std::{
 
 use clap::Args;
 use roster_api::{
-    error::Reason,
+    error::{ApiError, Reason},
     time::{duration_from_proto, duration_to_proto, format_duration},
     v1::{self, register_request::Hold, register_response::Outcome},
 };
-use roster_client::{Registration, RegistrationState};
+use roster_client::{Client, Error, Registration, RegistrationState};
 
 use super::{
     failure::Failure,
@@ -51,9 +51,10 @@ pub(super) struct RegisterArgs {
 impl RegisterArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let mut instance = self.instance.build_record(session).await?;
+        self.instance.warn_of_wildcard_address(&mut session.output);
         if self.hold {
             ensure_id(&mut instance);
-            return register_and_keep_alive(session, instance, self.instance.ttl).await;
+            return register_and_keep_alive(session, instance, &self.instance).await;
         }
         let ttl = self.instance.ttl.map(duration_to_proto);
         let request = v1::RegisterRequest {
@@ -66,13 +67,30 @@ impl RegisterArgs {
             ..Default::default()
         };
         let started_at = Instant::now();
-        let response = session.client.register(request).await?;
+        let response = register_or_replace(&session.client, request).await?;
         print_registration(session, &response)?;
         if let Some(note) = expiry_note(&response, started_at.elapsed()) {
             session.output.print_note(&note);
         }
         Ok(())
     }
+}
+
+/// Registers an instance. Like an HTTP PUT, a request without an incarnation replaces the record or the tombstone that
+/// fences it: first with that incarnation, and for a tombstone with the next one.
+async fn register_or_replace(client: &Client, mut request: v1::RegisterRequest) -> Result<v1::RegisterResponse, Error> {
+    let has_incarnation = request.instance.as_ref().is_some_and(|it| it.incarnation != 0);
+    let mut result = client.register(request.clone()).await;
+    for _ in 0..if has_incarnation { 0 } else { 2 } {
+        let detail = result.as_ref().err().and_then(Error::detail);
+        let Some(fenced_by) = detail.and_then(ApiError::fencing_incarnation) else {
+            break;
+        };
+        let instance = request.instance.get_or_insert_default();
+        instance.incarnation = fenced_by.max(instance.incarnation.saturating_add(1));
+        result = client.register(request.clone()).await;
+    }
+    result
 }
 
 /// Assigns a random id if the instance has none. The id is chosen on the client so that it stays the same when the
@@ -133,7 +151,7 @@ fn expiry_note(response: &v1::RegisterResponse, elapsed: Duration) -> Option<Str
 async fn register_and_keep_alive(
     session: &mut Session,
     instance: v1::Instance,
-    ttl: Option<Duration>,
+    args: &InstanceArgs,
 ) -> Result<(), Failure> {
     let mut interrupts = Signals::interrupts()?;
     let key = instance::format_key(&instance.key.clone().unwrap_or_default());
@@ -143,7 +161,7 @@ async fn register_and_keep_alive(
         ))
     };
     let (mut registration, response) = tokio::select! {
-        result = Registration::start(session.client.clone(), instance, ttl) => result?,
+        result = Registration::start(session.client.clone(), instance, args.ttl) => result?,
         _ = interrupts.next() => return Err(interrupt_error("registering")),
     };
     print_registration(session, &response)?;
@@ -151,13 +169,19 @@ async fn register_and_keep_alive(
     session
         .output
         .print_note("renewing the lease; press Ctrl-C to deregister");
-    let mut reporter = RegistrationReporter::new(response);
+    let mut reporter = RegistrationReporter::for_args(args);
+    reporter.on_registered(&mut session.output, &response);
     let result = loop {
         tokio::select! {
             _ = interrupts.next() => break Ok(()),
             failure = wait_for_closed_pipe() => break Err(failure),
             state = registration.changed() => match state {
-                RegistrationState::Failed(error) => break Err(Arc::unwrap_or_clone(error).into()),
+                RegistrationState::Failed(error) => {
+                    if error.reason() == Some(Reason::Fenced) {
+                        reporter.print_slash_hint(&mut session.output);
+                    }
+                    break Err(Arc::unwrap_or_clone(error).into());
+                }
                 state => reporter.report(&mut session.output, &state),
             },
         }
@@ -179,9 +203,18 @@ pub(super) struct RegistrationReporter {
     is_retrying: bool,
     /// The most recently reported Register response.
     last_response: Option<Arc<v1::RegisterResponse>>,
+    /// The note for two processes with the same key, until it has been printed.
+    slash_hint: Option<String>,
 }
 
 impl RegistrationReporter {
+    pub(super) fn for_args(args: &InstanceArgs) -> Self {
+        Self {
+            slash_hint: args.slash_hint(),
+            ..Self::default()
+        }
+    }
+
     /// Like [`Self::report`], but prints the instance's `name` and status each time the instance is registered.
     pub(super) fn report_with_status(&mut self, output: &mut Output, name: &str, state: &RegistrationState) {
         let RegistrationState::Registered { response, .. } = state else {
@@ -197,14 +230,23 @@ impl RegistrationReporter {
         } else {
             output.print_note(&format!("{name} is registered, {}", status.as_str_name()));
         }
-        *self = Self::new(Arc::clone(response));
+        self.on_registered(output, response);
     }
 
-    /// Creates a reporter for a registration whose `response` has already been printed.
-    fn new(response: Arc<v1::RegisterResponse>) -> Self {
-        Self {
-            last_response: Some(response),
-            ..Self::default()
+    /// Records a `response` that has been printed, and says if it replaced another process's record.
+    fn on_registered(&mut self, output: &mut Output, response: &Arc<v1::RegisterResponse>) {
+        if self.last_response.is_none() && response.outcome() == Outcome::TookOver {
+            output.print_note("replaced a record with the same id; if its process still runs, it is no longer listed");
+            self.print_slash_hint(output);
+        }
+        self.is_lost = false;
+        self.is_retrying = false;
+        self.last_response = Some(Arc::clone(response));
+    }
+
+    fn print_slash_hint(&mut self, output: &mut Output) {
+        if let Some(hint) = self.slash_hint.take() {
+            output.print_note(&hint);
         }
     }
 
@@ -224,7 +266,7 @@ impl RegistrationReporter {
                     let key = instance::format_key(&key.unwrap_or_default());
                     output.print_note(&format!("{key} is registered"));
                 }
-                *self = Self::new(Arc::clone(response));
+                self.on_registered(output, response);
             }
             RegistrationState::Lost => {
                 if !std::mem::replace(&mut self.is_lost, true) {
@@ -247,6 +289,7 @@ impl RegistrationReporter {
                 let consequence = "another process has taken over or removed the instance, so it is no longer \
                     registered; restart this process (to run both processes, give each its own --id)";
                 output.print_recoverable_error(consequence, error);
+                self.print_slash_hint(output);
             }
             RegistrationState::Failed(error) => {
                 output.print_recoverable_error("the instance is not registered", error);
@@ -275,7 +318,8 @@ mod tests {
         let notes = |states: &[RegistrationState]| {
             let stderr = SharedBuffer::default();
             let mut output = Output::new(Format::Table, io::sink(), stderr.clone());
-            let mut reporter = RegistrationReporter::new(Arc::clone(&first));
+            let mut reporter = RegistrationReporter::default();
+            reporter.on_registered(&mut output, &first);
             for state in states {
                 reporter.report(&mut output, state);
             }

@@ -1206,9 +1206,10 @@ pub struct Instance {
     #[prost(enumeration = "instance::Status", tag = "10")]
     pub status: i32,
     /// A fencing token that keeps an old process from modifying its successor's record. The owner increases it on every
-    /// restart; the start time is a good choice. A write with a lower incarnation than the record's is rejected with
-    /// FENCED, even for 24 h after the record is removed. After a Deregister, the deregistered incarnation is rejected
-    /// too. 0 means no incarnation; such a registration can't replace a record that has an incarnation.
+    /// restart. Use the Unix time in nanoseconds, as Roster's own clients do, because a time in a coarser unit is always
+    /// lower than theirs. A write with a lower incarnation than the record's is rejected with FENCED, even for 24 h after
+    /// the record is removed. After a Deregister, the deregistered incarnation is rejected too. 0 means no incarnation;
+    /// such a registration can't replace a record that has an incarnation.
     #[prost(int64, tag = "11")]
     pub incarnation: i64,
     /// Output only: the id of the lease that the instance is attached to. 0 means that the instance is permanent.

@@ -241,6 +241,16 @@ impl ApiError {
         }
     }
 
+    /// Returns the incarnation that caused a `FENCED` error.
+    #[must_use]
+    pub fn fencing_incarnation(&self) -> Option<i64> {
+        let incarnation = self
+            .metadata
+            .get("incarnation")
+            .filter(|_| self.reason == Reason::Fenced)?;
+        incarnation.parse().ok()
+    }
+
     /// Converts the error to a gRPC status.
     #[must_use]
     pub fn into_status(self) -> tonic::Status {

@@ -71,8 +71,7 @@ impl Error {
     /// ahead of this host's.
     pub(super) fn next_incarnation(&self) -> Option<i64> {
         let Self::Call(error) = self else { return None };
-        let detail = error.detail().filter(|detail| detail.reason == Reason::Fenced)?;
-        detail.metadata.get("incarnation")?.parse::<i64>().ok()?.checked_add(1)
+        error.detail()?.fencing_incarnation()?.checked_add(1)
     }
 }
 

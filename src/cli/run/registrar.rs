@@ -1,0 +1,144 @@
+//! The registration of `roster run`, from the command's start to its exit.
+
+use std::{convert::Infallible, time::Duration};
+
+use futures_util::future::OptionFuture;
+use roster_api::{
+    time::format_duration,
+    v1::{self, instance::Status},
+};
+use roster_client::{DEFAULT_TTL, Registration};
+use tokio::time::timeout;
+
+use super::{
+    RunArgs,
+    port::{tcp_port, wait_until_open},
+};
+use crate::{
+    cli::{
+        check,
+        failure::Failure,
+        instance::format_key,
+        register::{RegistrationReporter, ensure_id},
+        session::Session,
+    },
+    health_check::HealthCheck,
+};
+
+/// The interval between attempts to detect the local address. Detection fails until the host name of at least one
+/// endpoint can be resolved.
+const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for deregistering the instance after the child process has exited. It is short because a supervisor such
+/// as systemd can't restart the command until this process exits.
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maintains the registration of the instance that represents the child process.
+pub(super) struct Registrar<'a> {
+    args: &'a RunArgs,
+    session: &'a mut Session,
+    /// The host and port that must accept connections before the status becomes UP.
+    pending_port: Option<(String, u16)>,
+    health_check: Option<HealthCheck>,
+    registration: Option<Registration>,
+}
+
+impl<'a> Registrar<'a> {
+    pub(super) fn new(args: &'a RunArgs, session: &'a mut Session) -> Self {
+        Self {
+            args,
+            session,
+            pending_port: None,
+            health_check: None,
+            registration: None,
+        }
+    }
+
+    /// Returns the initial record, and sets `pending_port` and `health_check`.
+    async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
+        let mut instance = self.args.instance.build_record(self.session).await?;
+        ensure_id(&mut instance);
+        self.pending_port = tcp_port(&instance).filter(|_| !self.args.no_wait);
+        self.health_check = self.args.check.health_check(&instance.address, &self.args.instance)?;
+        if self.pending_port.is_some() || self.health_check.is_some() {
+            instance.set_status(Status::Starting);
+        }
+        Ok(instance)
+    }
+
+    /// Registers the instance, and waits for the response.
+    pub(super) async fn register(&mut self) -> Result<(), Failure> {
+        let instance = self.prepare_record().await?;
+        let (registration, _) =
+            Registration::start(self.session.client.clone(), instance, self.args.instance.ttl).await?;
+        self.registration = Some(registration);
+        Ok(())
+    }
+
+    /// Starts the background registration as soon as the local address can be detected. Detection is retried, because
+    /// the endpoints' DNS names might not resolve until after the child process has started.
+    async fn register_in_background(&mut self) -> Registration {
+        let mut is_first_error = true;
+        loop {
+            match self.prepare_record().await {
+                Ok(record) => return Registration::spawn(self.session.client.clone(), record, self.args.instance.ttl),
+                Err(error) if std::mem::take(&mut is_first_error) => {
+                    let note = format!("not registered yet, trying again: {error}");
+                    self.session.output.print_note(&note);
+                }
+                Err(_) => {}
+            }
+            tokio::time::sleep(ADDRESS_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Registers the instance if necessary, prints its state changes, and moves it out of STARTING once its port
+    /// accepts connections or its check succeeds.
+    pub(super) async fn keep_registered(&mut self) -> Infallible {
+        let registration = match self.registration.take() {
+            Some(registration) => registration,
+            None => self.register_in_background().await,
+        };
+        let registration = self.registration.insert(registration);
+        let mut reporter = RegistrationReporter::for_args(&self.args.instance);
+        if let Some(health_check) = &self.health_check {
+            return check::monitor(health_check, registration, reporter, self.session).await;
+        }
+        let key = format_key(registration.key());
+        loop {
+            tokio::select! {
+                Some(()) = OptionFuture::from(self.pending_port.as_ref().map(wait_until_open)) => {
+                    self.pending_port = None;
+                    let status = self.args.instance.status.unwrap_or(Status::Up);
+                    registration.update(|instance| instance.set_status(status));
+                }
+                state = registration.changed() => reporter.report_with_status(&mut self.session.output, &key, &state),
+            }
+        }
+    }
+
+    /// Takes the instance out of service, and gives its callers time to notice.
+    pub(super) async fn leave_service(&mut self) {
+        if let Some(registration) = &mut self.registration {
+            let key = format_key(registration.key());
+            let note = match registration.drain().await {
+                Ok(()) => format!("{key} is out of service"),
+                Err(error) => format!("callers may still use {key}, stopping anyway: {error}"),
+            };
+            self.session.output.print_note(&note);
+        }
+        tokio::time::sleep(self.args.stop_delay).await;
+    }
+
+    pub(super) async fn deregister(self) {
+        let Some(registration) = self.registration else { return };
+        let key = format_key(registration.key());
+        let error = match timeout(DEREGISTER_TIMEOUT, registration.close()).await {
+            Ok(Ok(_)) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {}", format_duration(DEREGISTER_TIMEOUT)),
+        };
+        let ttl = format_duration(self.args.instance.ttl.unwrap_or(DEFAULT_TTL));
+        let note = format!("cannot deregister {key}: {error}; its lease expires within {ttl}");
+        self.session.output.print_note(&note);
+    }
+}
