@@ -110,6 +110,9 @@ stage_upgrade() { run_pytest -m full tests/releases; }
 define_stage resilience full 7 "slow disks and links with their time limits, and repairs that must not happen"
 stage_resilience() { run_pytest -m full tests/resilience; }
 
+define_stage libraries full 8 "the client libraries: time limits, installations and the example application"
+stage_libraries() { run_pytest -m full tests/libraries; }
+
 define_stage scenarios full 10 "19 fault scenarios, with their time limits"
 stage_scenarios() {
   scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader power-cut-all \

@@ -1,0 +1,77 @@
+"""Reads tokens and CA certificates."""
+
+import re
+import ssl
+from pathlib import Path
+
+from ._clock import now
+from ._tasks import log
+
+_FILE_MAX_BYTES = 1 << 20
+_RELOAD_INTERVAL_S = 1.0
+
+
+def _read_text(path: Path) -> str:
+    """Reads a small text file. Windows tools write a byte order mark, and some write UTF-16."""
+    try:
+        if path.exists() and not path.is_file():
+            raise ValueError("not a regular file")
+        with path.open("rb") as file:
+            data = file.read(_FILE_MAX_BYTES + 1)
+    except OSError as error:
+        raise ValueError(error.strerror) from None
+    if len(data) > _FILE_MAX_BYTES:
+        raise ValueError("the file is larger than 1 MiB")
+    return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
+
+
+def read_ca(path: Path) -> str:
+    """Returns the PEM certificates in a file, without the comments around them."""
+    pem = "\n".join(re.findall(r"(?s)-----BEGIN CERTIFICATE-----[ -~\s]*?-----END CERTIFICATE-----", _read_text(path)))
+    if not pem:
+        raise ValueError("expected a certificate in PEM format")
+    try:
+        tls_context(pem)
+    except ssl.SSLError as error:
+        raise ValueError(f"the certificate is damaged: {error}") from None
+    return pem
+
+
+def tls_context(ca: str | None) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["h2"])
+    if ca is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(cadata=ca)
+    return context
+
+
+def parse_token(text: str) -> str:
+    secret = text.removeprefix("\ufeff").strip()
+    if not re.fullmatch("[!-~]{1,1024}", secret):
+        raise ValueError("expected a single token without spaces, as printed by `roster auth token create`")
+    return secret
+
+
+def read_token(path: Path) -> str:
+    return parse_token(_read_text(path))
+
+
+class Token:
+    """The token that is sent with each call. It follows the changes of its file."""
+
+    def __init__(self, secret: str | None, file: Path | None) -> None:
+        self.file = file
+        self._secret = secret
+        self._reload_at = now()
+
+    def secret(self, reload: bool = False) -> str | None:
+        if self.file is not None and (reload or now() >= self._reload_at):
+            self._reload_at = now() + _RELOAD_INTERVAL_S
+            try:
+                self._secret = read_token(self.file)
+            except ValueError as error:
+                # The file may be in the middle of being replaced.
+                log.debug("cannot read the token file; keeping the previous token: %s", error)
+        return self._secret

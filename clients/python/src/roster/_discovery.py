@@ -1,0 +1,185 @@
+"""Starts and stops the work behind a discovery, and defines what the application can read."""
+
+import asyncio
+import weakref
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
+
+from . import _api as pb
+from . import _options
+from ._balancer import Balancer, Pick, Policy
+from ._cache import CacheFile
+from ._config import load_config
+from ._errors import Error, RejectedError, UnavailableError
+from ._follower import Follower
+from ._instance import Instance
+from ._options import DiscoverOptions
+from ._session import use_session
+from ._tasks import ignore_result, log, spawn, stop, wait_for
+from ._view import View
+
+# With a cache file, the start waits only long enough to get past one hung node.
+_CACHE_TIMEOUT_S = 3.0
+_REJECTION_DELAY_S = 1.0
+
+
+class Worker:
+    """Fills a view. It doesn't refer to the discovery, so that an unused discovery can be collected."""
+
+    def __init__(self, service: str, options: DiscoverOptions) -> None:
+        _options.reject_unknown(options, DiscoverOptions.__optional_keys__)
+        self.service = _options.name("service", service)
+        self._config = load_config(options)
+        self._selector = pb.Selector(
+            namespace=self._config.namespace, services=pb.Services(names=[service]), serving=True
+        )
+        zone, port, cache_file = options.get("zone"), options.get("port"), options.get("cache_file")
+        balancer = Balancer(
+            service,
+            _options.choice("policy", options.get("policy", "weighted"), Policy),
+            None if zone is None else _options.text("zone", zone) or None,
+            None if port is None else _options.text("port name", port),
+        )
+        self.view = View(balancer, _options.seconds("empty_grace", options.get("empty_grace", 0)))
+        self._cache = None if cache_file is None else CacheFile(Path(cache_file), self._selector)
+        self._starting: asyncio.Task[None] | None = None
+        self._running: asyncio.Task[None] | None = None
+        self._error: Error | None = None
+        self.has_list = False
+        self.is_closed = False
+
+    async def start(self) -> None:
+        """Waits for the first list. Several callers may wait at the same time."""
+        if self.is_closed and self._starting is None:
+            raise Error(f"the discovery of {self.service} is closed")
+        if self._starting is None:
+            self._starting = spawn(self._start())
+            ignore_result(self._starting)
+        await asyncio.shield(self._starting)
+
+    def forget_tasks(self) -> None:
+        """Drops what belongs to the parent's event loop after a fork."""
+        self._starting = self._running = None
+        self.view.forget_loop()
+
+    async def resume(self) -> None:
+        self._running = spawn(self._run(asyncio.Event()))
+
+    async def close(self) -> None:
+        self.is_closed = True
+        await stop(self._running)
+
+    def cancel(self) -> None:
+        """Stops the worker without waiting. Any thread may call it."""
+        self.is_closed = True
+        if self._running is not None:
+            # The event loop may be closed already.
+            with suppress(RuntimeError):
+                self._running.get_loop().call_soon_threadsafe(self._running.cancel)
+
+    async def _start(self) -> None:
+        cached = None if self._cache is None else self._cache.read()
+        timeout_s = self._config.timeout_s if cached is None else min(self._config.timeout_s, _CACHE_TIMEOUT_S)
+        settled = asyncio.Event()
+        self._running = spawn(self._run(settled, settle_on_outage=cached is not None))
+        self._running.add_done_callback(lambda _: settled.set())
+        await wait_for(settled, timeout_s)
+        if self.has_list:
+            return
+        if self.is_closed:
+            raise Error(f"the discovery of {self.service} is closed")
+        error = self._error or UnavailableError("no response")
+        if cached is not None and not isinstance(error, RejectedError):
+            log.warning("using the cached list of %s: %s", self.service, error)
+            self.view.replace(cached)
+            self.has_list = True
+            return
+        await self.close()
+        if isinstance(error, RejectedError):
+            raise RejectedError(f"cannot discover {self.service}: {error}", error.reason)
+        raise UnavailableError(f"cannot discover {self.service} within {timeout_s:g} s: {error}", error.reason)
+
+    async def _run(self, settled: asyncio.Event, settle_on_outage: bool = False) -> None:
+        with use_session(self._config) as session:
+            failures = 0
+
+            def on_error(error: Error) -> None:
+                nonlocal failures
+                failures += 1
+                # A node's own explanation says more than a connection error of another node.
+                if error.reason or self._error is None or not self._error.reason:
+                    self._error = error
+                if settle_on_outage and failures >= len(session.nodes):
+                    settled.set()
+
+            follower = Follower(session.nodes, self._selector, self.view)
+            while not self.is_closed:
+                try:
+                    await follower.load(on_error)
+                except RejectedError as error:
+                    if self.has_list and not isinstance(self._error, RejectedError):
+                        log.warning("cannot list %s; keeping the last list: %s", self.service, error)
+                    self._error = error
+                    settled.set()
+                    await asyncio.sleep(_REJECTION_DELAY_S)
+                else:
+                    self.has_list = True
+                    settled.set()
+                    await self._follow(follower)
+
+    async def _follow(self, follower: Follower) -> None:
+        writer = None if self._cache is None else spawn(self._cache.follow(self.view))
+        try:
+            await follower.watch()
+        finally:
+            await stop(writer)
+
+
+class BaseDiscovery:
+    """The part of a discovery that is the same with and without asyncio. It does no I/O, and is thread-safe."""
+
+    def __init__(self, service: str, options: DiscoverOptions) -> None:
+        self._worker = Worker(service, options)
+        self._view = self._worker.view
+        weakref.finalize(self, self._worker.cancel).atexit = False
+
+    @property
+    def instances(self) -> tuple[Instance, ...]:
+        """The serving instances, ordered by id. The last list stays while the cluster is unavailable."""
+        return self._view.instances
+
+    @property
+    def age(self) -> float | None:
+        """An upper bound on the age of the list in seconds, or `None` if the list is from the cache file."""
+        return self._view.age()
+
+    def pick(self) -> Pick:
+        """Chooses an instance for one call. Raises `NoInstanceError` if there is none."""
+        if self._worker.is_closed:
+            raise Error(f"the discovery of {self._worker.service} is closed")
+        if not self._worker.has_list:
+            raise Error(f"the discovery of {self._worker.service} hasn't started: await it first")
+        return self._view.balancer.pick()
+
+    def __repr__(self) -> str:
+        return f"<Discovery {self._worker.service}: {len(self.instances)} instances>"
+
+
+class Discovery(BaseDiscovery):
+    """A live list of a service's instances. Await it, or use it with `async with`."""
+
+    async def close(self) -> None:
+        """Stops following the service."""
+        await self._worker.close()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        await self._worker.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,0 +1,148 @@
+"""Follows the serving instances of a service: lists them, and then watches them on one node after another."""
+
+import asyncio
+from collections.abc import Callable
+
+from . import _api as pb
+from ._age import RoundTrips
+from ._clock import backoff, now, patience
+from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
+from ._instance import Instance, from_record
+from ._node import LIST, WATCH, Node
+from ._nodes import Nodes
+from ._tasks import log, spawn
+from ._view import View
+
+_PAGE_SIZE = 5000
+_PROGRESS_INTERVAL_MS = 500
+# Resuming a watch is cheap, so an outdated node gets less patience than a silent one.
+_NODE_AGE_MAX_S = 8.0
+# A stream is healthy while its messages are at most this far apart, and this old.
+_HEALTHY_DELAY_S = 1.5
+# A stream must be healthy for this long before earlier failures are forgotten.
+_STABLE_S = 2.0
+
+
+class Follower:
+    def __init__(self, nodes: Nodes, selector: pb.Selector, view: View) -> None:
+        self._nodes = nodes
+        self._selector = selector
+        self._view = view
+        self._instances: dict[str, Instance] = {}
+        self._position: pb.Position | None = None
+        self._round_trips = RoundTrips()
+        self._step: list[pb.WatchResponse] = []
+        self._failures = 0
+        self._timeouts = 0
+        self._received_at = 0.0
+        self._healthy_since = 0.0
+
+    async def load(self, on_error: Callable[[Error], None]) -> None:
+        """Reads all pages of a linearizable list. Keeps trying until it succeeds or is rejected."""
+        request = pb.ListRequest(selector=self._selector, page_size=_PAGE_SIZE)
+        sent_at = now()
+        instances: dict[str, Instance] = {}
+
+        def on_attempt_failed(error: Error) -> None:
+            nonlocal sent_at
+            if not request.page_token:
+                sent_at = now()
+            on_error(error)
+
+        while True:
+            try:
+                page = await self._nodes.call(LIST, request, on_attempt_failed)
+            except RejectedError:
+                if not request.page_token:
+                    raise
+                # The page has expired.
+                request.page_token = ""
+                instances.clear()
+                continue
+            instances.update((record.key.id, from_record(record)) for record in page.instances)
+            if not page.next_page_token:
+                break
+            request.page_token = page.next_page_token
+        self._instances = instances
+        self._position = page.position
+        self._round_trips.add(sent_at, page.position)
+        self._view.replace(instances)
+        self._update_age()
+
+    async def watch(self) -> None:
+        """Keeps the view up to date. Even a rejection is retried, because the alternative is a frozen list."""
+        rejection = None
+        while True:
+            node = self._nodes.current
+            try:
+                await self._watch_on(node)
+            except Error as error:
+                if error.reason == "REVISION_IN_FUTURE":
+                    self._position = None
+                elif isinstance(error, RejectedError) and (error.reason != rejection or not self._failures):
+                    rejection = error.reason
+                    log.warning("cannot watch %s; keeping the last list: %s", self._selector.services.names[0], error)
+                self._failures += 1
+                self._timeouts += isinstance(error, SlowNodeError)
+                self._nodes.fail_over(node, error)
+            await asyncio.sleep(backoff(self._failures, len(self._nodes)))
+
+    async def _watch_on(self, node: Node) -> None:
+        request = pb.WatchRequest(selector=self._selector, after=self._position)
+        request.progress_interval.FromMilliseconds(_PROGRESS_INTERVAL_MS)
+        # `_receive` checks the age, with a limit that changes while the stream is open.
+        request.max_age.FromSeconds(0)
+        self._step = []
+        self._healthy_since = self._received_at = now()
+        probe = spawn(self._round_trips.probe(node, self._selector, self._update_age))
+        try:
+            await node.stream(WATCH, request, self._patience(), self._receive)
+        finally:
+            probe.cancel()
+        raise UnavailableError(f"{node.endpoint} closed the watch")
+
+    def _receive(self, message: pb.WatchResponse) -> float:
+        if message.kind in (pb.WatchResponse.SNAPSHOT, pb.WatchResponse.CHANGES):
+            if message.HasField("reset") or (self._step and self._step[0].kind != message.kind):
+                self._step = []
+            self._step.append(message)
+            if not message.more:
+                self._apply_step()
+        if not self._step and message.HasField("position"):
+            self._position = message.position
+            self._update_age()
+        self._check_health(message.header)
+        return self._patience()
+
+    def _apply_step(self) -> None:
+        step, self._step = self._step, []
+        if step[0].kind == pb.WatchResponse.SNAPSHOT:
+            self._instances = {}
+        for message in step:
+            for change in message.changes:
+                if change.kind == pb.Change.PUT:
+                    self._instances[change.instance.key.id] = from_record(change.instance)
+                elif change.kind == pb.Change.REMOVE:
+                    self._instances.pop(change.removed.id, None)
+        self._view.replace(self._instances)
+
+    def _check_health(self, header: pb.Header) -> None:
+        age_s = header.age.ToNanoseconds() / 1e9
+        if header.stale and not header.HasField("age"):
+            age_s = float("inf")
+        # Leaving in the middle of a large step would start it again on the next node.
+        if not self._step and age_s > min(self._patience(), _NODE_AGE_MAX_S):
+            raise SlowNodeError(f"the state of node {header.node} is outdated")
+        time = now()
+        if self._step or max(age_s, time - self._received_at) > _HEALTHY_DELAY_S:
+            self._healthy_since = time
+        self._received_at = time
+        if time - self._healthy_since >= _STABLE_S:
+            self._failures = self._timeouts = 0
+
+    def _patience(self) -> float:
+        return patience(self._timeouts, len(self._nodes))
+
+    def _update_age(self) -> None:
+        if self._position is not None and (sent_at := self._round_trips.advance(self._position)) is not None:
+            self._view.confirm(sent_at)

@@ -1,0 +1,172 @@
+"""Calls one node. This is the only module that speaks gRPC."""
+
+import asyncio
+import ssl
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+from grpclib.client import Channel
+from grpclib.const import Cardinality, Status
+from grpclib.encoding.base import StatusDetailsCodecBase
+from grpclib.encoding.proto import ProtoCodec
+from grpclib.exceptions import GRPCError
+
+from . import _api as pb
+from ._credentials import Token
+from ._endpoints import Endpoint
+from ._errors import Error, RejectedError, SlowNodeError, UnavailableError, UnreachableError
+from ._tasks import ignore_result, spawn
+
+Request = TypeVar("Request", bound=Message)
+Response = TypeVar("Response", bound=Message)
+
+_DENIED = {Status.UNIMPLEMENTED, Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
+_TEMPORARY = {Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED, Status.RESOURCE_EXHAUSTED, Status.INTERNAL}
+
+
+@dataclass(frozen=True)
+class Method(Generic[Request, Response]):
+    name: str
+    request: type[Request]
+    response: type[Response]
+    cardinality: Cardinality = Cardinality.UNARY_UNARY
+
+
+REGISTER = Method("Registry/Register", pb.RegisterRequest, pb.RegisterResponse)
+UPDATE = Method("Registry/Update", pb.UpdateRequest, pb.UpdateResponse)
+DEREGISTER = Method("Registry/Deregister", pb.DeregisterRequest, pb.DeregisterResponse)
+LIST = Method("Registry/List", pb.ListRequest, pb.ListResponse)
+WATCH = Method("Registry/Watch", pb.WatchRequest, pb.WatchResponse, Cardinality.UNARY_STREAM)
+COUNT_WATCHERS = Method("Registry/CountWatchers", pb.CountWatchersRequest, pb.CountWatchersResponse)
+RENEW = Method("Leases/Renew", pb.RenewRequest, pb.RenewResponse)
+LIST_MEMBERS = Method("Cluster/ListMembers", pb.ListMembersRequest, pb.ListMembersResponse)
+
+
+class _ReasonCodec(StatusDetailsCodecBase):
+    """Extracts Roster's reason from the details of an error."""
+
+    def encode(self, status: Status, message: str | None, details: Any) -> bytes:
+        raise NotImplementedError("only servers send details")
+
+    def decode(self, status: Status, message: str | None, data: bytes) -> str | None:
+        try:
+            for detail in pb.Status.FromString(data).details:
+                if detail.type_url.endswith("/google.rpc.ErrorInfo"):
+                    info = pb.ErrorInfo.FromString(detail.value)
+                    return info.reason if info.domain == "roster" else None
+        except DecodeError:
+            pass
+        return None
+
+
+class Node:
+    """A node and the connection to it. Connects on demand, so only the caller's backoff delays a reconnection."""
+
+    def __init__(self, endpoint: Endpoint, tls: ssl.SSLContext | None, token: Token, cluster_id: str = "") -> None:
+        self.endpoint = endpoint
+        # Set for a learned member, whose address may later belong to an unrelated cluster.
+        self.cluster_id = cluster_id
+        self._tls = tls if endpoint.scheme == "https" else None
+        self._token = token
+        self._channel: Channel | None = None
+        self._calls: Counter[Channel] = Counter()
+
+    async def call(self, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
+        responses: list[Response] = []
+
+        def receive(response: Response) -> float:
+            responses.append(response)
+            return timeout_s
+
+        await self.stream(method, request, timeout_s, receive)
+        if not responses:
+            raise UnavailableError(f"{self.endpoint} ended the call without a response")
+        return responses[0]
+
+    async def stream(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        receive: Callable[[Response], float],
+    ) -> None:
+        """Passes each response to `receive`, which returns the timeout for the next one."""
+        # grpclib reports a lost connection by cancelling the task and replacing the exception, which can swallow a real
+        # cancellation. A separate task protects the caller from that.
+        task = spawn(self._exchange(method, request, timeout_s, receive))
+        ignore_result(task)
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+        task.result()
+
+    def disconnect(self) -> None:
+        """Makes later calls use a new connection. The old one is closed when its last call has ended."""
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            self._close_if_unused(channel)
+
+    async def _exchange(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        receive: Callable[[Response], float],
+    ) -> None:
+        channel = self._channel = self._channel or self._new_channel()
+        secret = self._token.secret()
+        metadata = {"authorization": f"Bearer {secret}"} if secret else {}
+        if self.cluster_id:
+            metadata["roster-cluster-id"] = self.cluster_id
+        path = f"/roster.v1.{method.name}"
+        stream = channel.request(path, method.cardinality, method.request, method.response, metadata=metadata)
+        self._calls[channel] += 1
+        try:
+            async with asyncio.timeout(timeout_s) as timeout, stream:
+                await stream.send_message(request, end=True)
+                async for response in stream:
+                    timeout_s = receive(response)
+                    timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+        except Error:
+            raise
+        except GRPCError as error:
+            raise self._classify(error, secret) from None
+        except TimeoutError:
+            # The connection may be dead without a reset, and TCP would take minutes to notice.
+            if channel is self._channel:
+                self.disconnect()
+            raise SlowNodeError(f"no response from {self.endpoint} within {timeout_s:.3g} s") from None
+        except OSError as error:
+            raise UnreachableError(f"cannot connect to {self.endpoint}: {str(error) or 'connection closed'}") from None
+        except Exception as error:
+            # grpclib and h2 raise many types of exceptions if the connection breaks.
+            hint = "" if self._tls else "; if the cluster uses TLS, set ROSTER_CA"
+            raise UnreachableError(f"connection to {self.endpoint} lost: {error}{hint}") from error
+        finally:
+            self._calls[channel] -= 1
+            self._close_if_unused(channel)
+
+    def _new_channel(self) -> Channel:
+        codecs: dict[str, Any] = {"codec": ProtoCodec(), "status_details_codec": _ReasonCodec()}
+        if self.endpoint.scheme == "unix":
+            return Channel(path=self.endpoint.host, **codecs)
+        return Channel(self.endpoint.host, self.endpoint.port, ssl=self._tls, **codecs)
+
+    def _close_if_unused(self, channel: Channel) -> None:
+        if channel is not self._channel and not self._calls[channel]:
+            del self._calls[channel]
+            channel.close()
+
+    def _classify(self, error: GRPCError, sent_secret: str | None) -> Error:
+        reason: str | None = error.details
+        if reason is None:
+            # A proxy can end a call with any code.
+            kind = RejectedError if error.status in _DENIED else UnavailableError
+            return kind(f"{self.endpoint} returned {error.status.name}: {error.message}")
+        has_new_token = error.status in _DENIED and self._token.secret(reload=True) != sent_secret
+        is_temporary = error.status in _TEMPORARY or reason == "FORMAT_NOT_ACTIVE" or has_new_token
+        return (UnavailableError if is_temporary else RejectedError)(f"{reason}: {error.message}", reason)

@@ -1,0 +1,129 @@
+"""Renews all leases of a session in batches.
+
+An acknowledged renewal guarantees a lease for one TTL, counted from the time at which the renewal was sent. An overdue
+lease is still renewed, because leases don't expire while the cluster has no quorum.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from . import _api as pb
+from ._clock import backoff, now
+from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
+from ._node import RENEW, Node
+from ._nodes import Nodes
+from ._tasks import log, wait_for
+
+_BATCH_MAX = 10_000
+# asyncio's timers stand still while the machine is suspended, so the renewer reads its own clock at least this often.
+_SLEEP_MAX_S = 1.0
+_EXPIRY_MARGIN_S = 0.1
+_CLOCK_DRIFT = 0.01
+
+
+@dataclass(eq=False)
+class Lease:
+    """The lease of one instance."""
+
+    id: int
+    cluster_id: str
+    ttl_s: float
+    # A time before the last acknowledged grant or renewal was sent.
+    sent_at: float
+    on_end: Callable[[], None]
+    has_ended: bool = False
+    rejection: Error | None = None
+
+    def is_valid(self) -> bool:
+        return not self.has_ended and now() < self.sent_at + self.ttl_s * (1 - _CLOCK_DRIFT) - _EXPIRY_MARGIN_S
+
+
+def _response_timeout(ttl_s: float, is_slow: bool) -> float:
+    """Returns the time that a node takes to confirm a renewal or to give up, plus an allowance for the network."""
+    network_s = min(0.25, ttl_s / 10)
+    if is_slow:
+        return min(5.0, ttl_s / 2) + network_s
+    node_s = min(2.0, ttl_s / 4)
+    return node_s + max(node_s / 2, network_s)
+
+
+class Renewer:
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._leases: set[Lease] = set()
+        self._added = asyncio.Event()
+        self._is_slow = False
+
+    def add(self, lease: Lease) -> None:
+        self._leases.add(lease)
+        self._added.set()
+
+    def remove(self, lease: Lease) -> None:
+        self._leases.discard(lease)
+
+    async def run(self) -> None:
+        failures = 0
+        while True:
+            await self._wait_until_due()
+            # The call also blocks the leases that aren't in it, so the shortest TTL of all sets its limits.
+            ttl_s = min(lease.ttl_s for lease in self._leases)
+            node = self._nodes.current
+            try:
+                await self._renew(node, self._next_batch(), ttl_s)
+                failures = 0
+            except Error as error:
+                failures += 1
+                self._is_slow = isinstance(error, SlowNodeError)
+                self._nodes.fail_over(node, error)
+                if isinstance(error, RejectedError) and failures == 1:
+                    log.warning("cannot renew leases: %s", error)
+                await asyncio.sleep(backoff(failures, len(self._nodes), min(1.0, ttl_s / 10)))
+
+    async def _wait_until_due(self) -> None:
+        while True:
+            self._added.clear()
+            due_at = min((lease.sent_at + lease.ttl_s / 3 for lease in self._leases), default=float("inf"))
+            if due_at <= now():
+                return
+            await wait_for(self._added, min(due_at - now(), _SLEEP_MAX_S))
+
+    def _next_batch(self) -> list[Lease]:
+        """Returns the leases that are at least half due. Renewing them early aligns their schedules."""
+        time = now()
+        batch = [lease for lease in self._leases if lease.sent_at + lease.ttl_s / 6 <= time]
+        return sorted(batch, key=lambda lease: lease.sent_at + lease.ttl_s)[:_BATCH_MAX]
+
+    async def _renew(self, node: Node, batch: list[Lease], ttl_s: float) -> None:
+        sent_at = now()
+        request = pb.RenewRequest(lease_ids=[lease.id for lease in batch])
+        try:
+            response = await node.call(RENEW, request, _response_timeout(ttl_s, self._is_slow))
+        except RejectedError as error:
+            if self._nodes.is_temporary(error, has_succeeded=True):
+                raise
+            for lease in batch:
+                self._end(lease, error)
+            return
+        self._is_slow = now() - sent_at > _response_timeout(ttl_s, is_slow=False) / 2
+        results = {result.lease_id: result for result in response.results}
+        is_confirmed = True
+        for lease in batch:
+            result = results.get(lease.id, pb.RenewResult())
+            # A restored cluster still has the lease, but may have an older record.
+            if response.header.cluster_id != lease.cluster_id or result.outcome == pb.RenewResult.NOT_FOUND:
+                self._end(lease)
+            elif result.outcome != pb.RenewResult.RENEWED:
+                is_confirmed = False
+            elif result.instances == 0:
+                self._end(lease)
+            else:
+                lease.sent_at = sent_at
+        if not is_confirmed:
+            raise UnavailableError(f"{node.endpoint} could not confirm a renewal in time")
+
+    def _end(self, lease: Lease, rejection: Error | None = None) -> None:
+        self.remove(lease)
+        lease.has_ended = True
+        lease.rejection = rejection
+        lease.on_end()

@@ -1,0 +1,43 @@
+"""Shares connections and renewals among the registrations and discoveries of one event loop and configuration."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from ._config import Config
+from ._nodes import Nodes
+from ._renewer import Renewer
+from ._tasks import spawn
+
+
+class Session:
+    def __init__(self, config: Config) -> None:
+        self.nodes = Nodes(config)
+        self.renewer = Renewer(self.nodes)
+        self.users = 0
+        self._tasks = [spawn(self.renewer.run()), spawn(self.nodes.learn_members())]
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        self.nodes.disconnect()
+
+
+_sessions: dict[tuple[asyncio.AbstractEventLoop, Config], Session] = {}
+
+
+@contextmanager
+def use_session(config: Config) -> Iterator[Session]:
+    """Provides the shared session, which ends with its last user."""
+    key = (asyncio.get_running_loop(), config)
+    if key not in _sessions:
+        _sessions[key] = Session(config)
+    session = _sessions[key]
+    session.users += 1
+    try:
+        yield session
+    finally:
+        session.users -= 1
+        if session.users == 0:
+            del _sessions[key]
+            session.close()

@@ -1,0 +1,136 @@
+"""The synchronous API, which runs the one for asyncio on a background thread.
+
+After a fork, the child's discoveries continue on its own thread and connections. Registrations stay with the parent.
+"""
+
+import os
+import weakref
+from typing import Self, Unpack
+
+from . import _exit, _registration, _thread
+from ._discovery import BaseDiscovery
+from ._errors import Error
+from ._options import DiscoverOptions, RegisterOptions, UpdateOptions
+from ._registration import State
+
+
+class Registration:
+    """An instance that is kept registered until `close`, the end of a `with` block, or the end of the process."""
+
+    def __init__(self, service: str, options: RegisterOptions) -> None:
+        self._inner = _registration.Registration(service, options)
+        self._pid = os.getpid()
+        _exit.postpone_sigterm()
+        try:
+            _thread.run(self._inner.__aenter__())
+        except BaseException:
+            self.close()
+            raise
+        # Another registration may have been closed in the meantime, and removed the handler.
+        _exit.postpone_sigterm()
+
+    @property
+    def id(self) -> str:
+        """The id of the instance within its service."""
+        return self._inner.id
+
+    @property
+    def address(self) -> str:
+        """The host name or IP address that other programs connect to."""
+        return self._inner.address
+
+    @property
+    def state(self) -> State:
+        """`lost` means that no renewal was acknowledged in time. Only `failed` and `closed` are final."""
+        return "closed" if self._is_inherited() else self._inner.state
+
+    @property
+    def error(self) -> Error | None:
+        """The reason for the state `failed`, or the last error of a write that is still being retried."""
+        return self._inner.error
+
+    def update(self, **fields: Unpack[UpdateOptions]) -> None:
+        """Changes the given fields, and waits until the cluster has stored them. After an `UnavailableError`, the
+        change is still sent in the background."""
+        if self._is_inherited():
+            raise Error(f"the registration belongs to the parent process {self._pid}")
+        _thread.run(self._inner.update(**fields))
+
+    def drain(self) -> bool:
+        """Takes the instance out of service, and waits up to 5 s until its watchers know. Returns True if they do."""
+        return not self._is_inherited() and _thread.run(self._inner.drain())
+
+    def close(self) -> None:
+        """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire."""
+        if not self._is_inherited():
+            _thread.run(self._inner.close())
+            _exit.restore_sigterm()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def _is_inherited(self) -> bool:
+        return os.getpid() != self._pid
+
+
+class Discovery(BaseDiscovery):
+    """A live list of a service's instances. It follows the service until it is closed or collected."""
+
+    def __init__(self, service: str, options: DiscoverOptions) -> None:
+        super().__init__(service, options)
+        _discoveries.add(self)
+
+    def close(self) -> None:
+        """Stops following the service."""
+        if not self._worker.is_closed:
+            _thread.run(self._worker.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _start(self) -> Self:
+        if not self._worker.has_list:
+            _thread.run(self._worker.start())
+        return self
+
+
+def register(service: str, **options: Unpack[RegisterOptions]) -> Registration:
+    """Registers an instance of a service, and keeps it registered.
+
+    Raises `RejectedError` if the cluster refuses the instance, and `UnavailableError` after `timeout`. With
+    `wait=False`, it returns at once and keeps trying in the background.
+    """
+    return Registration(service, options)
+
+
+def discover(service: str, **options: Unpack[DiscoverOptions]) -> Discovery:
+    """Lists the serving instances of a service, and keeps the list up to date.
+
+    Raises `RejectedError` if the cluster refuses the call, and `UnavailableError` after `timeout` unless there is a
+    cache file. A service without instances has an empty list.
+    """
+    return Discovery(service, options)._start()
+
+
+_discoveries: weakref.WeakSet[Discovery] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for discovery in _discoveries:
+        worker = discovery._worker
+        worker.forget_tasks()
+        if worker.has_list and not worker.is_closed:
+            _thread.submit(worker.resume())
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,72 @@
+"""Runs the event loop of the synchronous API on a daemon thread."""
+
+import asyncio
+import os
+import selectors
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_lock = threading.Lock()
+_loop: asyncio.AbstractEventLoop | None = None
+# A child process never runs its parent's loop. Collecting the loop would act on the connections that they share.
+_inherited_loops: list[asyncio.AbstractEventLoop] = []
+
+
+class _DaemonExecutor(ThreadPoolExecutor):
+    """Resolves names and writes cache files. The standard executor refuses work once the main thread has ended, which
+    is before other threads have finished and before the instances are deregistered."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def work() -> None:
+            try:
+                future.set_result(function(*args, **kwargs))
+            except Exception as error:
+                future.set_exception(error)
+
+        try:
+            threading.Thread(target=work, name="roster-io", daemon=True).start()
+        except RuntimeError:
+            # Python 3.12 and later start no threads while the interpreter exits.
+            work()
+        return future
+
+
+def submit(coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    """Starts a coroutine on the loop, and the loop if necessary."""
+    global _loop
+    with _lock:
+        if _loop is None:
+            # Unlike epoll, poll has no state in the kernel that a forked child could change for its parent.
+            _loop = asyncio.SelectorEventLoop(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+            _loop.set_default_executor(_DaemonExecutor())
+            threading.Thread(target=_loop.run_forever, name="roster", daemon=True).start()
+        return asyncio.run_coroutine_threadsafe(coroutine, _loop)
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine on the loop and waits for it. Cancels it after a `KeyboardInterrupt`."""
+    future = submit(coroutine)
+    try:
+        return future.result()
+    finally:
+        future.cancel()
+
+
+def _after_fork() -> None:
+    global _lock, _loop
+    if _loop is not None:
+        _inherited_loops.append(_loop)
+    _lock = threading.Lock()
+    _loop = None
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,52 @@
+"""The list that a discovery shows to the application. An event loop writes it, and any thread may read it."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from ._balancer import Balancer
+from ._clock import now
+from ._instance import Instance
+from ._tasks import log
+
+
+class View:
+    def __init__(self, balancer: Balancer, empty_grace_s: float) -> None:
+        self.balancer = balancer
+        self.instances: tuple[Instance, ...] = ()
+        self.on_change: Callable[[], None] = lambda: None
+        self._empty_grace_s = empty_grace_s
+        self._grace: asyncio.TimerHandle | None = None
+        self._confirmed_at: float | None = None
+        # Differs from `_confirmed_at` during the grace period, when the shown list isn't the cluster's.
+        self._shown_confirmed_at: float | None = None
+
+    def age(self) -> float | None:
+        confirmed_at = self._shown_confirmed_at
+        return None if confirmed_at is None else now() - confirmed_at
+
+    def replace(self, instances: Mapping[str, Instance]) -> None:
+        if instances or not self.instances or not self._empty_grace_s:
+            self._show(tuple(instances[key] for key in sorted(instances)))
+        elif self._grace is None:
+            log.info("the list has become empty; keeping the last one for %g s", self._empty_grace_s)
+            self._grace = asyncio.get_running_loop().call_later(self._empty_grace_s, self._show, ())
+
+    def confirm(self, time: float) -> None:
+        """Records that the latest list includes all writes that were acknowledged before `time`."""
+        self._confirmed_at = time
+        if self._grace is None:
+            self._shown_confirmed_at = time
+
+    def forget_loop(self) -> None:
+        """Drops what belongs to the parent's event loop after a fork."""
+        self.on_change = lambda: None
+        self._grace = None
+
+    def _show(self, instances: tuple[Instance, ...]) -> None:
+        if self._grace is not None:
+            self._grace.cancel()
+            self._grace = None
+        self.balancer.set_instances(instances)
+        self.instances = instances
+        self._shown_confirmed_at = self._confirmed_at
+        self.on_change()

@@ -1,0 +1,213 @@
+"""Transports for httpx that send requests for `http://SERVICE/` to the instances of the service.
+
+    client = httpx.Client(transport=roster.httpx.Transport())
+    client.get("http://web/")
+
+If no connection can be opened, the request goes to another instance. A request that may have been sent is never
+repeated. A URL with a port or an IP address is used as it is.
+"""
+
+import ipaddress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Generic, TypeVar, Unpack
+
+import httpx
+
+from . import _discovery, _sync
+from ._balancer import Pick
+from ._discovery import BaseDiscovery
+from ._errors import Error
+from ._options import DiscoverOptions
+
+__all__ = ["AsyncTransport", "Transport"]
+
+D = TypeVar("D", bound=BaseDiscovery)
+
+_NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout)
+# A refusal is immediate, but each of these attempts takes the caller's whole connect timeout.
+_TIMEOUTS_MAX = 3
+
+
+class _Services(Generic[D]):
+    """The discoveries of a transport, which are created on first use."""
+
+    def __init__(self, kind: type[D], options: DiscoverOptions, cache_dir: str | Path | None) -> None:
+        if "cache_file" in options:
+            raise TypeError("unknown option 'cache_file': a transport follows several services, so pass cache_dir")
+        if cache_dir is not None and not Path(cache_dir).is_dir():
+            raise ValueError(f"invalid cache_dir {str(cache_dir)!r}: not a directory")
+        # Reports invalid options before the first request.
+        BaseDiscovery("any", options)
+        self._kind = kind
+        self._options = options
+        self._cache_dir = None if cache_dir is None else Path(cache_dir).absolute()
+        self._discoveries: dict[str, D] = {}
+
+    @contextmanager
+    def starting(self, request: httpx.Request) -> Iterator[D]:
+        """Provides the discovery for a request. Forgets it if it fails to start, so that the next request retries."""
+        service = request.url.host
+        discovery = self._discoveries.get(service)
+        if discovery is None:
+            options = self._options.copy()
+            if self._cache_dir is not None:
+                options["cache_file"] = self._cache_dir / f"{service}.json"
+            try:
+                discovery = self._discoveries.setdefault(service, self._kind(service, options))
+            except ValueError as error:
+                raise httpx.ConnectError(str(error), request=request) from error
+        try:
+            yield discovery
+        except Error as error:
+            if self._discoveries.get(service) is discovery:
+                self._discoveries.pop(service, None)
+            raise httpx.ConnectError(str(error), request=request) from error
+
+    def take_all(self) -> list[D]:
+        discoveries, self._discoveries = self._discoveries, {}
+        return list(discoveries.values())
+
+
+class _Attempts:
+    """Chooses the instances for the attempts of one request."""
+
+    def __init__(self, discovery: BaseDiscovery, request: httpx.Request) -> None:
+        self._balancer = discovery._view.balancer
+        self._request = request
+        self._tried: set[str] = set()
+        self._timeouts = 0
+        try:
+            self.pick: Pick = discovery.pick()
+        except Error as error:
+            raise httpx.ConnectError(str(error), request=request) from error
+
+    def request(self) -> httpx.Request:
+        """Returns a copy for the current pick. Cookies and redirects keep using the original, with the service's name,
+        which also remains the `Host` header and the name in the certificate."""
+        original = self._request
+        return httpx.Request(
+            original.method,
+            original.url.copy_with(host=self.pick.host, port=self.pick.port),
+            headers=original.headers,
+            stream=original.stream,
+            extensions={"sni_hostname": original.url.host, **original.extensions},
+        )
+
+    def advance(self, error: Exception) -> bool:
+        """Reports the current pick. Returns True if there is another instance to try."""
+        self.pick.refused()
+        self._tried.add(self.pick.address)
+        self._timeouts += isinstance(error, httpx.ConnectTimeout)
+        other = self._balancer.pick_other(self._tried) if self._timeouts < _TIMEOUTS_MAX else None
+        self.pick = other or self.pick
+        return other is not None
+
+
+def _names_service(url: httpx.URL) -> bool:
+    try:
+        ipaddress.ip_address(url.host)
+    except ValueError:
+        return url.port is None
+    return False
+
+
+class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
+    """A response body that counts as a call in flight until it is closed."""
+
+    def __init__(self, stream: httpx.SyncByteStream | httpx.AsyncByteStream, in_flight: ExitStack) -> None:
+        self._stream = stream
+        self._in_flight = in_flight
+
+    def __iter__(self) -> Iterator[bytes]:
+        assert isinstance(self._stream, httpx.SyncByteStream)
+        return iter(self._stream)
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        assert isinstance(self._stream, httpx.AsyncByteStream)
+        return aiter(self._stream)
+
+    def close(self) -> None:
+        assert isinstance(self._stream, httpx.SyncByteStream)
+        self._in_flight.close()
+        self._stream.close()
+
+    async def aclose(self) -> None:
+        assert isinstance(self._stream, httpx.AsyncByteStream)
+        self._in_flight.close()
+        await self._stream.aclose()
+
+
+def _hold_until_closed(response: httpx.Response, in_flight: ExitStack) -> httpx.Response:
+    if not response.is_closed:
+        response.stream = _Body(response.stream, in_flight.pop_all())
+    return response
+
+
+class Transport(httpx.BaseTransport):
+    """A transport for `httpx.Client`. It takes the options of `roster.discover`, and sends through `transport`."""
+
+    def __init__(
+        self,
+        transport: httpx.BaseTransport | None = None,
+        *,
+        cache_dir: str | Path | None = None,
+        **options: Unpack[DiscoverOptions],
+    ) -> None:
+        self._services = _Services(_sync.Discovery, options, cache_dir)
+        self._transport = transport or httpx.HTTPTransport()
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        if not _names_service(request.url):
+            return self._transport.handle_request(request)
+        with self._services.starting(request) as discovery:
+            discovery._start()
+        attempts = _Attempts(discovery, request)
+        while True:
+            with ExitStack() as in_flight:
+                in_flight.enter_context(attempts.pick)
+                try:
+                    return _hold_until_closed(self._transport.handle_request(attempts.request()), in_flight)
+                except _NOT_SENT as error:
+                    if not attempts.advance(error):
+                        raise
+
+    def close(self) -> None:
+        for discovery in self._services.take_all():
+            discovery.close()
+        self._transport.close()
+
+
+class AsyncTransport(httpx.AsyncBaseTransport):
+    """A transport for `httpx.AsyncClient`. It takes the options of `roster.discover`, and sends through `transport`."""
+
+    def __init__(
+        self,
+        transport: httpx.AsyncBaseTransport | None = None,
+        *,
+        cache_dir: str | Path | None = None,
+        **options: Unpack[DiscoverOptions],
+    ) -> None:
+        self._services = _Services(_discovery.Discovery, options, cache_dir)
+        self._transport = transport or httpx.AsyncHTTPTransport()
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        if not _names_service(request.url):
+            return await self._transport.handle_async_request(request)
+        with self._services.starting(request) as discovery:
+            await discovery
+        attempts = _Attempts(discovery, request)
+        while True:
+            with ExitStack() as in_flight:
+                in_flight.enter_context(attempts.pick)
+                try:
+                    return _hold_until_closed(await self._transport.handle_async_request(attempts.request()), in_flight)
+                except _NOT_SENT as error:
+                    if not attempts.advance(error):
+                        raise
+
+    async def aclose(self) -> None:
+        for discovery in self._services.take_all():
+            await discovery.close()
+        await self._transport.aclose()
