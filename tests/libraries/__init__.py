@@ -1,0 +1,1 @@
+"""Tests the client libraries against real nodes."""
