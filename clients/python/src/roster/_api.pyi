@@ -21,7 +21,6 @@ class Change(_message.Message):
         KIND_UNSPECIFIED: _ClassVar[Change.Kind]
         PUT: _ClassVar[Change.Kind]
         REMOVE: _ClassVar[Change.Kind]
-
     KIND_UNSPECIFIED: Change.Kind
     PUT: Change.Kind
     REMOVE: Change.Kind
@@ -32,7 +31,6 @@ class Change(_message.Message):
         EXPIRED: _ClassVar[Change.Reason]
         REVOKED: _ClassVar[Change.Reason]
         LEFT_SELECTOR: _ClassVar[Change.Reason]
-
     REASON_UNSPECIFIED: Change.Reason
     DEREGISTERED: Change.Reason
     EXPIRED: Change.Reason
@@ -48,14 +46,7 @@ class Change(_message.Message):
     removed: InstanceKey
     reason: Change.Reason
     revision: int
-    def __init__(
-        self,
-        kind: _Optional[_Union[Change.Kind, str]] = ...,
-        instance: _Optional[_Union[Instance, _Mapping]] = ...,
-        removed: _Optional[_Union[InstanceKey, _Mapping]] = ...,
-        reason: _Optional[_Union[Change.Reason, str]] = ...,
-        revision: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, kind: _Optional[_Union[Change.Kind, str]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ..., removed: _Optional[_Union[InstanceKey, _Mapping]] = ..., reason: _Optional[_Union[Change.Reason, str]] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class CountWatchersRequest(_message.Message):
     __slots__ = ("key", "revision")
@@ -71,11 +62,7 @@ class CountWatchersResponse(_message.Message):
     NODES_FIELD_NUMBER: _ClassVar[int]
     header: Header
     nodes: _containers.RepeatedCompositeFieldContainer[WatcherCount]
-    def __init__(
-        self,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        nodes: _Optional[_Iterable[_Union[WatcherCount, _Mapping]]] = ...,
-    ) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[WatcherCount, _Mapping]]] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
     __slots__ = ("key", "expected_mod_revision", "incarnation", "lease_id", "request_id")
@@ -89,14 +76,7 @@ class DeregisterRequest(_message.Message):
     incarnation: int
     lease_id: int
     request_id: str
-    def __init__(
-        self,
-        key: _Optional[_Union[InstanceKey, _Mapping]] = ...,
-        expected_mod_revision: _Optional[int] = ...,
-        incarnation: _Optional[int] = ...,
-        lease_id: _Optional[int] = ...,
-        request_id: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., expected_mod_revision: _Optional[int] = ..., incarnation: _Optional[int] = ..., lease_id: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class DeregisterResponse(_message.Message):
     __slots__ = ("header", "existed")
@@ -121,16 +101,13 @@ class ErrorInfo(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     REASON_FIELD_NUMBER: _ClassVar[int]
     DOMAIN_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     reason: str
     domain: str
     metadata: _containers.ScalarMap[str, str]
-    def __init__(
-        self, reason: _Optional[str] = ..., domain: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...
-    ) -> None: ...
+    def __init__(self, reason: _Optional[str] = ..., domain: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("cluster_id", "node", "term", "revision", "stale", "age", "leader")
@@ -148,39 +125,10 @@ class Header(_message.Message):
     stale: bool
     age: _duration_pb2.Duration
     leader: str
-    def __init__(
-        self,
-        cluster_id: _Optional[str] = ...,
-        node: _Optional[str] = ...,
-        term: _Optional[int] = ...,
-        revision: _Optional[int] = ...,
-        stale: _Optional[bool] = ...,
-        age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-        leader: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., term: _Optional[int] = ..., revision: _Optional[int] = ..., stale: _Optional[bool] = ..., age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Instance(_message.Message):
-    __slots__ = (
-        "key",
-        "address",
-        "ports",
-        "weight",
-        "region",
-        "zone",
-        "version",
-        "tags",
-        "metadata",
-        "status",
-        "incarnation",
-        "lease_id",
-        "ttl",
-        "create_revision",
-        "mod_revision",
-        "registered_at",
-        "updated_at",
-        "drain",
-        "kept",
-    )
+    __slots__ = ("key", "address", "ports", "weight", "region", "zone", "version", "tags", "metadata", "status", "incarnation", "lease_id", "ttl", "create_revision", "mod_revision", "registered_at", "updated_at", "drain", "kept")
     class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STATUS_UNSPECIFIED: _ClassVar[Instance.Status]
@@ -188,7 +136,6 @@ class Instance(_message.Message):
         UP: _ClassVar[Instance.Status]
         DRAINING: _ClassVar[Instance.Status]
         DOWN: _ClassVar[Instance.Status]
-
     STATUS_UNSPECIFIED: Instance.Status
     STARTING: Instance.Status
     UP: Instance.Status
@@ -201,7 +148,6 @@ class Instance(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     PORTS_FIELD_NUMBER: _ClassVar[int]
@@ -240,28 +186,7 @@ class Instance(_message.Message):
     updated_at: _timestamp_pb2.Timestamp
     drain: DrainOverride
     kept: bool
-    def __init__(
-        self,
-        key: _Optional[_Union[InstanceKey, _Mapping]] = ...,
-        address: _Optional[str] = ...,
-        ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ...,
-        weight: _Optional[int] = ...,
-        region: _Optional[str] = ...,
-        zone: _Optional[str] = ...,
-        version: _Optional[str] = ...,
-        tags: _Optional[_Iterable[str]] = ...,
-        metadata: _Optional[_Mapping[str, str]] = ...,
-        status: _Optional[_Union[Instance.Status, str]] = ...,
-        incarnation: _Optional[int] = ...,
-        lease_id: _Optional[int] = ...,
-        ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-        create_revision: _Optional[int] = ...,
-        mod_revision: _Optional[int] = ...,
-        registered_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...,
-        updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...,
-        drain: _Optional[_Union[DrainOverride, _Mapping]] = ...,
-        kept: _Optional[bool] = ...,
-    ) -> None: ...
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., address: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ..., weight: _Optional[int] = ..., region: _Optional[str] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., status: _Optional[_Union[Instance.Status, str]] = ..., incarnation: _Optional[int] = ..., lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., registered_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., drain: _Optional[_Union[DrainOverride, _Mapping]] = ..., kept: _Optional[bool] = ...) -> None: ...
 
 class InstanceKey(_message.Message):
     __slots__ = ("namespace", "service", "id")
@@ -271,9 +196,7 @@ class InstanceKey(_message.Message):
     namespace: str
     service: str
     id: str
-    def __init__(
-        self, namespace: _Optional[str] = ..., service: _Optional[str] = ..., id: _Optional[str] = ...
-    ) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., service: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
 
 class ListMembersRequest(_message.Message):
     __slots__ = ("local",)
@@ -289,12 +212,7 @@ class ListMembersResponse(_message.Message):
     header: Header
     members: _containers.RepeatedCompositeFieldContainer[Member]
     change_in_progress: bool
-    def __init__(
-        self,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ...,
-        change_in_progress: _Optional[bool] = ...,
-    ) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., change_in_progress: _Optional[bool] = ...) -> None: ...
 
 class ListRequest(_message.Message):
     __slots__ = ("selector", "read", "page_size", "page_token")
@@ -306,13 +224,7 @@ class ListRequest(_message.Message):
     read: ReadOptions
     page_size: int
     page_token: str
-    def __init__(
-        self,
-        selector: _Optional[_Union[Selector, _Mapping]] = ...,
-        read: _Optional[_Union[ReadOptions, _Mapping]] = ...,
-        page_size: _Optional[int] = ...,
-        page_token: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, selector: _Optional[_Union[Selector, _Mapping]] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListResponse(_message.Message):
     __slots__ = ("header", "instances", "next_page_token", "position")
@@ -324,13 +236,7 @@ class ListResponse(_message.Message):
     instances: _containers.RepeatedCompositeFieldContainer[Instance]
     next_page_token: str
     position: Position
-    def __init__(
-        self,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ...,
-        next_page_token: _Optional[str] = ...,
-        position: _Optional[_Union[Position, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class Match(_message.Message):
     __slots__ = ("field", "op", "values")
@@ -340,7 +246,6 @@ class Match(_message.Message):
         IN: _ClassVar[Match.Op]
         NOT_IN: _ClassVar[Match.Op]
         EXISTS: _ClassVar[Match.Op]
-
     OP_UNSPECIFIED: Match.Op
     IN: Match.Op
     NOT_IN: Match.Op
@@ -351,31 +256,15 @@ class Match(_message.Message):
     field: str
     op: Match.Op
     values: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(
-        self,
-        field: _Optional[str] = ...,
-        op: _Optional[_Union[Match.Op, str]] = ...,
-        values: _Optional[_Iterable[str]] = ...,
-    ) -> None: ...
+    def __init__(self, field: _Optional[str] = ..., op: _Optional[_Union[Match.Op, str]] = ..., values: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = (
-        "member_id",
-        "name",
-        "peer_address",
-        "client_address",
-        "role",
-        "since_contact",
-        "lag",
-        "quarantined",
-        "version",
-    )
+    __slots__ = ("member_id", "name", "peer_address", "client_address", "role", "since_contact", "lag", "quarantined", "version")
     class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ROLE_UNSPECIFIED: _ClassVar[Member.Role]
         VOTER: _ClassVar[Member.Role]
         LEARNER: _ClassVar[Member.Role]
-
     ROLE_UNSPECIFIED: Member.Role
     VOTER: Member.Role
     LEARNER: Member.Role
@@ -397,18 +286,7 @@ class Member(_message.Message):
     lag: int
     quarantined: bool
     version: str
-    def __init__(
-        self,
-        member_id: _Optional[int] = ...,
-        name: _Optional[str] = ...,
-        peer_address: _Optional[str] = ...,
-        client_address: _Optional[str] = ...,
-        role: _Optional[_Union[Member.Role, str]] = ...,
-        since_contact: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-        lag: _Optional[int] = ...,
-        quarantined: _Optional[bool] = ...,
-        version: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., peer_address: _Optional[str] = ..., client_address: _Optional[str] = ..., role: _Optional[_Union[Member.Role, str]] = ..., since_contact: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lag: _Optional[int] = ..., quarantined: _Optional[bool] = ..., version: _Optional[str] = ...) -> None: ...
 
 class OwnLease(_message.Message):
     __slots__ = ("ttl",)
@@ -426,13 +304,7 @@ class Port(_message.Message):
     number: int
     protocol: str
     address: str
-    def __init__(
-        self,
-        name: _Optional[str] = ...,
-        number: _Optional[int] = ...,
-        protocol: _Optional[str] = ...,
-        address: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., number: _Optional[int] = ..., protocol: _Optional[str] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("cluster_id", "revision")
@@ -449,7 +321,6 @@ class ReadOptions(_message.Message):
         CONSISTENCY_UNSPECIFIED: _ClassVar[ReadOptions.Consistency]
         LINEARIZABLE: _ClassVar[ReadOptions.Consistency]
         STALE: _ClassVar[ReadOptions.Consistency]
-
     CONSISTENCY_UNSPECIFIED: ReadOptions.Consistency
     LINEARIZABLE: ReadOptions.Consistency
     STALE: ReadOptions.Consistency
@@ -459,12 +330,7 @@ class ReadOptions(_message.Message):
     consistency: ReadOptions.Consistency
     max_age: _duration_pb2.Duration
     min_revision: int
-    def __init__(
-        self,
-        consistency: _Optional[_Union[ReadOptions.Consistency, str]] = ...,
-        max_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-        min_revision: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, consistency: _Optional[_Union[ReadOptions.Consistency, str]] = ..., max_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., min_revision: _Optional[int] = ...) -> None: ...
 
 class RegisterRequest(_message.Message):
     __slots__ = ("instance", "own_lease", "lease_id", "permanent", "expected_mod_revision", "request_id")
@@ -480,15 +346,7 @@ class RegisterRequest(_message.Message):
     permanent: bool
     expected_mod_revision: int
     request_id: str
-    def __init__(
-        self,
-        instance: _Optional[_Union[Instance, _Mapping]] = ...,
-        own_lease: _Optional[_Union[OwnLease, _Mapping]] = ...,
-        lease_id: _Optional[int] = ...,
-        permanent: _Optional[bool] = ...,
-        expected_mod_revision: _Optional[int] = ...,
-        request_id: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, instance: _Optional[_Union[Instance, _Mapping]] = ..., own_lease: _Optional[_Union[OwnLease, _Mapping]] = ..., lease_id: _Optional[int] = ..., permanent: _Optional[bool] = ..., expected_mod_revision: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
     __slots__ = ("header", "instance", "outcome", "renew_after")
@@ -499,7 +357,6 @@ class RegisterResponse(_message.Message):
         CHANGED: _ClassVar[RegisterResponse.Outcome]
         UNCHANGED: _ClassVar[RegisterResponse.Outcome]
         TOOK_OVER: _ClassVar[RegisterResponse.Outcome]
-
     OUTCOME_UNSPECIFIED: RegisterResponse.Outcome
     CREATED: RegisterResponse.Outcome
     CHANGED: RegisterResponse.Outcome
@@ -513,13 +370,7 @@ class RegisterResponse(_message.Message):
     instance: Instance
     outcome: RegisterResponse.Outcome
     renew_after: _duration_pb2.Duration
-    def __init__(
-        self,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        instance: _Optional[_Union[Instance, _Mapping]] = ...,
-        outcome: _Optional[_Union[RegisterResponse.Outcome, str]] = ...,
-        renew_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ..., outcome: _Optional[_Union[RegisterResponse.Outcome, str]] = ..., renew_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RenewRequest(_message.Message):
     __slots__ = ("seq", "lease_ids")
@@ -539,13 +390,7 @@ class RenewResponse(_message.Message):
     seq: int
     results: _containers.RepeatedCompositeFieldContainer[RenewResult]
     renew_after: _duration_pb2.Duration
-    def __init__(
-        self,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        seq: _Optional[int] = ...,
-        results: _Optional[_Iterable[_Union[RenewResult, _Mapping]]] = ...,
-        renew_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., seq: _Optional[int] = ..., results: _Optional[_Iterable[_Union[RenewResult, _Mapping]]] = ..., renew_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RenewResult(_message.Message):
     __slots__ = ("lease_id", "outcome", "ttl", "instances")
@@ -555,7 +400,6 @@ class RenewResult(_message.Message):
         RENEWED: _ClassVar[RenewResult.Outcome]
         NOT_FOUND: _ClassVar[RenewResult.Outcome]
         UNCONFIRMED: _ClassVar[RenewResult.Outcome]
-
     OUTCOME_UNSPECIFIED: RenewResult.Outcome
     RENEWED: RenewResult.Outcome
     NOT_FOUND: RenewResult.Outcome
@@ -568,13 +412,7 @@ class RenewResult(_message.Message):
     outcome: RenewResult.Outcome
     ttl: _duration_pb2.Duration
     instances: int
-    def __init__(
-        self,
-        lease_id: _Optional[int] = ...,
-        outcome: _Optional[_Union[RenewResult.Outcome, str]] = ...,
-        ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-        instances: _Optional[int] = ...,
-    ) -> None: ...
+    def __init__(self, lease_id: _Optional[int] = ..., outcome: _Optional[_Union[RenewResult.Outcome, str]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., instances: _Optional[int] = ...) -> None: ...
 
 class Reset(_message.Message):
     __slots__ = ("reason",)
@@ -584,7 +422,6 @@ class Reset(_message.Message):
         COMPACTED: _ClassVar[Reset.Reason]
         LAGGED: _ClassVar[Reset.Reason]
         OTHER_CLUSTER: _ClassVar[Reset.Reason]
-
     REASON_UNSPECIFIED: Reset.Reason
     COMPACTED: Reset.Reason
     LAGGED: Reset.Reason
@@ -609,16 +446,7 @@ class Selector(_message.Message):
     all_services: bool
     serving: bool
     matches: _containers.RepeatedCompositeFieldContainer[Match]
-    def __init__(
-        self,
-        namespace: _Optional[str] = ...,
-        all_namespaces: _Optional[bool] = ...,
-        services: _Optional[_Union[Services, _Mapping]] = ...,
-        service_prefix: _Optional[str] = ...,
-        all_services: _Optional[bool] = ...,
-        serving: _Optional[bool] = ...,
-        matches: _Optional[_Iterable[_Union[Match, _Mapping]]] = ...,
-    ) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., all_namespaces: _Optional[bool] = ..., services: _Optional[_Union[Services, _Mapping]] = ..., service_prefix: _Optional[str] = ..., all_services: _Optional[bool] = ..., serving: _Optional[bool] = ..., matches: _Optional[_Iterable[_Union[Match, _Mapping]]] = ...) -> None: ...
 
 class Services(_message.Message):
     __slots__ = ("names",)
@@ -634,27 +462,10 @@ class Status(_message.Message):
     code: int
     message: str
     details: _containers.RepeatedCompositeFieldContainer[_any_pb2.Any]
-    def __init__(
-        self,
-        code: _Optional[int] = ...,
-        message: _Optional[str] = ...,
-        details: _Optional[_Iterable[_Union[_any_pb2.Any, _Mapping]]] = ...,
-    ) -> None: ...
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., details: _Optional[_Iterable[_Union[_any_pb2.Any, _Mapping]]] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = (
-        "key",
-        "status",
-        "weight",
-        "version",
-        "add_tags",
-        "remove_tags",
-        "set_metadata",
-        "remove_metadata",
-        "expected_mod_revision",
-        "incarnation",
-        "request_id",
-    )
+    __slots__ = ("key", "status", "weight", "version", "add_tags", "remove_tags", "set_metadata", "remove_metadata", "expected_mod_revision", "incarnation", "request_id")
     class SetMetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -662,7 +473,6 @@ class UpdateRequest(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-
     KEY_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -685,20 +495,7 @@ class UpdateRequest(_message.Message):
     expected_mod_revision: int
     incarnation: int
     request_id: str
-    def __init__(
-        self,
-        key: _Optional[_Union[InstanceKey, _Mapping]] = ...,
-        status: _Optional[_Union[Instance.Status, str]] = ...,
-        weight: _Optional[int] = ...,
-        version: _Optional[str] = ...,
-        add_tags: _Optional[_Iterable[str]] = ...,
-        remove_tags: _Optional[_Iterable[str]] = ...,
-        set_metadata: _Optional[_Mapping[str, str]] = ...,
-        remove_metadata: _Optional[_Iterable[str]] = ...,
-        expected_mod_revision: _Optional[int] = ...,
-        incarnation: _Optional[int] = ...,
-        request_id: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., status: _Optional[_Union[Instance.Status, str]] = ..., weight: _Optional[int] = ..., version: _Optional[str] = ..., add_tags: _Optional[_Iterable[str]] = ..., remove_tags: _Optional[_Iterable[str]] = ..., set_metadata: _Optional[_Mapping[str, str]] = ..., remove_metadata: _Optional[_Iterable[str]] = ..., expected_mod_revision: _Optional[int] = ..., incarnation: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class UpdateResponse(_message.Message):
     __slots__ = ("header", "instance", "changed")
@@ -708,12 +505,7 @@ class UpdateResponse(_message.Message):
     header: Header
     instance: Instance
     changed: bool
-    def __init__(
-        self,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        instance: _Optional[_Union[Instance, _Mapping]] = ...,
-        changed: _Optional[bool] = ...,
-    ) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ..., changed: _Optional[bool] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("selector", "snapshot", "after", "now", "progress_interval", "max_age")
@@ -729,15 +521,7 @@ class WatchRequest(_message.Message):
     now: bool
     progress_interval: _duration_pb2.Duration
     max_age: _duration_pb2.Duration
-    def __init__(
-        self,
-        selector: _Optional[_Union[Selector, _Mapping]] = ...,
-        snapshot: _Optional[bool] = ...,
-        after: _Optional[_Union[Position, _Mapping]] = ...,
-        now: _Optional[bool] = ...,
-        progress_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-        max_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, selector: _Optional[_Union[Selector, _Mapping]] = ..., snapshot: _Optional[bool] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., now: _Optional[bool] = ..., progress_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
     __slots__ = ("watch_id", "header", "kind", "changes", "position", "more", "reset", "status")
@@ -748,7 +532,6 @@ class WatchResponse(_message.Message):
         CHANGES: _ClassVar[WatchResponse.Kind]
         PROGRESS: _ClassVar[WatchResponse.Kind]
         CANCELED: _ClassVar[WatchResponse.Kind]
-
     KIND_UNSPECIFIED: WatchResponse.Kind
     SNAPSHOT: WatchResponse.Kind
     CHANGES: WatchResponse.Kind
@@ -770,17 +553,7 @@ class WatchResponse(_message.Message):
     more: bool
     reset: Reset
     status: Status
-    def __init__(
-        self,
-        watch_id: _Optional[int] = ...,
-        header: _Optional[_Union[Header, _Mapping]] = ...,
-        kind: _Optional[_Union[WatchResponse.Kind, str]] = ...,
-        changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ...,
-        position: _Optional[_Union[Position, _Mapping]] = ...,
-        more: _Optional[bool] = ...,
-        reset: _Optional[_Union[Reset, _Mapping]] = ...,
-        status: _Optional[_Union[Status, _Mapping]] = ...,
-    ) -> None: ...
+    def __init__(self, watch_id: _Optional[int] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., kind: _Optional[_Union[WatchResponse.Kind, str]] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., more: _Optional[bool] = ..., reset: _Optional[_Union[Reset, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ...) -> None: ...
 
 class WatcherCount(_message.Message):
     __slots__ = ("node", "watchers", "seen", "error")
@@ -792,10 +565,4 @@ class WatcherCount(_message.Message):
     watchers: int
     seen: int
     error: str
-    def __init__(
-        self,
-        node: _Optional[str] = ...,
-        watchers: _Optional[int] = ...,
-        seen: _Optional[int] = ...,
-        error: _Optional[str] = ...,
-    ) -> None: ...
+    def __init__(self, node: _Optional[str] = ..., watchers: _Optional[int] = ..., seen: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...

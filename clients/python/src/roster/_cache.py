@@ -46,8 +46,8 @@ class CacheFile:
             return None
         return {record.key.id: from_record(record) for record in records}
 
-    async def follow(self, view: View) -> None:
-        """Writes the list after each change, on another thread so that a slow disk doesn't delay renewals."""
+    async def follow(self, view: View, written: asyncio.Event) -> None:
+        """Writes the list now and after each change, on another thread so that a slow disk doesn't delay renewals."""
         changed = asyncio.Event()
         view.on_change = changed.set
         writing = None
@@ -55,6 +55,7 @@ class CacheFile:
             while True:
                 writing = asyncio.get_running_loop().run_in_executor(None, self._write, view.instances)
                 await asyncio.shield(writing)
+                written.set()
                 await asyncio.sleep(_WRITE_INTERVAL_S)
                 await changed.wait()
                 changed.clear()

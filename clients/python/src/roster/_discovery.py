@@ -126,11 +126,13 @@ class Worker:
                     await asyncio.sleep(_REJECTION_DELAY_S)
                 else:
                     self.has_list = True
-                    settled.set()
-                    await self._follow(follower)
+                    await self._follow(follower, settled)
 
-    async def _follow(self, follower: Follower) -> None:
-        writer = None if self._cache is None else spawn(self._cache.follow(self.view))
+    async def _follow(self, follower: Follower, settled: asyncio.Event) -> None:
+        # The start waits for the first write, so that even a short-lived program leaves a cache file.
+        writer = None if self._cache is None else spawn(self._cache.follow(self.view, settled))
+        if writer is None:
+            settled.set()
         try:
             await follower.watch()
         finally:

@@ -24,7 +24,6 @@ class Closable(Protocol):
 
 
 _registrations: dict[Closable, asyncio.AbstractEventLoop] = {}
-_previous_handler: Any = signal.SIG_DFL
 
 
 def track(registration: Closable) -> None:
@@ -36,26 +35,29 @@ def untrack(registration: Closable) -> None:
     restore_sigterm()
 
 
+class _Handler:
+    def __init__(self, previous: Any) -> None:
+        self.previous = previous
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        signal.signal(signal.SIGTERM, self.previous)
+        threading.Thread(target=_terminate, name="roster-sigterm", daemon=True).start()
+
+
 def postpone_sigterm(even_if_handled: bool = False) -> None:
     """Installs the handler. Python only allows that on the main thread."""
-    global _previous_handler
     handler = signal.getsignal(signal.SIGTERM)
-    if threading.current_thread() is not threading.main_thread() or handler is _on_sigterm:
+    if threading.current_thread() is not threading.main_thread() or isinstance(handler, _Handler):
         return
     if handler is signal.SIG_DFL or (even_if_handled and callable(handler)):
-        _previous_handler = signal.signal(signal.SIGTERM, _on_sigterm)
+        signal.signal(signal.SIGTERM, _Handler(handler))
 
 
 def restore_sigterm() -> None:
     """Removes the handler if no registration needs it."""
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_main and not _registrations and signal.getsignal(signal.SIGTERM) is _on_sigterm:
-        signal.signal(signal.SIGTERM, _previous_handler)
-
-
-def _on_sigterm(number: int, frame: FrameType | None) -> None:
-    signal.signal(signal.SIGTERM, _previous_handler)
-    threading.Thread(target=_terminate, name="roster-sigterm", daemon=True).start()
+    handler = signal.getsignal(signal.SIGTERM)
+    if threading.current_thread() is threading.main_thread() and not _registrations and isinstance(handler, _Handler):
+        signal.signal(signal.SIGTERM, handler.previous)
 
 
 def _terminate() -> None:

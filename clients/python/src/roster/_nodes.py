@@ -69,7 +69,7 @@ class Nodes:
 
     async def local_address(self) -> str:
         """Returns the local IP address that is used to reach the first routable node."""
-        problem = "a Unix socket has no IP address"
+        problem = "no node has an IP address"
         for endpoint in [node.endpoint for node in self._nodes if node.endpoint.scheme != "unix"]:
             routes = []
             try:
@@ -87,7 +87,7 @@ class Nodes:
                         return str(probe.getsockname()[0])
                 except OSError as error:
                     problem = f"no route to {endpoint}: {error}"
-        raise UnavailableError(f"cannot determine this host's address, so pass `address`: {problem}")
+        raise UnavailableError(f"cannot detect this host's address: {problem}")
 
     async def learn_members(self) -> None:
         """Keeps the nodes up to date, so that the client outlives those that it was configured with."""

@@ -28,6 +28,7 @@ State = Literal["registering", "registered", "lost", "failed", "closed"]
 _DEFAULT_TTL_S = 15.0
 _TTL_MAX_S = 24 * 3600.0
 _CLOSE_TIMEOUT_S = 5.0
+_RESOLVE_INTERVAL_S = 0.5
 
 
 @dataclass
@@ -50,7 +51,10 @@ class Registration:
         self._waits = options.get("wait", True)
         if not isinstance(self._waits, bool):
             raise TypeError(f"invalid wait {self._waits!r}: expected a bool")
+        if not self._record.address and all(it.scheme == "unix" for it in self._config.endpoints):
+            raise ValueError("missing address: it can't be detected through a Unix socket")
         self._adapt_id = adapt_id
+        self._has_key = False
         self._resources = ExitStack()
         self._lease: Lease | None = None
         self._changes: deque[_Change] = deque()
@@ -104,6 +108,9 @@ class Registration:
         if self._running is None or self.state in ("failed", "closed"):
             return False
         revision = self._submit({"status": "draining"})
+        if self._lease is None:
+            # The cluster has never responded, so waiting would only delay the exit.
+            return False
         return await wait_for_watchers(self._session.nodes, self._record.key, asyncio.shield(revision))
 
     async def close(self) -> None:
@@ -118,8 +125,12 @@ class Registration:
         if self._closing is not None:
             raise Error(f"the registration of {self._name()} is closed")
         self._starting = self._starting or spawn(self._start())
+        ignore_result(self._starting)
         try:
-            await self._starting
+            await asyncio.wait([self._starting])
+            if self._starting.cancelled():
+                raise self._final_error()
+            self._starting.result()
         except BaseException:
             await self.close()
             raise
@@ -133,13 +144,22 @@ class Registration:
 
     async def _start(self) -> None:
         self._session = self._resources.enter_context(use_session(self._config))
-        self._record.address = self._record.address or await self._session.nodes.local_address()
-        self._record.key.id = self._adapt_id(self._record.key.id or _record.default_id(self._record))
+        await self._complete_key()
         self._running = spawn(self._run())
         _exit.track(self)
         _exit.postpone_sigterm()
         if self._waits and not await self._settle(self._config.timeout_s):
             raise self._timeout_error("register")
+
+    async def _complete_key(self) -> None:
+        """Fills in the address and the id, unless no node's name resolves. In Docker, a stopped node's name doesn't."""
+        try:
+            self._record.address = self._record.address or await self._session.nodes.local_address()
+        except UnavailableError as error:
+            self._error = error
+            return
+        self._record.key.id = self._adapt_id(self._record.key.id or _record.default_id(self._record))
+        self._has_key = True
 
     async def _settle(self, timeout_s: float) -> bool:
         """Waits for the outcome of the first Register call. Returns False after a timeout, and raises a rejection."""
@@ -153,6 +173,9 @@ class Registration:
 
     async def _run(self) -> None:
         try:
+            while not self._has_key:
+                await asyncio.sleep(_RESOLVE_INTERVAL_S)
+                await self._complete_key()
             while True:
                 lease = await self._register()
                 self._session.renewer.add(lease)
@@ -234,7 +257,7 @@ class Registration:
     async def _close(self) -> None:
         await stop(self._starting)
         # Even a registration that is still waiting for its first response may exist.
-        may_exist = self._running is not None and not self._running.done()
+        may_exist = self._has_key and self._running is not None and not self._running.done()
         await stop(self._running)
         try:
             if may_exist:

@@ -123,6 +123,8 @@ class _Lifespan:
 
     async def _announce(self, registration: Registration) -> None:
         """Ends the status STARTING once the port accepts connections."""
+        # The address may be unknown before that.
+        await registration._settled.wait()
         options = self._owner._options
         port = options["port"] if "port" in options else next(iter(options["ports"].values()))
         warning = asyncio.get_running_loop().call_later(
@@ -133,7 +135,7 @@ class _Lifespan:
             port,
         )
         try:
-            while not await _accepts_connections(registration.address, port):
+            while registration._is_starting() and not await _accepts_connections(registration.address, port):
                 await asyncio.sleep(_PROBE_INTERVAL_S)
         finally:
             warning.cancel()
