@@ -10,6 +10,7 @@ from prove.runner import REPO_ROOT, Harness
 from prove.stubs import generate_stubs, pb
 
 from .drivers import COMMANDS, Driver
+from .programs import Programs
 from .support import Service
 
 _service_numbers = itertools.count(1)
@@ -47,7 +48,8 @@ def service(cluster):
     return Service(cluster, f"service-{next(_service_numbers)}")
 
 
-@pytest.fixture(params=COMMANDS)
+# The synchronous API only wraps the one for asyncio, and the default tier has other tests of it.
+@pytest.fixture(params=[pytest.param(kind, marks=[pytest.mark.full] if kind == "sync" else []) for kind in COMMANDS])
 def start_driver(request, tmp_path):
     """A function that starts a driver for some endpoints, with further variables. Runs the test for each library."""
     numbers = itertools.count(1)
@@ -66,3 +68,16 @@ def start_driver(request, tmp_path):
 @pytest.fixture
 def driver(start_driver, cluster):
     return start_driver(cluster.endpoints)
+
+
+@pytest.fixture
+def programs(harness, cluster):
+    return Programs(harness, cluster.endpoints)
+
+
+@pytest.fixture
+def environment(monkeypatch):
+    """Removes the variables that configure the library, for tests that use it in their own process."""
+    for name in ("ENDPOINTS", "NAMESPACE", "CA", "TOKEN", "TOKEN_FILE"):
+        monkeypatch.delenv(f"ROSTER_{name}", raising=False)
+    return monkeypatch

@@ -45,6 +45,9 @@ class Service:
     def remove(self, id: str) -> None:
         self.server.node.registry.Deregister(pb.DeregisterRequest(key=instance_key(self.name, id)))
 
+    def revoke_lease(self, id: str) -> None:
+        self.server.node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=self.records()[id].lease_id))
+
     def update(self, id: str, **fields) -> None:
         self.server.node.registry.Update(pb.UpdateRequest(key=instance_key(self.name, id), **fields))
 

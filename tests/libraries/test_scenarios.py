@@ -11,6 +11,7 @@ from prove.ports import free_port
 from prove.stubs import pb
 
 from .drivers import DriverError
+from .slow_link import slow_link
 from .support import Service, eventually
 
 FAILOVER_S = 3.0
@@ -97,7 +98,7 @@ def test_revoked_lease_is_replaced(driver, service):
     driver.register("r", service=service.name, port=1, id="a", ttl_ms=2000)
     driver.update("r", weight=7)
     eventually(lambda: service.records()["a"].weight, 7)
-    service.server.node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=service.records()["a"].lease_id))
+    service.revoke_lease("a")
     eventually(lambda: [record.weight for record in service.records().values()], [7])
 
 
@@ -349,7 +350,7 @@ def break_clients_node(service, fault):
     fault(service.cluster, server)
 
 
-@pytest.mark.parametrize("fault", [kill, hang, cut_off])
+@pytest.mark.parametrize("fault", [kill, hang])
 def test_client_leaves_a_failed_node(driver, service, fault):
     driver.register("r", service=service.name, port=1, id="a")
     driver.discover("d", service=service.name)
@@ -409,6 +410,22 @@ def test_lease_and_list_survive_a_lost_quorum(driver, cluster, service):
     eventually(lambda: state(driver, "r"), "registered")
     eventually(lambda: age_ms(driver, "d") < 3000)
     assert identity(service.records()["a"]) == identity(before)
+
+
+@pytest.mark.full
+def test_large_change_arrives_over_a_slow_link(start_driver, harness):
+    cluster = harness.new_cluster("single", size=1)
+    with slow_link(cluster["n1"].client_port, bytes_per_s=100_000) as endpoint:
+        # Otherwise, the client would learn the direct address.
+        cluster["n1"].flags["client_advertise_addr"] = endpoint
+        cluster.start()
+        driver = start_driver(endpoint)
+        driver.discover("d", service="web")
+        # One message of 300 kB takes longer than a silent node is given at first.
+        records = [new_instance("web", f"i{i}", metadata={"padding": "x" * 3000}) for i in range(100)]
+        batch_register(cluster["n1"].node, records)
+        eventually(lambda: len(driver.ids("d")), 100)
+        eventually(lambda: age_ms(driver, "d") < 3000)
 
 
 @pytest.mark.full

@@ -1,0 +1,80 @@
+"""Runs Python programs that use the library, and calls their ports."""
+
+import re
+import sys
+import threading
+import urllib.error
+from contextlib import contextmanager
+
+from prove.checks import http_get
+from prove.runner import REPO_ROOT
+
+from .drivers import library_env
+from .support import TIMEOUT_S, eventually
+
+
+def examples(page: str, port: int = 8080) -> dict:
+    """Returns the code blocks of a page that follow a comment `example: NAME`, with another port for 8080."""
+    text = (REPO_ROOT / page).read_text().replace("8080", str(port))
+    return dict(re.findall(r"<!-- example: ([a-z-]+) -->\n```[a-z]*\n(.*?)```\n", text, re.DOTALL))
+
+
+class Programs:
+    """Starts programs in one directory. Warnings are shown, so a test of the output also finds leaked resources."""
+
+    def __init__(self, harness, endpoints: str):
+        self.harness = harness
+        self.directory = harness.new_dir("programs")
+        self.variables = {"ROSTER_ENDPOINTS": endpoints, "PYTHONUNBUFFERED": "1", "PYTHONWARNINGS": "default"}
+
+    def start(self, *arguments, **variables):
+        process = self.harness.new_process("python")
+        process.spawn([sys.executable, *arguments], library_env(**{**self.variables, **variables}), self.directory)
+        return process
+
+    def run(self, code: str, *arguments, **variables) -> str:
+        """Runs a program that must succeed, and returns its stdout and stderr."""
+        process = self.start("-c", code, *arguments, **variables)
+        assert process.wait(TIMEOUT_S) == 0, process.output()
+        return process.output()
+
+
+def wait_for_output(process, text: str) -> None:
+    eventually(lambda: text in process.output() or process.output())
+
+
+def get(port: int, path: str = "/") -> str:
+    """Returns the body of a response, or a description of the error."""
+    try:
+        with http_get(f"http://127.0.0.1:{port}{path}") as response:
+            return response.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return f"error {error.code}: {error.read().decode()}"
+    except OSError as error:
+        return f"error: {error}"
+
+
+@contextmanager
+def steady_calls(call):
+    """Repeats a call on a thread, and provides the list of the results. Fails if a result starts with "error"."""
+    results, stopping = [], threading.Event()
+
+    def repeat():
+        while not stopping.wait(0.005):
+            try:
+                results.append(call())
+            except Exception as error:
+                results.append(f"error: {error!r}")
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        eventually(lambda: len(results) > 10)
+        yield results
+        count = len(results)
+        eventually(lambda: len(results) > count + 10)
+    finally:
+        stopping.set()
+        thread.join()
+    assert [result for result in results if result.startswith("error")] == []

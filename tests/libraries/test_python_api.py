@@ -1,0 +1,117 @@
+"""Tests what only the Python library's API has, in this process."""
+
+import asyncio
+import gc
+
+import pytest
+
+import roster
+from prove.ports import free_port
+
+from .slow_link import slow_link
+from .support import Service, eventually
+
+
+@pytest.fixture(autouse=True)
+def configured(environment, cluster):
+    environment.setenv("ROSTER_ENDPOINTS", cluster.endpoints)
+
+
+def test_all_fields_reach_the_discovery(service):
+    fields = {"weight": 5, "region": "r", "zone": "z", "version": "1", "metadata": {"版本": "1"}}
+    with (
+        roster.register(service.name, ports={"http": 1, "grpc": 2}, address="[::1]", tags=["t"], **fields) as me,
+        roster.discover(service.name, port="grpc") as discovery,
+    ):
+        ports = (roster.Port("http", 1), roster.Port("grpc", 2))
+        revision = service.records()[me.id].mod_revision
+        assert discovery.instances == (
+            roster.Instance(me.id, "::1", ports, tags=frozenset("t"), mod_revision=revision, **fields),
+        )
+        assert f"{discovery.pick()}" == "[::1]:2"
+    with pytest.raises(roster.Error, match="closed"):
+        discovery.pick()
+    with pytest.raises(roster.Error, match="closed"):
+        me.update(weight=1)
+
+
+def test_update_replaces_only_the_owners_values(service):
+    with roster.register(service.name, id="a", tags=["old"], metadata={"old": "1"}) as me:
+        service.update("a", weight=3, add_tags=["operator"])
+        me.update(tags=["new"], metadata={"new": "1"})
+        record = service.records()["a"]
+        assert (record.weight, sorted(record.tags), dict(record.metadata)) == (3, ["new", "operator"], {"new": "1"})
+
+
+def test_rejected_update_keeps_the_registration(service):
+    with roster.register(service.name, id="a") as me:
+        with pytest.raises(roster.RejectedError, match="version") as raised:
+            me.update(version="v" * 300)
+        assert (raised.value.reason, me.state) == ("INVALID_FIELD", "registered")
+        service.revoke_lease("a")
+        me.update(version="2")
+        assert service.records()["a"].version == "2"
+
+
+def test_operators_deregistration_is_final(service):
+    with roster.register(service.name, id="a") as me:
+        service.remove("a")
+        with pytest.raises(roster.RejectedError, match="FENCED"):
+            me.update(weight=1)
+        assert (me.state, me.error.reason, me.drain()) == ("failed", "FENCED", False)
+
+
+def test_unavailable_cluster_is_named_after_the_timeout():
+    endpoints = f"127.0.0.1:{free_port()}"
+    for function in (roster.register, roster.discover):
+        with pytest.raises(roster.UnavailableError, match=f"web.* within 0.3 s: .*{endpoints}"):
+            function("web", endpoints=endpoints, timeout=0.3)
+
+
+def test_registration_without_waiting_follows_the_cluster(harness):
+    cluster = harness.new_cluster("late", size=1)
+    with roster.register("web", id="a", endpoints=cluster.endpoints, wait=False, timeout=0.1) as me:
+        assert me.state == "registering"
+        with pytest.raises(roster.UnavailableError):
+            me.update(weight=7)
+        service = Service(cluster.start(), "web")
+        eventually(lambda: [record.weight for record in service.records().values()], [7])
+
+
+@pytest.mark.full
+def test_first_list_arrives_over_a_slow_link(harness):
+    cluster = harness.new_cluster("single", size=1)
+    with slow_link(cluster["n1"].client_port, bytes_per_s=100_000) as endpoint:
+        cluster["n1"].flags["client_advertise_addr"] = endpoint
+        service = Service(cluster.start(), "web")
+        for number in range(100):
+            service.add(f"i{number}", 1, metadata={"padding": "x" * 3000})
+        with roster.discover("web", endpoints=endpoint, timeout=60) as web:
+            assert len(web.instances) == 100
+
+
+def test_unused_discovery_ends_its_watch(service):
+    discovery = roster.discover(service.name)
+    service.watched_server()
+    del discovery
+    gc.collect()
+    eventually(service.watchers, {})
+
+
+def test_closing_leaves_no_task(service):
+    async def main():
+        async with roster.aio.register(service.name, port=1), roster.aio.discover(service.name):
+            pass
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await roster.aio.register(service.name, port=1, endpoints=f"127.0.0.1:{free_port()}")
+        async with asyncio.timeout(30):
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+        return len(asyncio.all_tasks())
+
+    assert asyncio.run(main()) == 1
+
+
+def test_admin_socket_is_an_endpoint(cluster, service):
+    with roster.register(service.name, id="a", address="web-1", endpoints=f"unix:{cluster['n1'].data_dir}/admin.sock"):
+        assert service.statuses() == {"a": "UP"}

@@ -1,0 +1,182 @@
+"""Tests the parts of the Python library that need no cluster."""
+
+import subprocess
+import sys
+import timeit
+import tomllib
+from datetime import timedelta
+
+import pytest
+
+import roster
+from prove.runner import REPO_ROOT
+from roster import _api as pb
+from roster._age import RoundTrips
+from roster._balancer import Balancer
+from roster._cache import CacheFile
+from roster._clock import backoff, patience
+from roster._config import load_config
+
+from .drivers import LIBRARY
+
+pytestmark = pytest.mark.usefixtures("environment")
+
+
+def instances(count):
+    return [roster.Instance(f"i{port}", "127.0.0.1", (roster.Port("", port),)) for port in range(1, count + 1)]
+
+
+def balancer(count, policy="round_robin"):
+    balancer = Balancer("web", policy, None, None)
+    balancer.set_instances(instances(count))
+    return balancer
+
+
+def test_generated_messages_are_current(tmp_path):
+    subprocess.run([sys.executable, REPO_ROOT / "scripts/python-api", tmp_path], check=True)
+    for name in ("_api.binpb", "_api.pyi"):
+        assert (tmp_path / name).read_bytes() == (LIBRARY / "roster" / name).read_bytes(), "run scripts/fix"
+
+
+def test_version_is_that_of_the_server():
+    cargo = tomllib.loads((REPO_ROOT / "Cargo.toml").read_text())
+    library = tomllib.loads((LIBRARY.parent / "pyproject.toml").read_text())
+    assert library["project"]["version"] == cargo["workspace"]["package"]["version"].replace("-", "")
+
+
+@pytest.mark.parametrize(
+    "text, expected",
+    [
+        (None, "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"),
+        ("n1:7400, n2:7400 ,n3", "n1:7400,n2:7400,n3:7400"),
+        (["n1:1", ":2", "n1:1"], "n1:1,n1:2"),
+        ("[::1],7401", "[::1]:7400,[::1]:7401"),
+        ("http://n1.example.:7400/", "n1.example.:7400"),
+        ("https://a,7401,http://b,c", "https://a:7400,https://a:7401,b:7400,c:7400"),
+        ("unix:///d/admin.sock,unix:7400", "unix:/d/admin.sock,unix:7400"),
+    ],
+)
+def test_endpoints_have_the_syntax_of_the_cli(text, expected):
+    assert ",".join(map(str, load_config({"endpoints": text}).endpoints)) == expected
+
+
+@pytest.mark.parametrize(
+    "options, cause",
+    [
+        ({"endpoints": "n1:7400,"}, "empty endpoint"),
+        ({"endpoints": "7400"}, "missing host"),
+        ({"endpoints": "n1:65536"}, "1 to 65535"),
+        ({"endpoints": "::1"}, "brackets"),
+        ({"endpoints": "n1:7400 n2:7400"}, "commas"),
+        ({"endpoints": "tcp://n1"}, "https://host:port"),
+        ({"namespace": "a/b"}, "namespace"),
+        ({"ca": "/"}, "not a regular file"),
+        ({"ca": __file__}, "PEM"),
+        ({"token": "Bearer secret"}, "single token"),
+        ({"token": "a", "token_file": "b"}, "not both"),
+        ({"token_file": "roster_secret"}, "^token_file: no such file; to pass the token itself"),
+        ({"timeout": 0}, "timeout"),
+        ({"prot": 80}, "unknown option 'prot'"),
+        ({"port": "80"}, "expected an int"),
+        ({"port": 0}, "1 to 65535"),
+        ({"port": 1, "ports": {"a": 2}}, "not both"),
+        ({"ports": [80]}, "names and numbers"),
+        ({"ttl": "30s"}, "number of seconds"),
+        ({"ttl": timedelta(milliseconds=500)}, "1 to 86400"),
+        ({"ttl": float("nan")}, "ttl"),
+        ({"address": "127.0.0.1:80"}, "without a port"),
+        ({"address": "0.0.0.0"}, "can't connect"),
+        ({"id": "订单"}, "ASCII"),
+        ({"status": "healthy"}, "'up'"),
+        ({"weight": -1}, "0 to 65535"),
+        ({"tags": "blue"}, "list of str"),
+        ({"metadata": {"build": 42}}, "'build'"),
+        ({"wait": "no"}, "bool"),
+    ],
+)
+def test_invalid_registration_names_the_cause(options, cause):
+    with pytest.raises((ValueError, TypeError), match=cause):
+        roster.register("web", **options)
+
+
+@pytest.mark.parametrize(
+    "service, options, cause",
+    [
+        ("prod/web", {}, "invalid service"),
+        ("web", {"policy": "random"}, "'least_load'"),
+        ("web", {"port": 80}, "port name"),
+        ("web", {"ttl": 5}, "unknown option 'ttl'"),
+        ("web", {"empty_grace": -1}, "at least 0"),
+        ("web", {"cache_file": "/missing/directory/file"}, "directory doesn't exist"),
+    ],
+)
+def test_invalid_discovery_names_the_cause(service, options, cause):
+    with pytest.raises((ValueError, TypeError), match=cause):
+        roster.discover(service, **options)
+
+
+def test_arguments_win_and_errors_name_the_variable(environment):
+    environment.setenv("ROSTER_ENDPOINTS", "7400")
+    environment.setenv("ROSTER_TOKEN_FILE", "/missing")
+    with pytest.raises(ValueError, match="^ROSTER_ENDPOINTS: "):
+        load_config({})
+    config = load_config({"endpoints": "n1", "token": "secret"})
+    assert (config.token, config.token_file) == ("secret", None)
+    assert "secret" not in repr(config)
+
+
+def test_backoff_is_short_after_a_long_outage():
+    assert [backoff(failures, 3) > 0 for failures in range(1, 7)] == [False, False, True] * 2
+    assert backoff(3_000_000, 3) <= 1
+
+
+def test_patience_grows_once_all_nodes_were_slow():
+    assert [patience(timeouts, 3) for timeouts in (0, 2, 3, 6, 1000)] == [2, 2, 4, 8, 32]
+
+
+def test_only_reached_positions_bound_the_age():
+    round_trips = RoundTrips()
+    for revision in range(1, 1001):
+        round_trips.add(revision, pb.Position(cluster_id="a", revision=revision))
+    assert round_trips.advance(pb.Position(cluster_id="restored", revision=2000)) is None
+    reached = [round_trips.advance(pb.Position(cluster_id="a", revision=revision)) for revision in (0, 1, 999, 1000)]
+    assert reached == [None, 1, 999, 1000]
+
+
+def test_wrapped_refusal_is_reported():
+    two = balancer(2)
+    with pytest.raises(RuntimeError), two.pick() as refused:
+        raise RuntimeError from ConnectionRefusedError()
+    with pytest.raises(RuntimeError), two.pick() as other:
+        raise RuntimeError
+    assert {two.pick().port for _ in range(4)} == {other.port} != {refused.port}
+
+
+def test_retry_tries_skipped_instances_last():
+    two = balancer(2)
+    skipped = two.pick()
+    skipped.refused()
+    first = two.pick()
+    assert two.pick_other({first.address}).address == skipped.address
+    assert two.pick_other({first.address, skipped.address}) is None
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("policy", ["round_robin", "weighted", "least_load"])
+def test_cost_of_a_pick_is_not_linear(policy):
+    def seconds(count):
+        large = balancer(count, policy)
+        large.pick().refused()
+        return min(timeit.repeat(large.pick, number=2000, repeat=5))
+
+    assert seconds(50_000) < 10 * seconds(50)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"", b"\xff", b"[]", b"{}", b'{"selector": {}, "instances": [{}]}', b'{"selector": {}, "instances": 1}'],
+)
+def test_damaged_cache_file_is_ignored_with_a_warning(tmp_path, caplog, content):
+    (tmp_path / "cache").write_bytes(content)
+    assert CacheFile(tmp_path / "cache", pb.Selector()).read() is None
+    assert "ignoring the cache file" in caplog.text
