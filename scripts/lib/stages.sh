@@ -101,6 +101,9 @@ stage_integrations() { scripts/test-clients integrations; }
 define_stage runbooks full 2 "the runbooks, and a day of operations under load"
 stage_runbooks() { scripts/test-runbooks && scripts/day-in-the-life; }
 
+define_stage stubs full 3 "the Python and Go examples with plain stubs, while nodes fail"
+stage_stubs() { run_pytest -m full tests/stubs; }
+
 define_stage demos full 1 "both demos"
 stage_demos() { scripts/demo && scripts/demo-clients; }
 
