@@ -1175,7 +1175,8 @@ pub struct Instance {
     /// The key of the instance. Required.
     #[prost(message, optional, tag = "1")]
     pub key: ::core::option::Option<InstanceKey>,
-    /// The IPv4 address, IPv6 address or host name of the instance, without port or brackets. Required, at most 253 bytes.
+    /// The IPv4 address, IPv6 address or host name of the instance, without a port. Required, at most 253 bytes.
+    /// The server removes the brackets of an IPv6 address, and the final dot of a host name.
     #[prost(string, tag = "2")]
     pub address: ::prost::alloc::string::String,
     /// The ports of the instance: at most 16.
@@ -1196,7 +1197,8 @@ pub struct Instance {
     /// Labels for selecting instances: at most 64, each 1 to 64 bytes long. Duplicates are ignored.
     #[prost(string, repeated, tag = "8")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Arbitrary data for clients: at most 64 entries, with keys of 1 to 64 bytes and values of at most 4 KiB.
+    /// Arbitrary data for clients: at most 64 entries, with keys of 1 to 64 bytes and values of at most 4 KiB. Like
+    /// all text in a record, they must not contain control characters, such as newlines and tabs.
     #[prost(btree_map = "string, string", tag = "9")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,

@@ -3,6 +3,7 @@
 #![deny(missing_docs)]
 
 pub mod error;
+pub mod input;
 pub mod limits;
 pub mod raw;
 mod renamed;

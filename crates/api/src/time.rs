@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Parses a duration such as `1m30s`.
+/// Parses a duration such as `1m30s`. A number without a unit means seconds.
 #[cfg(feature = "parse")]
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const DURATION_MAX_BYTES: usize = 64;
@@ -13,8 +13,29 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let mut numbers = text.split(char::is_alphabetic).flat_map(|part| part.split('.'));
     let is_short = |number: &str| number.bytes().filter(u8::is_ascii_digit).count() <= DURATION_DIGITS_MAX;
     let is_safe = text.len() <= DURATION_MAX_BYTES && numbers.all(is_short);
-    let duration = is_safe.then(|| humantime::parse_duration(text).ok()).flatten();
+    let unit = if is_bare_number(text) { "s" } else { "" };
+    let with_unit = format!("{}{unit}", text.trim());
+    let duration = is_safe.then(|| humantime::parse_duration(&with_unit).ok()).flatten();
     duration.ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
+}
+
+/// Like [`parse_duration`], but requires a unit. Used for settings whose counterparts in other programs don't count in
+/// seconds. `usual_unit` is the unit that the error suggests.
+#[cfg(feature = "parse")]
+pub fn parse_duration_with_unit(text: &str, usual_unit: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text)?;
+    if is_bare_number(text) && !duration.is_zero() {
+        let number = text.trim();
+        return Err(format!(
+            "ambiguous duration {text:?}: add a unit, as in {number}{usual_unit}"
+        ));
+    }
+    Ok(duration)
+}
+
+#[cfg(feature = "parse")]
+fn is_bare_number(text: &str) -> bool {
+    text.trim().bytes().all(|b| b.is_ascii_digit() || b == b'.')
 }
 
 /// Converts a duration to Protobuf. On overflow, returns the Protobuf maximum of 10,000 years.

@@ -14,7 +14,10 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::transport::{ByteStream, Connector, HANDSHAKE_FAILED, connect_tcp, host};
+use crate::{
+    input::text_file::{self, UTF8_BOM},
+    transport::{ByteStream, Connector, HANDSHAKE_FAILED, connect_tcp, host},
+};
 
 /// The ALPN name of HTTP/2.
 pub const ALPN_HTTP2: &[u8] = b"h2";
@@ -27,7 +30,15 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 /// Parses one or more certificates in PEM format.
 pub fn parse_certificates(pem: &[u8]) -> io::Result<Vec<CertificateDer<'static>>> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    // A bundle that was concatenated from several files may have a byte order mark before each certificate.
+    let pem = text_file::decode(pem);
+    let lines = pem.split_inclusive(|&byte| byte == b'\n');
+    let pem = Vec::from_iter(
+        lines
+            .flat_map(|line| line.strip_prefix(UTF8_BOM).unwrap_or(line))
+            .copied(),
+    );
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(io::Error::other("no certificate in PEM format found")),

@@ -206,7 +206,7 @@ mod tests {
         assert_eq!(parse_ttl("1s"), Ok(Duration::from_secs(1)));
         assert_eq!(parse_ttl("1500ms"), Ok(Duration::from_millis(1_500)));
         assert_eq!(parse_ttl("24h"), Ok(Duration::from_secs(86_400)));
-        for text in ["999ms", "25h", "1s1us", "10"] {
+        for text in ["999ms", "25h", "1s1us", "soon"] {
             assert!(parse_ttl(text).is_err(), "{text}");
         }
     }

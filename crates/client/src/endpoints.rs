@@ -6,14 +6,17 @@
 //! `https://` selects TLS. An endpoint without a scheme reuses the preceding scheme, so `https://a,b` uses TLS for
 //! both. `unix:PATH` is a node's admin socket.
 
-use std::{fmt, net::Ipv6Addr, path::Path, str::FromStr, time::Duration};
+use std::{fmt, path::Path, str::FromStr, time::Duration};
 
-use roster_api::transport::Connector;
+use roster_api::{
+    input::address::{self, Address, AddressError},
+    transport::Connector,
+};
 use tonic::transport;
 
 /// The default endpoints: a three-node cluster on localhost.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,7401,7402";
-const DEFAULT_PORT: &str = "7400";
+const DEFAULT_PORT: u16 = 7400;
 /// The maximum number of endpoints. The limit is high enough to list both the old and the new address of every node.
 const ENDPOINTS_MAX: usize = 64;
 /// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
@@ -39,12 +42,27 @@ pub enum EndpointError {
     /// An IPv6 address without brackets.
     #[error("invalid endpoint {0:?}: IPv6 addresses need brackets, as in [::1]:7400")]
     Brackets(String),
-    /// A host that is neither a name nor an IP address.
-    #[error("invalid endpoint {0:?}: expected a host name, an IPv4 address or an IPv6 address in brackets")]
+    /// A host that is neither a name nor an IP address, or several endpoints without commas.
+    #[error("invalid endpoint {0:?}: {cause}", cause = host_error(.0))]
     Host(String),
     /// A scheme other than `http`, `https` and `unix`.
     #[error("unsupported scheme in {0:?}: expected host:port, https://host:port or unix:PATH")]
     Scheme(String),
+}
+
+impl EndpointError {
+    fn new(error: AddressError, text: &str) -> Self {
+        match error {
+            AddressError::Scheme => Self::Scheme(text.into()),
+            AddressError::Brackets => Self::Brackets(text.into()),
+            AddressError::Host | AddressError::Space => Self::Host(text.into()),
+            AddressError::Port => Self::Port(text.into()),
+        }
+    }
+}
+
+fn host_error(text: &str) -> AddressError {
+    Address::parse(text).err().unwrap_or(AddressError::Host)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -127,62 +145,27 @@ impl Endpoint {
     fn parse(text: &str, previous: Option<&Self>) -> Result<Self, EndpointError> {
         if let Some(path) = text
             .strip_prefix("unix:")
-            .filter(|path| !path.is_empty() && !is_number(path))
+            .filter(|path| !path.bytes().all(|b| b.is_ascii_digit()))
         {
             return Ok(Self::unix(Path::new(path.strip_prefix("//").unwrap_or(path))));
         }
         let previous = previous.filter(|previous| !previous.is_unix());
-        let previous_host = previous.map(Self::host);
-        let (scheme, authority) = match text.split_once("://") {
-            None if text.is_empty() => return Err(EndpointError::Empty),
-            None => (previous.map_or(Scheme::Http, |previous| previous.scheme), text),
-            Some(("http", rest)) => (Scheme::Http, rest.strip_suffix('/').unwrap_or(rest)),
-            Some(("https", rest)) => (Scheme::Https, rest.strip_suffix('/').unwrap_or(rest)),
-            Some(_) => return Err(EndpointError::Scheme(text.into())),
+        if text.is_empty() {
+            return Err(EndpointError::Empty);
+        }
+        let Address { scheme, host, port } = Address::parse(text).map_err(|error| EndpointError::new(error, text))?;
+        let scheme = match scheme {
+            None => previous.map_or(Scheme::Http, |previous| previous.scheme),
+            Some(address::Scheme::Http) => Scheme::Http,
+            Some(address::Scheme::Https) => Scheme::Https,
         };
-        let bare_port = authority.strip_prefix(':').unwrap_or(authority);
-        let (host, port) = if is_number(bare_port) {
-            let host = previous_host.ok_or_else(|| EndpointError::MissingHost(text.into()))?;
-            (host, bare_port)
-        } else {
-            split_host_port(authority).map_err(|error| error(text.into()))?
-        };
-        match port.parse() {
-            Ok(number @ 1..) if is_number(port) => Ok(Self {
-                scheme,
-                host: host.into(),
-                port: number,
-            }),
-            _ => Err(EndpointError::Port(text.into())),
+        let host = host.or(previous.map(Self::host));
+        let host = host.ok_or_else(|| EndpointError::MissingHost(text.into()))?.into();
+        match port.unwrap_or(DEFAULT_PORT) {
+            0 => Err(EndpointError::Port(text.into())),
+            port => Ok(Self { scheme, host, port }),
         }
     }
-}
-
-/// A constructor that builds an [`EndpointError`] from the invalid input.
-type ErrorConstructor = fn(String) -> EndpointError;
-
-/// Splits `HOST[:PORT]` and validates the host.
-fn split_host_port(authority: &str) -> Result<(&str, &str), ErrorConstructor> {
-    if let Some(rest) = authority.strip_prefix('[') {
-        return match rest.split_once(']') {
-            None => Err(EndpointError::Brackets),
-            Some((host, _)) if host.parse::<Ipv6Addr>().is_err() => Err(EndpointError::Host),
-            Some((host, "")) => Ok((host, DEFAULT_PORT)),
-            Some((host, suffix)) if suffix.starts_with(':') => Ok((host, &suffix[1..])),
-            Some(_) => Err(EndpointError::Port),
-        };
-    }
-    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
-    match authority.split_once(':').unwrap_or((authority, DEFAULT_PORT)) {
-        (_, port) if port.contains(':') => Err(EndpointError::Brackets),
-        (host, _) if host.is_empty() || !host.bytes().all(is_allowed) => Err(EndpointError::Host),
-        parts => Ok(parts),
-    }
-}
-
-/// Returns true if `text` consists of digits. Unlike `u16::from_str`, this rejects a leading `+`.
-fn is_number(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
@@ -305,6 +288,7 @@ mod tests {
             ("[::1]:7400,7401", "[::1]:7400,[::1]:7401"),
             ("[fe80::1]", "[fe80::1]:7400"),
             ("http://n1:7400/", "n1:7400"),
+            ("n1:7400/,HTTP://n2.", "n1:7400,n2.:7400"),
             ("n1:7400,n1:7400", "n1:7400"),
         ] {
             assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use roster_api::input::text_file;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 /// The interval at which a token file is reloaded, so that the client picks up a new token before the old token is
@@ -103,11 +104,12 @@ fn read(path: &Path) -> io::Result<AsciiMetadataValue> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
-    authorization(&fs::read_to_string(path)?)
+    authorization(&text_file::read(path)?)
 }
 
 fn authorization(secret: &str) -> io::Result<AsciiMetadataValue> {
-    let secret = secret.trim();
+    // A variable that was filled from a file still has the file's byte order mark.
+    let secret = secret.trim_start_matches('\u{feff}').trim();
     if !(1..=1_024).contains(&secret.len()) || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
         let message = "expected a single token without spaces, as printed by `roster auth token create`";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));

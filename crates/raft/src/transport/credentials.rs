@@ -4,13 +4,15 @@
 //! hostname verification, because addresses change. Clients use TLS 1.2 or 1.3, and don't present certificates.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
     time::SystemTime,
 };
 
-use roster_api::tls::{ALPN_HTTP2, parse_certificates, parse_roots, provider};
+use roster_api::{
+    input::text_file,
+    tls::{ALPN_HTTP2, parse_certificates, parse_roots, provider},
+};
 use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -52,7 +54,7 @@ struct PemFile {
 impl PemFile {
     fn read(directory: &Path, name: &str) -> Result<Self, TlsError> {
         let path = directory.join(name);
-        let pem = fs::read(&path).map_err(TlsError::at(&path))?;
+        let pem = text_file::read_bytes(&path).map_err(TlsError::at(&path))?;
         Ok(Self { path, pem })
     }
 }

@@ -6,7 +6,7 @@
 //! ```
 
 use std::{
-    fs::{self, DirBuilder},
+    fs::DirBuilder,
     io,
     net::IpAddr,
     os::unix::fs::DirBuilderExt as _,
@@ -18,7 +18,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PublicKeyData as _,
 };
-use roster_api::tls::parse_certificates;
+use roster_api::{input::text_file, tls::parse_certificates};
 use x509_parser::extensions::GeneralName;
 
 use super::{
@@ -59,7 +59,7 @@ impl Authority {
             write_file(&key_path, &key, files::PRIVATE_MODE)?;
             write_file(&certificate_path, &certificate, PUBLIC_MODE)?;
         }
-        let read = |path| fs::read_to_string(path).map_err(TlsError::at(path));
+        let read = |path: &Path| text_file::read(path).map_err(TlsError::at(path));
         let certificate_pem = read(&certificate_path)?;
         let key = KeyPair::from_pem(&read(&key_path)?).map_err(TlsError::at(&key_path))?;
         // While the CA is being replaced, the file holds several certificates.
@@ -114,7 +114,7 @@ impl Authority {
 
 /// Returns the host names and IP addresses in a certificate file, or `None` if it is missing or invalid.
 fn read_hosts(path: &Path) -> Option<Vec<String>> {
-    let chain = parse_certificates(&fs::read(path).ok()?).ok()?;
+    let chain = parse_certificates(&text_file::read_bytes(path).ok()?).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
     let host = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
