@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::{
     body::read_body,
-    browser,
+    body_lease, browser,
     call::REQUEST_ID_HEADER,
     error::{Error, Result},
     grpc,
@@ -56,6 +56,7 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
     let mut request = read_body(&api, &head, body).await?;
     if is_json {
         request = grpc::from_json(method.input(), request).await?;
+        body_lease::check_call(name, &request)?;
     }
     let response = grpc::call_encoded(&api, name, request, timeout).await?;
     if is_json {

@@ -8,6 +8,7 @@ use http::{HeaderMap, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
+use roster_api::input::text_file;
 use tonic::{
     Code, Request, Status,
     body::Body,
@@ -19,11 +20,12 @@ use tower::ServiceExt as _;
 use super::{
     error::{Error, Result},
     json::to_json_line,
+    unique_keys,
 };
 use crate::{
     blocking::SerialQueue,
     service::{Api, Connection},
-    wire::{ApiError, Reason, descriptor_pool, json::Json, text::truncate},
+    wire::{ApiError, Reason, descriptor_pool, json::Json, json_input, text::truncate},
 };
 
 /// The maximum size of a message that is converted inline. Larger messages are converted on a blocking thread, so that
@@ -134,22 +136,11 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
         return Ok(json);
     }
     let conversion = convert(json.len() * PARSING_COST_FACTOR, move || {
-        let mut parser = serde_json::Deserializer::from_slice(&json);
-        let mut track = serde_path_to_error::Track::new();
-        let result = DynamicMessage::deserialize(
-            descriptor,
-            serde_path_to_error::Deserializer::new(&mut parser, &mut track),
-        );
-        let message = result.map_err(|error| {
-            let path = track.path();
-            let field = if path.iter().len() == 0 || !error.is_data() {
-                "body".into()
-            } else {
-                path.to_string()
-            };
-            Error::invalid(truncate(&field), truncate(&error.to_string()))
+        let value = unique_keys::parse(&text_file::decode(&json)).map_err(|error| Error::invalid("body", error))?;
+        let message = json_input::parse_message(descriptor, value).map_err(|error| {
+            let field = if error.path.is_empty() { "body" } else { &error.path };
+            Error::invalid(truncate(field), truncate(&error.description))
         })?;
-        parser.end().map_err(|error| Error::invalid("body", error))?;
         Ok(message.encode_to_vec().into())
     });
     conversion.await?

@@ -10,7 +10,8 @@
 //! | `reads`, `writes`, `drains`, `events`, `prometheus` | the handlers of the REST endpoints |
 //! | `keys` | the handlers of the REST endpoints for keys and locks, on top of etcd's API |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
-//! | `body` | request bodies, their limits and their compression |
+//! | `body`, `unique_keys` | request bodies, their limits and their compression; their JSON syntax |
+//! | `body_lease` | the lease fields of an instance in a request body |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
 //! | `json`, `media_types` | JSON responses, and the media types of a request |
 //! | `error` | errors and their HTTP statuses |
@@ -18,6 +19,7 @@
 //! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
 
 mod body;
+mod body_lease;
 mod browser;
 mod call;
 mod connect;
@@ -36,6 +38,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 mod ui;
+mod unique_keys;
 mod writes;
 
 use std::{
@@ -51,7 +54,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Method, Request, Version, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version, header};
 use http_body::Body as _;
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
@@ -118,7 +121,10 @@ impl ClientPort {
         }
     }
 
-    async fn serve_http(mut self, request: Request<Body>) -> Response {
+    async fn serve_http(mut self, mut request: Request<Body>) -> Response {
+        if let Some(uri) = without_trailing_slash(request.uri()) {
+            *request.uri_mut() = uri;
+        }
         let authorization = request.headers().get(header::AUTHORIZATION);
         self.api = self.api.with_authorization(authorization.cloned());
         let path = request.uri().path();
@@ -186,6 +192,16 @@ where
         let response = for_dynamic_client(move || connection.client_key(), response);
         Box::pin(async { Ok(response.await.map(tonic::body::Body::new)) }.instrument(span))
     }
+}
+
+/// Returns the URI without the slash at the end of its path, or `None` if it has none or needs it.
+fn without_trailing_slash(uri: &Uri) -> Option<Uri> {
+    let path = uri.path().strip_suffix('/');
+    let path = path.filter(|path| !path.is_empty() && !path.starts_with("/ui"))?;
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(format!("{path}{query}").parse().ok()?);
+    Uri::from_parts(parts).ok()
 }
 
 /// Returns true if the headers declare a body of at most [`UNAUTHENTICATED_BODY_MAX_BYTES`], with no `Content-Encoding`

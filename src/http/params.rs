@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use percent_encoding::percent_decode_str;
+use roster_api::input::boolean::parse_bool;
 
 use super::error::{Error, Result};
 use crate::{
@@ -18,7 +19,7 @@ const PARAMS_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A boolean parameter, which is true if it is present without a value or is set to `true`.
+    /// A boolean parameter, which is true if it is present without a value or is set to a true one.
     Flag,
     Text,
     /// A text parameter that may be repeated.
@@ -148,9 +149,11 @@ impl Query {
 
     pub(super) fn flag(&self, param: Param) -> Result<bool> {
         match self.get(param) {
-            Some("" | "true") => Ok(true),
-            Some("false") | None => Ok(false),
-            Some(_) => Err(Error::invalid(param.name, "must be true or false, or have no value")),
+            None => Ok(false),
+            Some("") => Ok(true),
+            Some(text) => {
+                parse_bool(text).map_err(|reason| Error::invalid(param.name, format!("{reason}, or have no value")))
+            }
         }
     }
 

@@ -107,12 +107,45 @@ fn target_group(instance: v1::Instance, port_name: Option<&str>) -> Option<Targe
     let fields = fields
         .into_iter()
         .map(|(name, value)| (format!("{LABEL_PREFIX}{name}"), value));
-    let metadata = instance.metadata.into_iter().map(|(key, value)| {
-        let key = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        (format!("{LABEL_PREFIX}metadata_{key}"), value)
-    });
     Some(TargetGroup {
         targets,
-        labels: fields.chain(metadata).collect(),
+        labels: fields.chain(metadata_labels(&instance.metadata)).collect(),
     })
+}
+
+/// Returns the labels for metadata. Label names allow few characters, so several keys can have the same one. The last
+/// of those keys gets that label, and each of them also gets a label with its escaped name.
+fn metadata_labels(metadata: &BTreeMap<String, String>) -> Vec<(String, String)> {
+    let mut entries_by_name: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for (key, value) in metadata {
+        let name = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        entries_by_name.entry(name).or_default().push((key, value));
+    }
+    let mut labels = Vec::new();
+    for (name, entries) in entries_by_name {
+        if let Some(&(_, value)) = entries.last() {
+            labels.push((format!("{LABEL_PREFIX}metadata_{name}"), value.clone()));
+        }
+        if entries.len() > 1 {
+            labels.extend(
+                entries
+                    .into_iter()
+                    .map(|(key, value)| (escaped_label(key), value.clone())),
+            );
+        }
+    }
+    labels
+}
+
+/// Returns a label name that no other key has, with the escapes of Prometheus' `values` scheme.
+fn escaped_label(key: &str) -> String {
+    let escape = |c: char| match c {
+        '_' => "__".to_owned(),
+        c if c.is_ascii_alphanumeric() => c.to_string(),
+        c => format!("_{:x}_", u32::from(c)),
+    };
+    format!(
+        "{LABEL_PREFIX}escaped_metadata_{}",
+        String::from_iter(key.chars().map(escape))
+    )
 }

@@ -3,6 +3,7 @@
 
 use axum::{body::Body, response::Response};
 use http::{Method, StatusCode, request::Parts};
+use roster_api::input::text_file;
 
 use super::{
     ClientPort,
@@ -194,8 +195,11 @@ pub(super) async fn serve(port: ClientPort, head: Parts, body: Body) -> Result<R
     };
     let query = Query::parse(head.uri.query().unwrap_or_default(), action.params)?;
     let body = read_body(&port.api, &head, body).await?;
-    if route.body.is_none() && !matches!(body.trim_ascii(), b"" | b"{}") {
-        return Err(Error::invalid("body", "must be empty for this URL"));
+    if route.body.is_none() && !matches!(text_file::decode(&body).trim_ascii(), b"" | b"{}") {
+        return Err(Error::invalid(
+            "body",
+            "must be empty for this URL; use query parameters, such as ?ttl=30s for a lease",
+        ));
     }
     let call = Call {
         api: port.api,

@@ -4,6 +4,7 @@ use axum::response::Response;
 use sha2::{Digest as _, Sha256};
 
 use super::{
+    body_lease,
     call::{Call, REQUEST_ID_HEADER},
     error::{Error, Result},
     grpc,
@@ -39,9 +40,10 @@ pub(super) async fn register(call: Call) -> Result<Response> {
     } else {
         1
     };
+    let hold = body_lease::resolve(&call, &instance, parse_lease_mode(&call)?).await?;
     let mut request = v1::RegisterRequest {
         instance: Some(instance),
-        hold: parse_lease_mode(&call)?,
+        hold: Some(hold),
         expected_mod_revision: call.query.integer(params::EXPECT)?,
         request_id: call.request_id()?,
     };
@@ -88,10 +90,12 @@ fn validated_key(call: &Call, in_body: Option<v1::InstanceKey>) -> Result<Option
     Ok(Some(key))
 }
 
+/// Returns the lease that the URL names, if any.
 fn parse_lease_mode(call: &Call) -> Result<Option<Hold>> {
     let ttl = call.query.duration(params::TTL)?;
     let lease_id = call.query.parse_one(params::LEASE, parse_lease_id)?;
     match (ttl, lease_id, call.query.flag(params::PERMANENT)?) {
+        (None, None, false) => Ok(None),
         (ttl, None, false) => Ok(Some(Hold::OwnLease(v1::OwnLease { ttl }))),
         (None, Some(lease_id), false) => Ok(Some(Hold::LeaseId(lease_id))),
         (None, None, true) => Ok(Some(Hold::Permanent(true))),

@@ -2,12 +2,16 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use serde::Deserialize;
+use roster_api::input::{
+    address::{Address, Scheme, normalize_host},
+    text_file,
+};
+use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::local::{CheckKind, CheckSpec, Registration, ServiceDefinition};
 use crate::{
@@ -15,7 +19,7 @@ use crate::{
     health_check::{HealthCheck, ProbeSpec},
     model::{Namespace, NodeName},
     mount::{MountConfig, Mounts},
-    wire::{field::address_violation, text::parse_duration, v1},
+    wire::{config_file, field::address_violation, text::parse_duration, v1},
 };
 
 const CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
@@ -57,19 +61,24 @@ impl Protocol {
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
     /// Serve Consul's HTTP API on this address, usually port 8500
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
+    #[serde(deserialize_with = "listen_address")]
     pub consul: Option<SocketAddr>,
     /// Serve DNS on this address, usually port 8600
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
+    #[serde(deserialize_with = "listen_address")]
     pub dns: Option<SocketAddr>,
     /// Serve the Redis protocol on this address, usually port 6379
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
+    #[serde(deserialize_with = "listen_address")]
     pub redis: Option<SocketAddr>,
     /// Serve the ZooKeeper protocol on this address, usually port 2181
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
+    #[serde(deserialize_with = "listen_address")]
     pub zookeeper: Option<SocketAddr>,
     /// Serve all four protocols, by default on 127.0.0.1 and their usual ports
     #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
     pub all: bool,
     /// This agent's name, which must be unique among the agents [default: the host name]
     #[arg(long)]
@@ -82,21 +91,26 @@ pub struct Settings {
     pub data_dir: Option<PathBuf>,
     /// Allow non-loopback addresses; traffic is neither encrypted nor authenticated
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
     pub insecure: Option<bool>,
     /// Host names that Consul clients may use to reach this agent, besides localhost and the agent's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
+    #[serde(deserialize_with = "config_file::list")]
     pub allowed_host: Vec<String>,
     /// Time for which DNS answers may be cached [default: 0s]
     #[arg(long, value_name = "DURATION")]
+    #[serde(deserialize_with = "config_file::text")]
     pub dns_ttl: Option<String>,
     /// Answer DNS queries with SERVFAIL after this long without contact with the cluster [default: no limit]
     #[arg(long, value_name = "DURATION")]
+    #[serde(deserialize_with = "config_file::text")]
     pub dns_max_age: Option<String>,
     /// Log level (error, warn, info or debug), or a filter such as info,roster::agent=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log one JSON object per line
     #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
     pub log_json: Option<bool>,
     #[arg(skip)]
     pub mounts: Option<Vec<MountConfig>>,
@@ -113,11 +127,12 @@ pub struct ServiceSettings {
     address: Option<String>,
     port: Option<u16>,
     weight: Option<u32>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "config_file::list")]
     tags: Vec<String>,
     #[serde(default)]
     metadata: BTreeMap<String, String>,
     check: Option<String>,
+    #[serde(default, deserialize_with = "config_file::text")]
     check_interval: Option<String>,
 }
 
@@ -142,8 +157,8 @@ pub struct Config {
 impl Settings {
     /// Fills in the missing settings from a TOML file.
     pub fn with_file(self, path: &Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-        let file = text.and_then(|text| toml::from_str::<Self>(&text).map_err(|error| error.to_string()));
+        let text = text_file::read(path).map_err(|error| error.to_string());
+        let file = text.and_then(|text| config_file::parse::<Self>(&text));
         let file = file.map_err(|error| format!("--config {}: {error}", path.display()))?;
         Ok(Self {
             consul: self.consul.or(file.consul),
@@ -176,10 +191,8 @@ impl Settings {
                 "--name: {name:?} would look like a port in instance ids: choose a non-numeric name"
             ));
         }
-        let address = self.address.unwrap_or(default_address);
-        if let Some(reason) = address_violation(&address) {
-            return Err(format!("--address: {reason}"));
-        }
+        let address = parse_service_address(&self.address.unwrap_or(default_address));
+        let address = address.map_err(|reason| format!("--address: {reason}"))?;
         let duration = |flag: &str, text: Option<String>| {
             let duration = text.as_deref().map(parse_duration).transpose();
             duration.map_err(|error| format!("--{flag}: {error}"))
@@ -234,10 +247,45 @@ impl Settings {
     }
 }
 
+/// Parses the address of a listener. Without a host, it stands for all interfaces.
+fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
+    // Only this parser knows the scope ids of IPv6.
+    if let Ok(address) = text.parse() {
+        return Ok(address);
+    }
+    let invalid = |reason: &str| format!("invalid address {text:?}: {reason}");
+    let address = Address::parse(text).map_err(|error| invalid(&error.to_string()))?;
+    if address.scheme == Some(Scheme::Https) {
+        return Err(invalid("the agent doesn't serve TLS"));
+    }
+    let ip: Option<IpAddr> = match address.host {
+        None => Some(Ipv4Addr::UNSPECIFIED.into()),
+        Some("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
+        Some(host) => host.parse().ok(),
+    };
+    let address = ip.zip(address.port).map(SocketAddr::from);
+    address.ok_or_else(|| invalid("expected IP:PORT"))
+}
+
+fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
+    let text: String = config_file::text(deserializer)?;
+    parse_listen_address(&text).map(Some).map_err(D::Error::custom)
+}
+
+/// Parses the address at which clients reach a local service.
+fn parse_service_address(text: &str) -> Result<String, &'static str> {
+    let host = normalize_host(text);
+    if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        return Err("is a wildcard; expected an address that clients can connect to");
+    }
+    address_violation(host).map_or_else(|| Ok(host.to_owned()), Err)
+}
+
 impl ServiceSettings {
     fn into_registration(self, default_address: &str) -> Result<Registration, String> {
         let id = self.id.unwrap_or_else(|| self.name.clone());
-        let address = self.address.unwrap_or_else(|| default_address.into());
+        let address = parse_service_address(self.address.as_deref().unwrap_or(default_address));
+        let address = address.map_err(|reason| format!("address: {reason}"))?;
         let mut checks = Vec::new();
         if let Some(check) = self.check {
             let ports = Vec::from_iter(self.port.map(|number| v1::Port {
@@ -260,5 +308,22 @@ impl ServiceSettings {
             metadata: self.metadata,
         };
         Ok(Registration { definition, checks })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_accepts_the_values_of_flags() {
+        let text = "name = 'a'\nconsul = 'http://localhost:8500/'\ndns = ':8600'\ninsecure = 1\n\
+                    dns-ttl = 5\naddress = '[::1]'";
+        let settings: Settings = config_file::parse(text).unwrap();
+        let config = settings.validate(Namespace::default(), String::new()).unwrap();
+        let listeners = Vec::from_iter(config.listeners.iter().map(|(_, address)| address.to_string()));
+        assert_eq!(listeners, ["127.0.0.1:8500", "0.0.0.0:8600"]);
+        assert_eq!(config.dns_ttl, Duration::from_secs(5));
+        assert_eq!(config.address, "::1");
     }
 }

@@ -57,7 +57,8 @@ impl FromStr for ProbeSpec {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || format!("invalid check {text:?}: expected {SYNTAX}");
-        match text.split_once(':').unwrap_or((text, "")) {
+        let (kind, rest) = text.split_once(':').unwrap_or((text, ""));
+        match (kind.to_ascii_lowercase().as_str(), rest) {
             ("tcp", "") => Ok(Self::Tcp),
             ("grpc", service) => Ok(Self::Grpc {
                 service: service.into(),

@@ -20,7 +20,7 @@ pub enum NameError {
     Empty,
     #[error("is {0} bytes long; at most {NAME_MAX_BYTES} are allowed")]
     TooLong(usize),
-    #[error("contains {0:?}; only letters, digits, '-', '.', '_' are allowed{1}")]
+    #[error("contains {0:?}; only ASCII letters, digits, '-', '.', '_' are allowed{1}")]
     InvalidCharacter(char, &'static str),
     #[error("must start and end with a letter or digit")]
     InvalidStartOrEnd,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::ValueConfig;
+use crate::wire::config_file;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -37,11 +38,13 @@ pub struct PublishConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MountConfig {
+    #[serde(deserialize_with = "config_file::any_case")]
     pub(super) adapter: Adapter,
     pub(super) path: String,
     pub(super) value: Option<ValueConfig>,
     pub(super) namespace: Option<String>,
     pub(super) publish: Option<PublishConfig>,
+    #[serde(default, deserialize_with = "config_file::optional_any_case")]
     pub(super) expire: Option<Expire>,
 }
 

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use prost_reflect::DynamicMessage;
 use roster_client::host_port;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value as Json, json};
@@ -14,7 +13,7 @@ use crate::{
     wire::{
         self,
         instance::{instance_to_proto, spec_from_proto},
-        message_descriptor,
+        json_input, message_descriptor,
         text::{parse_digits, truncate},
         v1,
     },
@@ -233,8 +232,8 @@ impl Fields {
 }
 
 fn parse_instance(json: Json) -> Result<v1::Instance, String> {
-    let message = DynamicMessage::deserialize(message_descriptor::<v1::Instance>(), json);
-    let message = message.map_err(|error| truncate(&error.to_string()).to_owned())?;
+    let message = json_input::parse_message(message_descriptor::<v1::Instance>(), json);
+    let message = message.map_err(|error| truncate(&error.description).to_owned())?;
     message.transcode_to().map_err(|error| error.to_string())
 }
 

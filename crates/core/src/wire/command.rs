@@ -13,7 +13,7 @@ pub use super::internal::command::Request as WriteRequest;
 use super::{
     DecodeError, FieldErrors,
     decode::decode_strict,
-    field::{Path, Validator},
+    field::{Path, Validator, normalize_address},
     internal,
     settings::{format_from_proto, format_to_proto},
     v1,
@@ -49,6 +49,11 @@ impl Write {
             for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_SIZE_MAX) {
                 if let Some(key) = instance.key.as_mut().filter(|key| key.id.is_empty()) {
                     key.id = id.map_or_else(|| random_id().to_string(), |id| id.derive_instance_id(index));
+                }
+                // The other nodes apply the encoded addresses as they are.
+                normalize_address(&mut instance.address);
+                for port in &mut instance.ports {
+                    normalize_address(&mut port.address);
                 }
             }
             let encoded = encode(&message);

@@ -6,6 +6,8 @@
 
 use std::{fmt, net::IpAddr};
 
+use roster_api::input::address::normalize_host;
+
 use super::{ApiError, Reason};
 use crate::model::{LeaseId, limits::ADDRESS_MAX_BYTES};
 
@@ -260,10 +262,21 @@ impl Validator {
         }
     }
 
-    /// Validates an IPv4 address, IPv6 address or host name.
-    pub(super) fn address(&mut self, path: &Path<'_>, text: String) -> Option<String> {
+    /// Validates an IPv4 address, IPv6 address or host name. Normalizes a client's address, but never a replicated one.
+    pub(super) fn address(&mut self, path: &Path<'_>, mut text: String) -> Option<String> {
+        if self.enforces_limits() {
+            normalize_address(&mut text);
+        }
         self.enforce_limit(path, || address_violation(&text))?;
         Some(text)
+    }
+}
+
+/// Applies [`normalize_host`] in place.
+pub(super) fn normalize_address(address: &mut String) {
+    let host = normalize_host(address);
+    if host.len() != address.len() {
+        *address = host.to_owned();
     }
 }
 
@@ -278,7 +291,7 @@ pub(super) fn text_violation(text: &str, max_bytes: usize) -> Option<String> {
 /// Returns the reason why an address is invalid, or `None` if it is valid. Host names follow RFC 1123, except that `_`
 /// is allowed because container names use it.
 pub fn address_violation(text: &str) -> Option<&'static str> {
-    const INVALID_ADDRESS: &str = "must be an IPv4 address, an IPv6 address or a host name, without port or brackets";
+    const INVALID_ADDRESS: &str = "must be an IPv4 address, an IPv6 address or a host name, without a scheme or port";
     if text.is_empty() {
         return Some("must not be empty");
     }

@@ -16,7 +16,8 @@
 //! | [`txn`] | validation of transactions; stored keys |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`], [`access`] | replicated settings; tokens |
-//! | [`json`], [`text`] | JSON, and the values of options and URL parameters |
+//! | [`json`], [`json_input`] | messages as JSON, and from JSON |
+//! | [`text`], [`config_file`] | the values of options and URL parameters; TOML files |
 //!
 //! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
 //! `roster_api`.
@@ -24,6 +25,7 @@
 pub mod access;
 pub mod codec;
 pub mod command;
+pub mod config_file;
 pub mod decode;
 pub mod deltas;
 mod deprecated;
@@ -33,6 +35,7 @@ pub mod field;
 pub mod field_writer;
 pub mod instance;
 pub mod json;
+pub mod json_input;
 pub mod lease;
 pub mod log;
 pub mod member;

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use roster_api::input::{address::normalize_host, text_file};
 use roster_client::host_port;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
@@ -45,7 +46,8 @@ struct Object(BTreeMap<String, (String, Json)>);
 
 impl Object {
     fn parse(body: &[u8]) -> Result<Self> {
-        Self::new(serde_json::from_slice(body).map_err(|error| format!("the body is not valid JSON: {error}"))?)
+        let json = serde_json::from_slice(&text_file::decode(body));
+        Self::new(json.map_err(|error| format!("the body is not valid JSON: {error}"))?)
     }
 
     fn new(json: Json) -> Result<Self> {
@@ -115,7 +117,8 @@ pub(super) fn parse_service(body: &[u8], address: &str) -> Result<Registration> 
     let mut object = Object::parse(body)?;
     let name = object.take_text("name")?.ok_or("Name: is required")?;
     let id = object.take_text("id")?.unwrap_or_else(|| name.clone());
-    let address = object.take_text("address")?.unwrap_or_else(|| address.into());
+    let own_address = object.take_text("address")?;
+    let address = normalize_host(own_address.as_deref().unwrap_or(address)).to_owned();
     let mut checks = Vec::from_iter(object.take::<Json>("check")?);
     checks.extend(object.take::<Vec<Json>>("checks")?.unwrap_or_default());
     if checks.len() > CHECKS_PER_SERVICE_MAX {

@@ -1,5 +1,7 @@
 //! The query parameters of a Consul API request.
 
+use roster_api::input::boolean::parse_bool;
+
 use crate::{
     agent::error::{Error, Result},
     query::decode_pairs,
@@ -48,17 +50,12 @@ impl Params {
     }
 
     pub(super) fn flag(&self, name: &str) -> Result<bool> {
-        let value = self
-            .0
-            .iter()
-            .find(|pair| pair.0 == name)
-            .map(|(_, value)| value.to_lowercase());
-        match value.as_deref() {
-            Some("" | "1" | "t" | "true") => Ok(true),
-            None | Some("0" | "f" | "false") => Ok(false),
-            Some(_) => Err(Error::Invalid(format!(
-                "invalid value for {name}: expected true or false"
-            ))),
+        match self.0.iter().find(|pair| pair.0 == name) {
+            None => Ok(false),
+            Some((_, value)) if value.is_empty() => Ok(true),
+            Some((_, value)) => {
+                parse_bool(value).map_err(|reason| Error::Invalid(format!("invalid value for {name}: {reason}")))
+            }
         }
     }
 }

@@ -122,6 +122,29 @@ fn register_fills_in_defaults() {
 }
 
 #[test]
+fn addresses_are_normalized_before_the_log() {
+    let request = |address: &str, port_address: &str| {
+        let mut instance = instance();
+        instance.address = address.into();
+        instance.ports[0].address = port_address.into();
+        v1::RegisterRequest {
+            instance: Some(instance),
+            ..Default::default()
+        }
+    };
+    let write = |request| {
+        Write::new(WriteRequest::Register(request), || {
+            unreachable!("the instance has an id")
+        })
+    };
+    let expected = write(request("db.example", "::1")).unwrap();
+    assert_eq!(write(request("db.example.", "[::1]")), Ok(expected));
+    for address in ["db.example..", "[::1].", "[db]"] {
+        assert!(write(request(address, "")).is_err(), "{address}");
+    }
+}
+
+#[test]
 fn invalid_instance_fields_are_reported_by_path() {
     type Change = fn(&mut v1::Instance);
     let cases: &[(Change, &str)] = &[
@@ -151,7 +174,7 @@ fn invalid_instance_fields_are_reported_by_path() {
         (|i| i.ports[2].number = -1, "instance.ports[2].number"),
         (|i| i.ports[1].name = "x".repeat(65), "instance.ports[1].name"),
         (|i| i.ports[1].protocol = "a\tb".into(), "instance.ports[1].protocol"),
-        (|i| i.ports[0].address = "[::1]".into(), "instance.ports[0].address"),
+        (|i| i.ports[0].address = "[::1]:80".into(), "instance.ports[0].address"),
         (|i| i.ports = vec![i.ports[0].clone(); 17], "instance.ports"),
         (|i| i.weight = Some(65_536), "instance.weight"),
         (|i| i.region = "x".repeat(254), "instance.region"),
