@@ -4,12 +4,15 @@
 //! variable and a `kebab-case` key in the TOML file. [`Settings`] holds the merged raw values, and [`Config`] the
 //! validated result.
 
+mod address;
 mod deprecated;
 
-use std::{fs, net::SocketAddr, num::NonZeroUsize, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, num::NonZeroUsize, ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use serde::{Deserialize, Deserializer};
+use roster_api::{input::text_file, time::parse_duration_with_unit};
+use serde::Deserialize;
 
+use self::address::{Schemes, is_unspecified};
 use crate::{
     allowed_hosts::AllowedHosts,
     model::{
@@ -19,7 +22,7 @@ use crate::{
     mount::{MountConfig, Mounts},
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
     transport::TlsConfig,
-    wire::text::parse_duration,
+    wire::{config_file, text::parse_duration},
 };
 
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
@@ -44,10 +47,11 @@ pub struct Settings {
     pub data_dir: Option<PathBuf>,
     /// Address to listen on for clients; repeat it for more ports, such as etcd's 2379 [default: 127.0.0.1:7400]
     #[arg(long, env = "ROSTER_CLIENT_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
-    #[serde(deserialize_with = "one_or_many")]
+    #[serde(deserialize_with = "config_file::list")]
     pub client_addr: Option<Vec<String>>,
     /// Address to listen on for peer traffic [default: 127.0.0.1:7500]
     #[arg(long, env = "ROSTER_PEER_ADDR", value_name = "HOST:PORT")]
+    #[serde(deserialize_with = "config_file::text")]
     pub peer_addr: Option<String>,
     /// Address that clients connect to, if it differs from --client-addr (required with 0.0.0.0)
     #[arg(long, env = "ROSTER_CLIENT_ADVERTISE_ADDR", value_name = "HOST:PORT")]
@@ -57,9 +61,11 @@ pub struct Settings {
     pub peer_advertise_addr: Option<String>,
     /// Names and peer addresses of all initial nodes, in the same order on every node; ignored once the node has data
     #[arg(long, env = "ROSTER_INITIAL_CLUSTER", value_name = "NAME=HOST:PORT,…")]
+    #[serde(deserialize_with = "config_file::joined_list")]
     pub initial_cluster: Option<String>,
     /// Peer addresses of running nodes; a node without data joins their cluster, also after it has lost its disk
     #[arg(long, env = "ROSTER_JOIN", value_name = "HOST:PORT,…")]
+    #[serde(deserialize_with = "config_file::joined_list")]
     pub join: Option<String>,
     /// Role of a joining node: a `voter` once it has caught up, or a `replica` that never votes; without
     /// it, the node votes after `roster cluster promote`, or if it replaces a voter
@@ -76,24 +82,30 @@ pub struct Settings {
     pub client_tls: Option<PathBuf>,
     /// Also allow plain text on both ports while migrating a running cluster to TLS; keep --insecure set until done
     #[arg(long, env = "ROSTER_TLS_OPTIONAL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
     pub tls_optional: Option<bool>,
     /// Allow non-loopback addresses without TLS; traffic is neither encrypted nor authenticated
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
     pub insecure: Option<bool>,
     /// Host names under which browsers and HTTP clients may reach this node, besides localhost and the client addresses
     #[arg(long, env = "ROSTER_ALLOWED_HOST", value_name = "HOST,…", value_delimiter = ',')]
+    #[serde(deserialize_with = "config_file::list")]
     pub allowed_host: Option<Vec<String>>,
     /// Maximum client connections per remote address, by default a quarter of the total limit; raise it for proxies
     #[arg(long, env = "ROSTER_CONNECTIONS_PER_ADDRESS", value_name = "COUNT")]
     pub connections_per_address: Option<NonZeroUsize>,
     /// Interval between the leader's heartbeats [default: 100ms]
     #[arg(long, env = "ROSTER_HEARTBEAT", value_name = "DURATION")]
+    #[serde(deserialize_with = "config_file::text")]
     pub heartbeat: Option<String>,
     /// Minimum election timeout. It starts when the leader has been silent for --election-max [default: 300ms]
     #[arg(long, env = "ROSTER_ELECTION_MIN", value_name = "DURATION")]
+    #[serde(deserialize_with = "config_file::text")]
     pub election_min: Option<String>,
     /// Maximum election timeout, and how long followers trust a silent leader [default: 450ms]
     #[arg(long, env = "ROSTER_ELECTION_MAX", value_name = "DURATION")]
+    #[serde(deserialize_with = "config_file::text")]
     pub election_max: Option<String>,
     /// Log growth that triggers a snapshot; raised to the last snapshot's size if that is larger [default: 8388608]
     #[arg(long, env = "ROSTER_SNAPSHOT_AFTER_BYTES", value_name = "BYTES")]
@@ -106,12 +118,14 @@ pub struct Settings {
     pub log_kept_records: Option<u64>,
     /// Interval at which the leader checks that all members have the same state [default: 1h]
     #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
+    #[serde(deserialize_with = "config_file::text")]
     pub state_check_interval: Option<String>,
     /// Log level (error, warn, info or debug), or a filter such as info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log one JSON object per line
     #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
     pub log_json: Option<bool>,
     /// The `[[mounts]]` tables in the configuration file.
     #[arg(skip)]
@@ -188,8 +202,8 @@ impl Settings {
     /// line.
     pub fn from_file(path: &std::path::Path) -> Result<Self, ConfigError> {
         let to_error = |error: String| ConfigError::new("config", format!("{}: {error}", path.display()));
-        let text = fs::read_to_string(path).map_err(|error| to_error(error.to_string()))?;
-        toml::from_str(&text).map_err(|error| to_error(error.to_string()))
+        let text = text_file::read(path).map_err(|error| to_error(error.to_string()))?;
+        config_file::parse(&text).map_err(to_error)
     }
 
     /// Fills in the missing settings from `fallback`.
@@ -234,26 +248,16 @@ impl Settings {
         let Some(data_dir) = self.data_dir.clone() else {
             return invalid("data-dir", "is required, for example --data-dir /var/lib/roster");
         };
-        let client_port = |listen: &str| PortConfig {
-            setting: "client-addr",
-            listen: listen.to_owned(),
-            advertise: self.client_advertise_addr.clone(),
-        };
-        let mut clients = self.client_addr.iter().flatten().map(|listen| client_port(listen));
-        let client = clients.next().unwrap_or_else(|| client_port(CLIENT_ADDR_DEFAULT));
-        let extra_client_ports: Vec<_> = clients.collect();
-        let peer = PortConfig {
-            setting: "peer-addr",
-            listen: self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT).to_owned(),
-            advertise: self.peer_advertise_addr.clone(),
-        };
         let tls = self.tls_config()?;
         // With `--tls-optional`, the peer port still accepts unauthenticated connections.
         let allows_remote = tls.as_ref().is_some_and(|tls| !tls.is_optional) || self.insecure == Some(true);
-        for port in [&client].into_iter().chain(&extra_client_ports) {
-            port.validate("client-advertise-addr", allows_remote)?;
-        }
-        peer.validate("peer-advertise-addr", allows_remote)?;
+        let schemes = match &tls {
+            None => Schemes::Http,
+            Some(tls) if tls.is_optional => Schemes::Both,
+            Some(_) => Schemes::Https,
+        };
+        let (client, extra_client_ports) = self.client_ports(schemes, allows_remote)?;
+        let peer = self.peer_port(schemes, allows_remote)?;
         let limit = |setting, value: Option<u64>, default| match value.unwrap_or(default) {
             ..COMPACTION_SETTING_MIN => invalid(setting, format!("must be at least {COMPACTION_SETTING_MIN}")),
             value => Ok(value),
@@ -266,7 +270,11 @@ impl Settings {
             (entries, None) => limit("log-kept-entries", entries, LOG_KEPT_ENTRIES)?,
             (_, records) => limit("log-kept-records", records, LOG_KEPT_ENTRIES)?,
         };
-        let initial_cluster = self.initial_cluster.as_deref().map(parse_initial_cluster);
+        let initial_cluster = self
+            .initial_cluster
+            .as_ref()
+            .map(|text| parse_initial_cluster(text, schemes));
+        let join = self.join.as_ref().map(|text| parse_join(text, schemes));
         let bootstrap_delay = bootstrap_delay(&peer, self.timings()?);
         let config = Config {
             name,
@@ -275,7 +283,7 @@ impl Settings {
             extra_client_ports,
             peer,
             initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
-            join: self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default(),
+            join: join.transpose()?.unwrap_or_default(),
             role: self.role.as_deref().map(parse_role).transpose()?,
             bootstrap_delay,
             restore: self.restore.clone(),
@@ -297,6 +305,35 @@ impl Settings {
             );
         }
         Ok(config)
+    }
+
+    /// Returns the advertised client port, and the additional ones.
+    fn client_ports(
+        &self,
+        schemes: Schemes,
+        allows_remote: bool,
+    ) -> Result<(PortConfig, Vec<PortConfig>), ConfigError> {
+        const ADVERTISE: &str = "client-advertise-addr";
+        let advertise = self.client_advertise_addr.as_deref();
+        let advertise = advertise.map(|text| schemes.parse_advertised_to_clients(text));
+        let advertise = advertise.transpose().or_else(|error| invalid(ADVERTISE, error))?;
+        let parse_port = |listen: &str| {
+            let port = PortConfig::parse("client-addr", listen, advertise.clone(), schemes, allows_remote)?;
+            port.validate(ADVERTISE, allows_remote).map(|()| port)
+        };
+        let mut ports = self.client_addr.iter().flatten().map(|listen| parse_port(listen));
+        let first = ports.next().unwrap_or_else(|| parse_port(CLIENT_ADDR_DEFAULT))?;
+        Ok((first, ports.collect::<Result<_, _>>()?))
+    }
+
+    fn peer_port(&self, schemes: Schemes, allows_remote: bool) -> Result<PortConfig, ConfigError> {
+        const ADVERTISE: &str = "peer-advertise-addr";
+        let advertise = self.peer_advertise_addr.as_deref();
+        let advertise = advertise.map(|text| schemes.parse_advertised(text));
+        let advertise = advertise.transpose().or_else(|error| invalid(ADVERTISE, error))?;
+        let listen = self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT);
+        let port = PortConfig::parse("peer-addr", listen, advertise, schemes, allows_remote)?;
+        port.validate(ADVERTISE, allows_remote).map(|()| port)
     }
 
     fn state_check_interval(&self) -> Result<Duration, ConfigError> {
@@ -325,7 +362,8 @@ impl Settings {
 
     fn timings(&self) -> Result<Timings, ConfigError> {
         let duration = |setting, text: &Option<String>, default| match text {
-            Some(text) => parse_duration(text).or_else(|error| invalid(setting, error)),
+            // etcd counts these in milliseconds.
+            Some(text) => parse_duration_with_unit(text, "ms").or_else(|error| invalid(setting, error)),
             None => Ok(default),
         };
         let default = Timings::default();
@@ -393,12 +431,27 @@ impl Config {
 }
 
 impl PortConfig {
+    /// Parses `listen`. Without a host, it stands for all interfaces, unless the node is only set up for local use.
+    fn parse(
+        setting: &'static str,
+        listen: &str,
+        advertise: Option<String>,
+        schemes: Schemes,
+        allows_remote: bool,
+    ) -> Result<Self, ConfigError> {
+        let is_local = !allows_remote && advertise.is_none();
+        let default_host = if is_local { "127.0.0.1" } else { "0.0.0.0" };
+        let listen = schemes.parse(listen, Some(default_host));
+        Ok(Self {
+            setting,
+            listen: listen.or_else(|error| invalid(setting, error))?,
+            advertise,
+        })
+    }
+
     fn validate(&self, advertise_setting: &'static str, allows_remote: bool) -> Result<(), ConfigError> {
         let (setting, listen) = (self.setting, &self.listen);
-        check_host_port(setting, listen)?;
-        if let Some(address) = &self.advertise {
-            check_advertise_address(advertise_setting, address)?;
-        } else if is_unspecified(listen) {
+        if self.advertise.is_none() && is_unspecified(listen) {
             return invalid(advertise_setting, format!("is required with --{setting} {listen}"));
         }
         // Only IP literals can be checked for loopback here. Host names are checked after DNS resolution.
@@ -436,76 +489,54 @@ fn parse_name(setting: &'static str, text: &str) -> Result<NodeName, ConfigError
     NodeName::parse(text).or_else(|error| invalid(setting, format!("{text:?} {error}")))
 }
 
-/// Reads a string or an array of strings.
-fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected a string or an array of strings")]
-    enum Strings {
-        One(String),
-        Many(Vec<String>),
-    }
-    Ok(Some(match Strings::deserialize(deserializer)? {
-        Strings::One(text) => vec![text],
-        Strings::Many(texts) => texts,
-    }))
-}
-
-fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigError> {
+fn parse_initial_cluster(text: &str, schemes: Schemes) -> Result<Vec<(NodeName, String)>, ConfigError> {
     const SETTING: &str = "initial-cluster";
     let mut nodes: Vec<(NodeName, String)> = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let Some((name, address)) = entry.split_once('=') else {
             return invalid(SETTING, format!("invalid entry {entry:?}: expected NAME=HOST:PORT"));
         };
-        let name = parse_name(SETTING, name)?;
-        check_advertise_address(SETTING, address)?;
+        let name = parse_name(SETTING, name.trim())?;
+        let address = schemes
+            .parse_advertised(address)
+            .or_else(|error| invalid(SETTING, error))?;
         if nodes.iter().any(|(other, _)| *other == name) {
             return invalid(SETTING, format!("lists {name} twice: names must be unique"));
         }
-        if nodes.iter().any(|(_, other)| other == address) {
+        if nodes.iter().any(|(_, other)| *other == address) {
             return invalid(SETTING, format!("lists {address} twice: addresses must be unique"));
         }
-        nodes.push((name, address.to_owned()));
+        nodes.push((name, address));
     }
-    if !(1..=VOTERS_MAX).contains(&nodes.len()) {
+    if nodes.is_empty() {
+        return invalid(
+            SETTING,
+            "lists 0 nodes; for a single node, omit it and unset ROSTER_INITIAL_CLUSTER",
+        );
+    }
+    if nodes.len() > VOTERS_MAX {
         let reason = format!("lists {} nodes: expected 1 to {VOTERS_MAX}", nodes.len());
         return invalid(SETTING, reason);
     }
     Ok(nodes)
 }
 
-fn parse_join(text: &str) -> Result<Vec<String>, ConfigError> {
+fn parse_join(text: &str, schemes: Schemes) -> Result<Vec<String>, ConfigError> {
     let addresses = text.split(',').map(str::trim).filter(|address| !address.is_empty());
-    let check = |address: &str| match address.contains(['=', '/']) {
-        true => invalid("join", format!("invalid address {address:?}: expected HOST:PORT")),
-        false => check_host_port("join", address).map(|()| address.to_owned()),
-    };
-    let addresses: Vec<String> = addresses.map(check).collect::<Result<_, _>>()?;
+    let parse = |address| schemes.parse(address, None).or_else(|error| invalid("join", error));
+    let addresses: Vec<String> = addresses.map(parse).collect::<Result<_, _>>()?;
     // Reject an empty list. Otherwise, a node that was meant to join an existing cluster would bootstrap a new cluster.
-    if !(1..=MEMBERS_MAX).contains(&addresses.len()) {
+    if addresses.is_empty() {
+        return invalid(
+            "join",
+            "lists 0 addresses; for a new cluster, omit it and unset ROSTER_JOIN",
+        );
+    }
+    if addresses.len() > MEMBERS_MAX {
         let reason = format!("lists {} addresses: expected 1 to {MEMBERS_MAX}", addresses.len());
         return invalid("join", reason);
     }
     Ok(addresses)
-}
-
-fn check_host_port(setting: &'static str, address: &str) -> Result<(), ConfigError> {
-    match address.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
-        _ => invalid(setting, format!("invalid address {address:?}: expected HOST:PORT")),
-    }
-}
-
-fn check_advertise_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
-    if is_unspecified(address) || address.ends_with(":0") {
-        let reason = format!("cannot advertise {address}: expected a specific host and port");
-        return invalid(setting, reason);
-    }
-    check_host_port(setting, address)
-}
-
-fn is_unspecified(text: &str) -> bool {
-    matches!(text.parse::<SocketAddr>(), Ok(address) if address.ip().is_unspecified())
 }
 
 #[cfg(test)]
@@ -677,6 +708,35 @@ mod tests {
         let config = merged.validate().unwrap();
         assert_eq!(config.name.as_str(), "flag");
         assert_eq!(config.timings.heartbeat, Duration::from_millis(50));
+    }
+
+    #[test]
+    fn file_accepts_arrays_and_the_values_of_flags() {
+        let text = "name = 'n1'\ndata-dir = 'd'\ninsecure = 'Yes'\nstate-check-interval = 90\n\
+                    client-addr = 'a:1, b:2'\njoin = ['a:3', 'http://b:4/']\ninitial-cluster = ['n1 = a:3']\n\
+                    [[mounts]]\nadapter = 'Etcd'\npath = '/s/{service}/{id}'\nvalue = '{host}:{port}'";
+        let config = config_file::parse::<Settings>(text).unwrap().validate().unwrap();
+        assert!(config.allows_remote);
+        assert_eq!(config.state_check_interval, Duration::from_secs(90));
+        assert_eq!(config.extra_client_ports[0].listen, "b:2");
+        assert_eq!(config.join, ["a:3", "b:4"]);
+        assert_eq!(config.initial_cluster[0].1, "a:3");
+    }
+
+    #[test]
+    fn missing_host_is_loopback_only_for_local_nodes() {
+        let listen = |toml: &str| {
+            let text = format!("name = 'n1'\ndata-dir = 'd'\nclient-addr = ':7400'\n{toml}");
+            let config = config_file::parse::<Settings>(&text).unwrap().validate();
+            config.map(|config| config.client.listen).map_err(|error| error.setting)
+        };
+        assert_eq!(listen(""), Ok("127.0.0.1:7400".into()));
+        assert_eq!(
+            listen("insecure = true\nclient-advertise-addr = 'a:1'"),
+            Ok("0.0.0.0:7400".into())
+        );
+        assert_eq!(listen("insecure = true"), Err("client-advertise-addr"));
+        assert_eq!(listen("client-advertise-addr = 'a:1'"), Err("client-addr"));
     }
 
     #[test]

@@ -9,7 +9,10 @@ use std::{
 };
 
 use futures_util::future::{join_all, try_join_all};
-use roster_api::transport::Connector;
+use roster_api::{
+    input::{boolean::parse_bool, text_file},
+    transport::Connector,
+};
 use roster_client::{Client, Endpoint, Options, Token};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -63,7 +66,7 @@ pub struct DevOptions {
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Log one JSON object per line
-    #[arg(long, env = "ROSTER_LOG_JSON", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(long, env = "ROSTER_LOG_JSON", value_parser = parse_bool)]
     pub log_json: bool,
 }
 
@@ -216,7 +219,7 @@ async fn start_agent(
 ) -> Result<AbortOnDropHandle<Infallible>, ServerError> {
     let mut options = Options::default();
     if let Some(ca) = &cluster.ca {
-        let connector = fs::read(ca).and_then(|ca| Connector::with_ca(&ca));
+        let connector = text_file::read_bytes(ca).and_then(|ca| Connector::with_ca(&ca));
         options.connector = connector.map_err(ServerError::system("cannot read the CA"))?;
     }
     if let Some(path) = &cluster.token_file {

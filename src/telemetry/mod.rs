@@ -1,6 +1,7 @@
 //! Server logging: one line per event on stderr, as text or JSON.
 
 mod deprecated;
+mod filter;
 mod output;
 
 use std::{
@@ -11,28 +12,17 @@ use std::{
 
 use tracing_subscriber::{
     EnvFilter,
-    filter::ParseError,
     fmt::{self, format::FmtSpan},
     layer::SubscriberExt as _,
     util::SubscriberInitExt as _,
 };
 
 pub use self::deprecated::*;
+pub(crate) use self::filter::parse_filter;
 use self::output::LogOutput;
-
-/// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
-/// node many times per second, and h2 warns about every invalid frame from a client. openraft's management module is
-/// silenced entirely. It logs an error for each interrupted membership change, even though Roster completes such changes
-/// automatically.
-const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::raft::api::management=off";
 
 /// The process-wide log writer. Set by [`start_buffered`].
 static OUTPUT: OnceLock<LogOutput> = OnceLock::new();
-
-/// Returns the default filter, extended with directives such as `info,roster=debug`.
-pub(crate) fn parse_filter(directives: &str) -> Result<EnvFilter, ParseError> {
-    EnvFilter::try_new(format!("{DEFAULT_FILTER},{directives}"))
-}
 
 /// Starts logging. The caller must call [`flush`] before the process exits.
 pub(crate) fn start_buffered(filter: EnvFilter, json: bool) -> io::Result<()> {

@@ -12,7 +12,7 @@ pub struct AllowedHosts(Arc<[String]>);
 impl AllowedHosts {
     pub fn parse(names: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, String> {
         let parse = |text: &str| {
-            let host = text.trim_end_matches('.').to_ascii_lowercase();
+            let host = text.trim().trim_end_matches('.').to_ascii_lowercase();
             if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
                 return Err(format!(
                     "invalid host {text:?}: expected a name without a port, such as roster.internal"
