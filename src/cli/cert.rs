@@ -3,6 +3,7 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
+use roster_api::{input::address::normalize_host, time::parse_duration_with_unit};
 use rustls::pki_types::DnsName;
 use serde_json::json;
 
@@ -32,7 +33,7 @@ pub(super) struct CertArgs {
     #[arg(value_name = "NAME[=HOST,…]", required = true, value_parser = parse_node)]
     nodes: Vec<(NodeName, Vec<String>)>,
     /// Time until the nodes' certificates expire, at most 10 years [default: 365d]
-    #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_validity)]
     valid_for: Option<Duration>,
 }
 
@@ -62,12 +63,18 @@ impl CertArgs {
     }
 }
 
+/// Requires a unit, because OpenSSL counts a certificate's validity in days.
+fn parse_validity(text: &str) -> Result<Duration, String> {
+    parse_duration_with_unit(text, "d").and(parse_nonzero_duration(text))
+}
+
 fn parse_node(text: &str) -> Result<(NodeName, Vec<String>), String> {
     let (name, hosts) = text
         .split_once('=')
         .map_or((text, None), |(name, hosts)| (name, Some(hosts)));
     let name = NodeName::parse(name).map_err(|error| format!("the name {error}"))?;
     let parse_host = |host: &str| {
+        let host = normalize_host(host);
         let name = host.strip_prefix("*.").unwrap_or(host);
         let is_valid = host.parse::<IpAddr>().is_ok() || DnsName::try_from(name).is_ok();
         let error = || format!("invalid host {host:?}: expected a host name or an IP address, without a port");

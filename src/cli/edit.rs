@@ -10,6 +10,7 @@ use super::{
     instance,
     select::ReadArgs,
     session::Session,
+    table::ColumnAligner,
     values::{MetadataChange, TagChange, parse_instance_key, parse_lease_id, parse_status},
 };
 
@@ -180,7 +181,7 @@ impl UpdateArgs {
     }
 }
 
-/// Shows an instance
+/// Shows an instance, with its tags and metadata
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -202,11 +203,30 @@ impl GetArgs {
         };
         let response = session.client.get(request).await?;
         let wide = session.output.is_wide();
-        let render = || instance::table(response.instance.as_slice(), true, wide, SystemTime::now()).lines();
+        let render = || {
+            let mut lines = instance::table(response.instance.as_slice(), true, wide, SystemTime::now()).lines();
+            // The wide table has columns for both.
+            if let Some(record) = response.instance.as_ref().filter(|_| !wide) {
+                lines.extend(tag_and_metadata_lines(record));
+            }
+            lines
+        };
         session
             .output
             .print_read_response(&response, response.header.as_ref(), render)
     }
+}
+
+/// Returns an empty line, and then a line for each tag and metadata entry. Returns nothing if there are none.
+fn tag_and_metadata_lines(record: &v1::Instance) -> Vec<String> {
+    let tags = record.tags.iter().map(|tag| ["tag".to_owned(), tag.clone()]);
+    let metadata = record.metadata.iter();
+    let metadata = metadata.map(|(key, value)| ["meta".to_owned(), format!("{key}={value}")]);
+    let mut lines = ColumnAligner::default().lines(&Vec::from_iter(tags.chain(metadata)));
+    if !lines.is_empty() {
+        lines.insert(0, String::new());
+    }
+    lines
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub(super) struct InstanceArgs {
     #[arg(long)]
     id: Option<String>,
     /// IP address or host name of the instance [default: the local address used to reach the cluster]
-    #[arg(long)]
+    #[arg(long, value_parser = super::values::parse_address)]
     pub(super) address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
     #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]

@@ -42,6 +42,9 @@ impl ListArgs {
             ..Default::default()
         };
         let response = session.client.list_all(request).await?;
+        if let Some(hint) = self.select.metadata_hint().filter(|_| response.instances.is_empty()) {
+            session.output.print_note(&hint);
+        }
         if let Some(cluster_id) = self.select.after.and_then(|after| after.cluster_id)
             && let Some(header) = &response.header
             && !header.cluster_id.eq_ignore_ascii_case(&cluster_id)

@@ -40,6 +40,7 @@ mod settings;
 mod signals;
 #[cfg(feature = "server")]
 mod snapshot;
+mod spellings;
 mod table;
 mod values;
 mod wait;
@@ -47,7 +48,7 @@ mod watch;
 
 use std::{env, ffi::OsString, io, process::ExitCode};
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 use tokio::runtime::Builder;
 
@@ -174,7 +175,7 @@ pub fn run(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     if let Some(code) = lock::run_helper_process() {
         return code;
     }
-    match Arguments::try_parse_from(words) {
+    match parse(words) {
         Ok(arguments) => execute(arguments),
         Err(error) => {
             // Printing fails if the pipe is closed, which leaves nowhere to report it.
@@ -182,6 +183,12 @@ pub fn run(words: impl IntoIterator<Item = OsString>) -> ExitCode {
             u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from)
         }
     }
+}
+
+fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::Error> {
+    let mut command = spellings::apply(Arguments::command());
+    let mut matches = command.try_get_matches_from_mut(words)?;
+    Arguments::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
 fn execute(Arguments { mut global, command }: Arguments) -> ExitCode {
@@ -286,7 +293,7 @@ mod tests {
 
     #[test]
     fn command_definition_is_valid() {
-        Arguments::command().debug_assert();
+        spellings::apply(Arguments::command()).debug_assert();
     }
 
     #[test]
@@ -324,7 +331,7 @@ mod tests {
             &["roster", "run", "web"],
             &["roster", "list", "--all", "--prefix", "a"],
             &["roster", "list", "--endpoints", "::1"],
-            &["roster", "list", "--timeout", "10"],
+            &["roster", "list", "--timeout", "soon"],
             &["roster", "wait", "web"],
             &["roster", "list", "-o", "yaml"],
             &["roster", "kv", "put", "a", "b", "--ttl", "5s", "--lease", "3"],

@@ -124,6 +124,16 @@ impl SelectArgs {
         })
     }
 
+    /// Returns a hint if a `--meta` looks like HTTP's `KEY:VALUE`. That can't be an error, because keys may have colons.
+    pub(super) fn metadata_hint(&self) -> Option<String> {
+        let mut keys_alone = self.metadata.iter().filter(|condition| condition.values.is_empty());
+        let (key, value) =
+            keys_alone.find_map(|condition| condition.field.strip_prefix("metadata.")?.split_once(':'))?;
+        Some(format!(
+            "--meta looks for the key \"{key}:{value}\"; to match a value, use --meta {key}={value}"
+        ))
+    }
+
     fn matches(&self) -> Vec<v1::Match> {
         let mut matches = matches_from_filters(&self.statuses, &self.zones, &self.regions, &self.tags);
         matches.extend(self.metadata.clone());

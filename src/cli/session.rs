@@ -1,9 +1,9 @@
 //! The global options, and the context in which commands run: a client, a namespace and the output.
 
-use std::{env, fs, path::PathBuf, time::Duration};
+use std::{env, path::PathBuf, time::Duration};
 
 use clap::Args;
-use roster_api::transport::Connector;
+use roster_api::{input::text_file, transport::Connector};
 use roster_client::{Client, DEFAULT_ENDPOINTS, Endpoint, Endpoints, Options, Token};
 
 use super::{
@@ -96,7 +96,7 @@ impl Session {
         let (mut endpoints, mut options) = (self.client.endpoints().clone(), self.client.options().clone());
         let invalid = |source: String| move |error| Failure::Usage(format!("{source}: {error}"));
         if let Some(path) = &self.ca {
-            let connector = fs::read(path).and_then(|ca| Connector::with_ca(&ca));
+            let connector = text_file::read_bytes(path).and_then(|ca| Connector::with_ca(&ca));
             options.connector = connector.map_err(invalid(format!("--ca {}", path.display())))?;
             endpoints = endpoints.with_tls();
         }

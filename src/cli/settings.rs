@@ -196,7 +196,7 @@ fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
         return apply_scoped_change(settings, scope, name, value);
     }
     if name == FORMAT_MAX_SETTING {
-        let format = match value {
+        let format = match value.to_ascii_lowercase().as_str() {
             "auto" => Some(0),
             number => number.parse().ok().filter(|&format| format > 0),
         };
@@ -234,7 +234,7 @@ fn apply_scoped_change(settings: &mut v1::Settings, scope: &str, name: &str, val
     match name {
         QUOTA_SETTING if service.is_empty() => {
             let number = value.parse().ok().filter(|&number| number > 0);
-            let max_instances = (number.or((value == "off").then_some(0)))
+            let max_instances = (number.or(value.eq_ignore_ascii_case("off").then_some(0)))
                 .ok_or_else(|| format!("invalid quota {value:?}: expected a number above 0, or off"))?;
             settings.namespace_quotas.push(v1::NamespaceQuota {
                 namespace,
@@ -245,7 +245,7 @@ fn apply_scoped_change(settings: &mut v1::Settings, scope: &str, name: &str, val
             let (share, keep_for) = value.split_once(',').map_or((value, None), |(a, b)| (a, Some(b)));
             let percent = share.strip_suffix('%').and_then(|number| number.parse().ok());
             let max_percent = (percent.filter(|percent| (1..=100).contains(percent)))
-                .or((value == "off").then_some(0))
+                .or(value.eq_ignore_ascii_case("off").then_some(0))
                 .ok_or_else(|| format!("invalid guard {value:?}: expected off, or 1% to 100%, as in 30% or 30%,5m"))?;
             let keep_for = keep_for.map(parse_duration).transpose()?.map(duration_to_proto);
             settings.expiry_guards.push(v1::ExpiryGuard {

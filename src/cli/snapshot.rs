@@ -1,8 +1,9 @@
 //! `roster snapshot save` and `roster snapshot inspect`.
 
 use std::{
+    env,
     fs::File,
-    io::{self, BufWriter, Write as _},
+    io::{self, BufWriter, IsTerminal as _, Write as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -21,6 +22,9 @@ use crate::{
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The file name that stands for standard output.
+const STDOUT_NAME: &str = "-";
+const TEMP_FILE_PREFIX: &str = ".roster-backup-";
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {
@@ -35,9 +39,10 @@ pub(super) enum SnapshotCommand {
     #[command(after_help = "\
 Examples:
   roster snapshot save roster.backup
+  roster snapshot save - | gzip > roster.backup.gz
   roster snapshot save roster.backup --data-dir /var/lib/roster    # after the quorum is lost for good")]
     Save {
-        /// File to write; only its owner can read it
+        /// File to write, which only its owner can read; - for standard output
         file: PathBuf,
     },
     /// Verifies and describes a backup, or the data directory of a stopped node
@@ -80,7 +85,11 @@ impl SnapshotCommand {
         match self {
             Self::Save { file } => {
                 let mut interrupts = Signals::interrupts()?;
-                let interrupted = Failure::Other(format!("interrupted; {} is unchanged", file.display()));
+                let interrupted = Failure::Other(if file.as_os_str() == STDOUT_NAME {
+                    "interrupted; the backup is incomplete".into()
+                } else {
+                    format!("interrupted; {} is unchanged", file.display())
+                });
                 tokio::select! {
                     // Dropping `save` deletes its temporary file.
                     biased;
@@ -109,14 +118,64 @@ impl SnapshotCommand {
 }
 
 async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
+    if path.as_os_str() == STDOUT_NAME {
+        return save_to_stdout(session).await;
+    }
     let to_failure = |error: io::Error| Failure::Other(format!("cannot write {}: {error}", path.display()));
     // Renaming onto a device such as /dev/stdout would replace the device.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(Failure::Usage(format!("{} is not a regular file", path.display())));
+        return Err(Failure::Usage(format!(
+            "{} is not a regular file; for standard output, use -",
+            path.display()
+        )));
     }
     let directory = path.parent().filter(|parent| *parent != Path::new(""));
     let directory = directory.unwrap_or(Path::new("."));
-    let file = NamedTempFile::with_prefix_in(".roster-backup-", directory).map_err(to_failure)?;
+    let file = write_temp_file(directory, session, to_failure).await?;
+    let (backup, checksum) = Backup::read(file.path())?;
+    files::persist(file.as_file(), file.path(), path).map_err(to_failure)?;
+    if session.output.is_json() {
+        return print_summary(&backup, Some(checksum), session);
+    }
+    let line = format!("saved {} to {}", describe_contents(&backup), path.display());
+    session.output.print_line(&line)
+}
+
+/// Writes nothing until the backup is complete and verified.
+async fn save_to_stdout(session: &mut Session) -> Result<(), Failure> {
+    if io::stdout().is_terminal() {
+        return Err(Failure::Usage(
+            "a backup is binary: redirect standard output, or name a file".into(),
+        ));
+    }
+    let directory = env::temp_dir();
+    let to_failure = |error: io::Error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
+    let file = write_temp_file(&directory, session, to_failure).await?;
+    let contents = describe_contents(&Backup::read(file.path())?.0);
+    let mut reader = file.reopen().map_err(to_failure)?;
+    drop(file);
+    // A slow reader must not keep the command from handling signals.
+    let copy = tokio::task::spawn_blocking(move || {
+        let mut stdout = io::stdout().lock();
+        io::copy(&mut reader, &mut stdout).and_then(|_| stdout.flush())
+    });
+    // Unlike for other output, a closed pipe is an error, because it leaves an incomplete backup.
+    copy.await
+        .map_err(io::Error::other)
+        .flatten()
+        .map_err(Failure::Output)?;
+    session
+        .output
+        .print_note(&format!("saved {contents} to standard output"));
+    Ok(())
+}
+
+async fn write_temp_file(
+    directory: &Path,
+    session: &mut Session,
+    to_failure: impl Fn(io::Error) -> Failure + Copy,
+) -> Result<NamedTempFile, Failure> {
+    let file = NamedTempFile::with_prefix_in(TEMP_FILE_PREFIX, directory).map_err(to_failure)?;
     match session.data_dir.as_deref().map(Backup::from_data_dir) {
         None | Some(Err(BackupError::Open(OpenError::InUse { .. }))) => {
             download(file.as_file(), session, to_failure).await?;
@@ -127,11 +186,10 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
             session.output.print_note(note);
         }
     }
-    let (backup, checksum) = Backup::read(file.path())?;
-    files::persist(file.as_file(), file.path(), path).map_err(to_failure)?;
-    if session.output.is_json() {
-        return print_summary(&backup, Some(checksum), session);
-    }
+    Ok(file)
+}
+
+fn describe_contents(backup: &Backup) -> String {
     let (count, revision) = (backup.state.instance_count(), backup.state.revision());
     let noun = if count == 1 { "instance" } else { "instances" };
     let keys = match backup.state.keys().count() {
@@ -139,11 +197,7 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
         1 => " and 1 key".to_owned(),
         count => format!(" and {count} keys"),
     };
-    let line = format!(
-        "saved {count} {noun}{keys} at revision {revision} to {}",
-        path.display()
-    );
-    session.output.print_line(&line)
+    format!("{count} {noun}{keys} at revision {revision}")
 }
 
 async fn download(

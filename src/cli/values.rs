@@ -1,8 +1,8 @@
 //! Parsers for the values of options and arguments.
 
-use std::{str::FromStr, time::Duration};
+use std::{convert::Infallible, str::FromStr, time::Duration};
 
-use roster_api::v1;
+use roster_api::{input::address::normalize_host, v1};
 
 use super::failure::Failure;
 use crate::wire::text::parse_digits;
@@ -16,6 +16,11 @@ pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
         Duration::ZERO => Err("must be greater than 0s".into()),
         duration => Ok(duration),
     }
+}
+
+/// Normalizes the address of an instance, from which its id and its checks are derived. The server validates it.
+pub(super) fn parse_address(text: &str) -> Result<String, Infallible> {
+    Ok(normalize_host(text).to_owned())
 }
 
 /// Parses `[NAME=]NUMBER[/PROTO]`.
@@ -152,10 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn durations_need_a_unit() {
+    fn durations_without_a_unit_are_seconds() {
         assert_eq!(parse_duration("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
-        assert!(parse_duration("15").is_err() && parse_duration("").is_err() && parse_duration("-1s").is_err());
+        assert_eq!(parse_duration("15"), Ok(Duration::from_secs(15)));
+        assert_eq!(parse_duration(" 1.5\r"), Ok(Duration::from_millis(1_500)));
+        for text in ["", ".", "-1s", "-1", "1m30", "1 5", "1,5", "1.2.3"] {
+            assert!(parse_duration(text).is_err(), "{text:?}");
+        }
         assert!(parse_duration("0s").is_ok() && parse_nonzero_duration("0s").is_err());
     }
 
