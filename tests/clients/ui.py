@@ -151,6 +151,23 @@ def html_is_text(harness):
             expect(page.locator("#injected")).to_have_count(0)
 
 
+@check("nothing-hidden")
+def rows_hide_nothing(harness):
+    server = sample_node(harness)
+    tags = [letter * 40 for letter in "abcde"]
+    record = {**RECORD, "version": "1\u202e2", "tags": tags}
+    request(server, "PUT", f"/v1/services/tagged/{'i' * 60}?namespace=test&permanent", record).ok()
+    for options in ({}, {"viewport": PHONE}):
+        with new_page(harness, **options) as page:
+            visit(page, server, "/services/test/tagged", "Registered as UP")
+            expect(page.locator("tbody .tag")).to_have_text([*tags[:2], "+3"])
+            for tag in page.locator("tbody .tag").all():
+                tag.scroll_into_view_if_needed()
+                expect(tag).to_be_in_viewport(ratio=0.9)
+            expect(page.get_by_title(r"1\u{202e}2")).to_have_text(r"1\u{202e}2")
+            require("\u202e" not in page.content(), "the page contains a bidirectional control character")
+
+
 @check("late-lease")
 def late_lease(harness):
     server = sample_node(harness)

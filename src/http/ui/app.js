@@ -8,7 +8,7 @@ import { alarmNotice } from "./alarms.js";
 import { Sources } from "./api.js";
 import { account, followCaller, needsToken, openSignIn, refusalView } from "./access.js";
 import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
-import { currentRoute, h, param, renderer, setParam } from "./dom.js";
+import { currentRoute, escapeBidiControls, h, param, renderer, setParam } from "./dom.js";
 import { number } from "./format.js";
 import { openInstance } from "./instance.js";
 import { openKey } from "./key.js";
@@ -64,7 +64,7 @@ function navigate() {
   const sources = new Sources(scheduleDraw);
   const isFirstScreen = !screen;
   screen = { path, sources, ...open(sources, ...path.match(pattern).slice(1)) };
-  document.title = `${screen.title} · Roster`;
+  document.title = escapeBidiControls(`${screen.title} · Roster`);
   draw();
   if (isFirstScreen) return;
   document.querySelector("main").focus();

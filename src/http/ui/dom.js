@@ -9,6 +9,9 @@ const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "path"]);
 const TEXT = "#text";
 const NO_PROPS = {};
+/** The attributes that people read. */
+const TEXT_PROPS = new Set(["title", "aria-label"]);
+const BIDI_CONTROLS = /\p{Bidi_Control}/gu;
 
 const templates = new Map();
 
@@ -20,6 +23,11 @@ export function h(selector, ...children) {
   const hasProps = children[0]?.constructor === Object && !children[0].selector;
   const props = hasProps ? children.shift() : NO_PROPS;
   return { selector, props, children: describeChildren(children), node: null };
+}
+
+/** Escapes bidirectional control characters, with which a value could reorder itself and the text around it. */
+export function escapeBidiControls(text) {
+  return text.replace(BIDI_CONTROLS, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
 }
 
 /** Flattens the children. An omitted child becomes an empty text node, so that its siblings keep their positions. */
@@ -79,13 +87,13 @@ function update(previous, next) {
     updateChildren(next.node, previous.children, next.children);
     updateProps(next.node, previous.props, next.props);
   } else if (next.text !== previous.text) {
-    next.node.data = next.text;
+    next.node.data = escapeBidiControls(next.text);
   }
 }
 
 function create(description) {
   const { selector, text, props, children } = description;
-  const node = selector === TEXT ? document.createTextNode(text) : template(selector).cloneNode();
+  const node = selector === TEXT ? document.createTextNode(escapeBidiControls(text)) : template(selector).cloneNode();
   if (selector !== TEXT) {
     for (const child of children) node.appendChild(create(child));
     updateProps(node, NO_PROPS, props);
@@ -115,7 +123,7 @@ function setProp(element, name, value) {
   if (name.startsWith("--")) element.style.setProperty(name, value);
   else if (name.startsWith("on") || name === "value") element[name] = value;
   else if (value === null || value === undefined || value === false) element.removeAttribute(name);
-  else element.setAttribute(name, value);
+  else element.setAttribute(name, TEXT_PROPS.has(name) ? escapeBidiControls(String(value)) : value);
 }
 
 /** Returns the parts of a URL such as `#/services/default/web?status=DOWN`. */

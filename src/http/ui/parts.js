@@ -10,6 +10,7 @@ export const MAX_ROWS = 1000;
 export const STATUSES = ["UP", "STARTING", "DRAINING", "DOWN"];
 /** Clients renew after a third of the TTL, so a lease with less than this share left has missed a renewal. */
 const LATE_BELOW = 0.6;
+const TAGS_IN_ROW = 2;
 const COPIED_NOTICE_MS = 1500;
 
 const ICONS = {
@@ -121,6 +122,15 @@ export function leaseMeter(lease) {
 
 export function tags(names) {
   return names.length > 0 && h("span.tags", names.map((name) => h("span.tag", name)));
+}
+
+/** Returns the tags for a table row: the first few, and the number of the others. */
+export function rowTags(names) {
+  const others = names.slice(TAGS_IN_ROW);
+  return [
+    names.slice(0, TAGS_IN_ROW).map((name) => h("span.tag.row-tag", { title: name }, name)),
+    others.length > 0 && h("span.tag.more", { title: others.join(", ") }, `+${others.length}`),
+  ];
 }
 
 export function time(timestamp) {

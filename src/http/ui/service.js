@@ -5,7 +5,7 @@ import { h, param } from "./dom.js";
 import { capitalize, compareText, count, endpoints, number, qualifiedName } from "./format.js";
 import {
   STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, noMatches, orDash,
-  registerCommand, rowLink, search, searchBox, table, tags, timeline, toneOf,
+  registerCommand, rowLink, rowTags, search, searchBox, table, tags, timeline, toneOf,
 } from "./parts.js";
 import { healthStatus } from "./services.js";
 
@@ -103,7 +103,7 @@ function statusFilter(total, counts) {
 }
 
 function nameCell(instance) {
-  return [rowLink(instanceHref(instance.key), instance.key.id), tags(instance.tags)];
+  return [rowLink(instanceHref(instance.key), instance.key.id), rowTags(instance.tags)];
 }
 
 function textCell(text) {
