@@ -8,7 +8,6 @@ use http::{HeaderMap, uri::PathAndQuery};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
-use roster_api::input::text_file;
 use tonic::{
     Code, Request, Status,
     body::Body,
@@ -20,7 +19,7 @@ use tower::ServiceExt as _;
 use super::{
     error::{Error, Result},
     json::to_json_line,
-    unique_keys,
+    json_body,
 };
 use crate::{
     blocking::SerialQueue,
@@ -136,7 +135,7 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
         return Ok(json);
     }
     let conversion = convert(json.len() * PARSING_COST_FACTOR, move || {
-        let value = unique_keys::parse(&text_file::decode(&json)).map_err(|error| Error::invalid("body", error))?;
+        let value = json_body::parse(&json).map_err(|error| Error::invalid("body", error))?;
         let message = json_input::parse_message(descriptor, value).map_err(|error| {
             let field = if error.path.is_empty() { "body" } else { &error.path };
             Error::invalid(truncate(field), truncate(&error.description))

@@ -10,7 +10,7 @@
 //! | `reads`, `writes`, `drains`, `events`, `prometheus` | the handlers of the REST endpoints |
 //! | `keys` | the handlers of the REST endpoints for keys and locks, on top of etcd's API |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
-//! | `body`, `unique_keys` | request bodies, their limits and their compression; their JSON syntax |
+//! | `body`, `json_body` | request bodies, their limits and their compression; their JSON syntax |
 //! | `body_lease` | the lease fields of an instance in a request body |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
 //! | `json`, `media_types` | JSON responses, and the media types of a request |
@@ -28,6 +28,7 @@ mod error;
 mod events;
 mod grpc;
 mod json;
+mod json_body;
 mod keys;
 mod media_types;
 mod openapi;
@@ -38,7 +39,6 @@ mod routes;
 #[cfg(test)]
 mod tests;
 mod ui;
-mod unique_keys;
 mod writes;
 
 use std::{

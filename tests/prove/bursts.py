@@ -245,7 +245,7 @@ def replayed_large_revision(harness):
 def queued_json_requests(harness):
     """A token queues 160 MiB of JSON that is slow to parse. Other tokens' large requests and responses neither fail nor
     wait for it, even on new connections from the same address."""
-    slow = json.dumps({"leaseIds": [0] * 200_000}).encode().ljust((1 << 20) - 1_000)
+    slow = json.dumps({"leaseIds": ["0"] * 200_000}).encode().ljust((1 << 20) - 1_000)
     instance = {"address": "10.0.0.1", "metadata": {f"k{number}": "x" * 4_000 for number in range(10)}}
     batch = {"instances": [{"key": {"service": "web", "id": f"{it}"}, **instance} for it in range(30)], "permanent": True}
     with closing(harness.new_cluster("json", size=1).start()) as cluster, ExitStack() as stack:

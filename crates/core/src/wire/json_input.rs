@@ -41,9 +41,12 @@ fn violation(path: &Path<'_>, description: impl Into<String>) -> Violation {
 fn normalize_message(message: &MessageDescriptor, path: &Path<'_>, json: &mut Value) -> Result<(), Violation> {
     match (message.full_name(), json) {
         ("google.protobuf.Duration", json) => normalize_duration(json).map_err(|error| violation(path, error)),
-        ("roster.v1.Port", json @ (Value::Number(_) | Value::String(_))) => {
+        ("roster.v1.Port", json @ Value::Number(_)) => {
             *json = json!({ "number": json.take() });
             Ok(())
+        }
+        ("roster.v1.Port", Value::String(_)) => {
+            Err(violation(path, r#"expected 8080 or {"name": "http", "number": 8080}"#))
         }
         (_, Value::Object(members)) if message.package_name() != "google.protobuf" => {
             normalize_members(message, path, members)
@@ -59,7 +62,7 @@ fn normalize_members(
 ) -> Result<(), Violation> {
     if message.full_name() == INSTANCE
         && let Some(port) = members.remove("port").filter(|port| !port.is_null())
-        && members.insert("ports".into(), json!([port])).is_some()
+        && members.insert("ports".into(), json!([{ "number": port }])).is_some()
     {
         return Err(violation(&path.field("port"), "cannot be used with ports"));
     }
@@ -161,7 +164,7 @@ mod tests {
         for instance in [
             json!({ "status": "up", "port": 80, "ttl": 90, "kept": "Yes" }),
             json!({ "status": "Up", "ports": [80], "ttl": "1m30s", "kept": 1 }),
-            json!({ "status": 2, "ports": ["80"], "ttl": "90", "kept": true }),
+            json!({ "status": 2, "port": "80", "ttl": "90", "kept": true }),
         ] {
             assert_eq!(parse(json!({ "instance": instance })), Ok(expected.clone()));
         }
