@@ -18,7 +18,7 @@ use super::{
     output::Output,
     session::Session,
     table::{Table, age_or_dash, duration_or_dash, or_dash},
-    values::{parse_duration, parse_instance_key, parse_metadata_entry, parse_port, parse_status},
+    values::{parse_address, parse_duration, parse_instance_key, parse_metadata_entry, parse_port, parse_status},
 };
 use crate::{
     model::InstanceId,
@@ -35,7 +35,7 @@ pub(super) struct InstanceArgs {
     #[arg(long)]
     id: Option<String>,
     /// IP address or host name of the instance [default: the local address used to reach the cluster]
-    #[arg(long)]
+    #[arg(long, value_parser = parse_address)]
     address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
     #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]
@@ -111,7 +111,7 @@ impl InstanceArgs {
     /// Warns of an address such as `0.0.0.0`, which a server can listen on, but a client can't connect to.
     pub(super) fn warn_of_wildcard_address(&self, output: &mut Output) {
         let address = self.address.as_deref().unwrap_or_default();
-        if (address.trim_matches(['[', ']']).parse()).is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        if address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
             output.print_note(&format!(
                 "warning: other hosts can't connect to {address}, and replicas with this address replace each other; \
                  leave out --address to register this host's address"

@@ -36,7 +36,7 @@ fn variable<T, E: ToString>(
 
 #[cfg(feature = "tls")]
 fn trust(path: &str) -> io::Result<Connector> {
-    Connector::with_ca(&std::fs::read(path)?)
+    Connector::with_ca(&roster_api::input::text_file::read_bytes(Path::new(path))?)
 }
 
 #[cfg(not(feature = "tls"))]
