@@ -1,12 +1,10 @@
 //! Builds instance records from command-line options, and formats them for display.
 
-use std::{
-    net::IpAddr,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use roster_api::{
+    input::address::is_wildcard,
     limits::WEIGHT_DEFAULT,
     time::duration_to_proto,
     v1::{self, register_request::Hold},
@@ -111,7 +109,7 @@ impl InstanceArgs {
     /// Warns of an address such as `0.0.0.0`, which a server can listen on, but a client can't connect to.
     pub(super) fn warn_of_wildcard_address(&self, output: &mut Output) {
         let address = self.address.as_deref().unwrap_or_default();
-        if address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        if is_wildcard(address) {
             output.print_note(&format!(
                 "warning: other hosts can't connect to {address}, and replicas with this address replace each other; \
                  leave out --address to register this host's address"

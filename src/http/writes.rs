@@ -53,7 +53,7 @@ pub(super) async fn register(call: Call) -> Result<Response> {
         let Some(fenced_by) = result
             .as_ref()
             .err()
-            .and_then(fencing_incarnation)
+            .and_then(|error| error.detail()?.fencing_incarnation())
             .filter(|_| attempts_left > 0)
         else {
             return result;
@@ -104,12 +104,6 @@ fn parse_lease_mode(call: &Call) -> Result<Option<Hold>> {
             "must have at most one of ttl, lease and permanent",
         )),
     }
-}
-
-/// Returns the incarnation that caused a `FENCED` error.
-fn fencing_incarnation(error: &Error) -> Option<i64> {
-    let detail = error.detail().filter(|detail| detail.reason == Reason::Fenced)?;
-    detail.metadata.get("incarnation")?.parse().ok()
 }
 
 pub(super) async fn update(call: Call) -> Result<Response> {

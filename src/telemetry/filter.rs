@@ -15,9 +15,9 @@ const LEVEL_ALIASES: [(&str, &str); 4] = [
     ("fatal", "error"),
     ("none", "off"),
 ];
-/// The prefixes of the crates that log.
-const CRATES: [&str; 9] = [
-    "roster", "openraft", "h2", "hyper", "tonic", "tower", "axum", "rustls", "tokio",
+/// The prefixes of the targets that log.
+const TARGETS: [&str; 10] = [
+    "roster", "audit", "openraft", "h2", "hyper", "tonic", "tower", "axum", "rustls", "tokio",
 ];
 
 /// Returns the default filter, extended with directives such as `info,roster=debug`.
@@ -37,7 +37,7 @@ fn normalize(directive: &str) -> Result<String, String> {
         .iter()
         .find(|(alias, _)| alias.eq_ignore_ascii_case(level));
     let level = alias.map_or(level, |(_, name)| name);
-    let is_module = directive.contains([':', '[']) || CRATES.iter().any(|name| directive.starts_with(name));
+    let is_module = directive.contains([':', '[']) || TARGETS.iter().any(|name| directive.starts_with(name));
     if target.is_empty() && !is_module && level.parse::<LevelFilter>().is_err() {
         return Err(format!(
             "invalid level {level:?}: expected off, error, warn, info, debug or trace, or MODULE=LEVEL"
@@ -54,7 +54,15 @@ mod tests {
     fn aliases_are_resolved_and_modules_kept() {
         assert_eq!(normalize("WARNING").as_deref(), Ok("warn"));
         assert_eq!(normalize("roster::raft=warning").as_deref(), Ok("roster::raft=warn"));
-        for directive in ["Debug", "roster", "h2", "other::module", "other=debug", "[call{a=b}]"] {
+        for directive in [
+            "Debug",
+            "roster",
+            "audit",
+            "h2",
+            "other::module",
+            "other=debug",
+            "[call{a=b}]",
+        ] {
             assert_eq!(normalize(directive).as_deref(), Ok(directive));
         }
     }

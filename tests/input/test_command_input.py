@@ -6,6 +6,8 @@ import os
 
 import pytest
 
+from prove.checks import poll
+
 SERVER = ["server", "--name", "n1", "--data-dir", "data", "--check"]
 REMOTE = ["--client-addr", ":7400", "--client-advertise-addr", "n1:7400"]
 USAGE_ERROR = 2
@@ -54,12 +56,18 @@ def test_empty_variables_are_unset(roster, node):
         ([*SERVER, "--heartbeat", "100"], "100ms"),
         ([*SERVER, "--log", "verbose"], "invalid level"),
         (["cert", "certs", "n1", "--valid-for", "365"], "365d"),
-        (["agent", "--dns", "127.0.0.1:0", "--address", "0.0.0.0"], "wildcard"),
         (["agent", "--dns", ":0"], "--insecure"),
     ],
 )
 def test_usage_error_names_the_cause(roster, arguments, cause):
     assert cause in roster(*arguments, code=USAGE_ERROR).stderr
+
+
+def test_agent_warns_of_a_wildcard_address(harness, node):
+    agent = harness.new_process("agent")
+    agent.spawn([harness.binary, "agent", "--endpoints", node.client_address, "--dns=127.0.0.1:0", "--address=0.0.0.0"])
+    poll("the agent warns", lambda: "wildcard address" in agent.output(), 60)
+    assert agent.alive
 
 
 def test_http_spelling_of_metadata_gets_a_hint(roster):

@@ -307,11 +307,21 @@ def test_cache_file_bridges_an_outage_at_start(start_driver, harness, tmp_path):
 
 def test_damaged_cache_file_is_replaced(driver, service, tmp_path):
     cache = tmp_path / "cache"
-    cache.write_bytes(b"\xff{damaged")
     service.add("first", 1)
+    driver.discover("d", service=service.name, cache_file=cache)
+    driver.close("d")
+    cache.write_bytes(cache.read_bytes()[:25])
     driver.discover("d", service=service.name, cache_file=cache)
     assert driver.ids("d") == ["first"]
     eventually(lambda: b"first" in cache.read_bytes())
+
+
+def test_other_file_is_not_overwritten_by_a_cache(driver, service, tmp_path):
+    settings = tmp_path / "settings.json"
+    settings.write_text('{"port": 8080}')
+    with pytest.raises(DriverError, match="isn't a cache"):
+        driver.discover("d", service=service.name, cache_file=settings)
+    assert settings.read_text() == '{"port": 8080}'
 
 
 @pytest.mark.full

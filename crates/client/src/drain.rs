@@ -8,13 +8,12 @@ use roster_api::{
     error::Reason,
     v1::{self, instance::Status},
 };
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Client, Error, ErrorKind, Registration, RegistrationState};
 
-/// The time limit for the write. It allows for one attempt on a hung node.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time limit for the whole drain: half of the time after which Docker kills a container that it stops.
+/// The time limit for the whole drain: half of the time after which Docker kills a container that it stops. If the
+/// leader hangs, the write can take 4 s: one attempt that is forwarded to it, and one that is sent to it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which a [`Discovery`](crate::Discovery) leaves a hung or cut-off node.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
@@ -29,19 +28,22 @@ impl Registration {
     /// After an error, some callers may still use the instance. The client keeps trying to write the status.
     pub async fn drain(&mut self) -> Result<(), Error> {
         let client = self.client.clone();
-        let timed_out = |limit| client.nodes.current().error(ErrorKind::Timeout(limit));
-        let started_at = Instant::now();
-        let written = timeout(WRITE_TIMEOUT, self.write_draining()).await;
-        let Some(revision) = written.map_err(|_| timed_out(WRITE_TIMEOUT))?? else {
-            return Ok(());
+        let left_at = Instant::now() + FAILOVER_TIME;
+        let drain = async {
+            let Some(revision) = self.write_draining().await? else {
+                return Ok(());
+            };
+            let key = Some(self.key().clone());
+            wait_for_watchers(&client, v1::CountWatchersRequest { key, revision }, left_at).await
         };
-        let request = v1::CountWatchersRequest {
-            key: Some(self.key().clone()),
-            revision,
-        };
-        let told = wait_for_watchers(&client, request, started_at + FAILOVER_TIME);
-        let told = timeout_at(started_at + DRAIN_TIMEOUT, told).await;
-        told.map_err(|_| timed_out(DRAIN_TIMEOUT))?
+        tokio::select! {
+            biased;
+            result = timeout(DRAIN_TIMEOUT, drain) => {
+                result.map_err(|_| client.nodes.current().error(ErrorKind::Timeout(DRAIN_TIMEOUT)))?
+            }
+            // A registration hides errors while its lease is valid. This call fails sooner if no node is running.
+            Err(error @ Error { kind: ErrorKind::Unreachable(_), .. }) = client.node_status() => Err(error),
+        }
     }
 
     /// Returns the revision at which the instance is out of service, or `None` if it belongs to another process.

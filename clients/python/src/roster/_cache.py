@@ -17,6 +17,7 @@ from ._view import View
 
 _FILE_MAX_BYTES = 256 << 20
 _WRITE_INTERVAL_S = 1.0
+_START = b'{"selector": '
 
 
 class CacheFile:
@@ -26,6 +27,10 @@ class CacheFile:
             raise ValueError(f"invalid cache_file {str(path)!r}: not a regular file")
         if not self._path.parent.is_dir():
             raise ValueError(f"invalid cache_file {str(path)!r}: the directory doesn't exist")
+        with suppress(FileNotFoundError), self._path.open("rb") as file:
+            # A wrong path must not destroy a file.
+            if file.read(len(_START)) not in (b"", _START):
+                raise ValueError(f"invalid cache_file {str(path)!r}: it exists, and isn't a cache of this library")
         self._selector = json_format.MessageToDict(selector)
         self._can_write = True
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use roster_api::input::{
-    address::{Address, Scheme, normalize_host},
+    address::{Address, Scheme, is_wildcard, normalize_host},
     text_file,
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -154,6 +154,15 @@ pub struct Config {
     pub(super) services: Vec<Registration>,
 }
 
+impl Config {
+    /// Returns an address for services, such as `0.0.0.0`, that other hosts can't connect to.
+    pub(super) fn wildcard_address(&self) -> Option<&str> {
+        let services = self.services.iter().map(|service| &service.definition.address);
+        let mut addresses = services.chain([&self.address]).map(String::as_str);
+        addresses.find(|address| is_wildcard(address))
+    }
+}
+
 impl Settings {
     /// Fills in the missing settings from a TOML file.
     pub fn with_file(self, path: &Path) -> Result<Self, String> {
@@ -275,9 +284,6 @@ fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 /// Parses the address at which clients reach a local service.
 fn parse_service_address(text: &str) -> Result<String, &'static str> {
     let host = normalize_host(text);
-    if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
-        return Err("is a wildcard; expected an address that clients can connect to");
-    }
     address_violation(host).map_or_else(|| Ok(host.to_owned()), Err)
 }
 

@@ -115,6 +115,9 @@ pub struct Agent {
 impl Agent {
     /// Binds the ports, and loads the registrations of the previous run.
     pub async fn start(config: Config, client: Client) -> Result<Self, StartError> {
+        if let Some(address) = config.wildcard_address() {
+            tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
+        }
         let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
             let threads =

@@ -1,6 +1,9 @@
 //! Hosts, and addresses of the form `[SCHEME://][HOST][:PORT][/]`.
 
-use std::{fmt, net::Ipv6Addr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+};
 
 /// The scheme of an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +118,12 @@ pub fn normalize_host(text: &str) -> &str {
         .strip_suffix('.')
         .filter(|name| !name.is_empty() && !name.ends_with(['.', ']']));
     ipv6.or(name).unwrap_or(text)
+}
+
+/// Returns true for `0.0.0.0` and `::`, on which a server can listen, but to which no other host can connect.
+#[must_use]
+pub fn is_wildcard(host: &str) -> bool {
+    host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
 }
 
 #[cfg(test)]
