@@ -9,7 +9,6 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 _pool = descriptor_pool.DescriptorPool()
 _descriptors = files("roster").joinpath("_api.binpb").read_bytes()
-for _file in descriptor_pb2.FileDescriptorSet.FromString(_descriptors).file:
-    _pool.Add(_file)
-for _name, _message in _pool.FindFileByName("api.proto").message_types_by_name.items():
-    globals()[_name] = message_factory.GetMessageClass(_message)
+# protobuf 4 crashes if the class of a nested field's message has been collected, so this keeps all classes.
+_classes = message_factory.GetMessages(descriptor_pb2.FileDescriptorSet.FromString(_descriptors).file, _pool)
+globals().update({name.partition(".")[2]: it for name, it in _classes.items() if name.startswith("roster_api.")})
