@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from libraries.programs import examples
+
 from .commands import copy_checkout, run
 from .failover import assert_survives_leader_kill
 
@@ -24,7 +26,7 @@ name = "outside"
 edition = "2024"
 
 [dependencies]
-tokio = { version = "1", features = ["macros", "rt"] }
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 
 [profile.quick]
 inherits = "dev"
@@ -85,3 +87,7 @@ def test_outside_project_uses_client_from_git(git_url, tmp_path, start_cluster):
 
     cluster = start_cluster(os.environ["ROSTER_BIN"])
     assert run(CACHE / "target" / "quick" / "outside", ROSTER_ENDPOINTS=cluster.endpoints) == "outside 127.0.0.1"
+
+    (project / "src" / "main.rs").write_text(examples("crates/client/README.md")["rust"])
+    run("cargo", "build", *BUILD_OPTIONS, cwd=project)
+    assert run(CACHE / "target" / "quick" / "outside", ROSTER_ENDPOINTS=cluster.endpoints) == "http://127.0.0.1:8080/"

@@ -19,6 +19,7 @@ def programs_with_output() -> list:
     """Returns the code of each example that shows its output, with that output."""
     port = free_port()
     blocks = {name: block for page in PAGES for name, block in examples(page, port).items()}
+    blocks |= {name: block for name, block in examples("README.md", port).items() if name.startswith("library")}
     found = [(code, blocks[f"{name}-output"]) for name, code in blocks.items() if f"{name}-output" in blocks]
     assert len(found) == sum(name.endswith("-output") for name in blocks) > 0
     return found
@@ -51,6 +52,9 @@ def requirements(source, repository):
     if source == "git":
         [documented] = set(re.findall(r'pip install "(.*)"', "".join((REPO_ROOT / it).read_text() for it in PAGES)))
         return [documented.replace("URL", repository.as_uri())]
+    if source == "checkout":
+        [documented] = re.findall(r"`pip install (.*?)`", (REPO_ROOT / "README.md").read_text())
+        return [f"{repository / documented}[httpx]"]
     [package] = repository.glob("dist/*.tar.gz" if source == "sdist" else "dist/*.whl")
     oldest = re.findall(
         r'"(grpclib|protobuf|httpx)>=([\d.]+)', (repository / "clients/python/pyproject.toml").read_text()
@@ -59,7 +63,7 @@ def requirements(source, repository):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("source", ["wheel", "sdist", "git", "oldest-dependencies"])
+@pytest.mark.parametrize("source", ["wheel", "sdist", "git", "checkout", "oldest-dependencies"])
 def test_examples_run_in_a_new_environment(source, repository, cluster, tmp_path):
     python = new_venv(tmp_path / "venv")
     run(python, "-m", "pip", "install", *requirements(source, repository))

@@ -1,17 +1,6 @@
 //! The client library for registering, discovering and watching instances.
 //!
-//! ```no_run
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use roster_client::{Balancer, Client, Policy};
-//!
-//! let client = Client::from_env()?;
-//! let registration = client.register_port("web", 8080).await?;
-//! let web = Balancer::new(&client.discover("web").await?, Policy::Weighted);
-//! println!("http://{}/", web.pick()?);
-//! registration.close().await?;
-//! # Ok(())
-//! # }
-//! ```
+//! The crate's README has a first program, and `examples/` has a gRPC server and client.
 //!
 //! * [`Client`]: one method per RPC. If a node can't be reached or has no leader or quorum, the call is retried on the
 //!   next node until its deadline. Each write has a `request_id`, so it takes effect at most once, even if it is
