@@ -45,7 +45,7 @@ stage_lints() { scripts/check --lints; }
 define_stage rust default 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python default 3 "earlier releases, slow and lost disks, and the test tools"
+define_stage python default 3 "earlier releases, slow and lost disks, the client libraries, and the test tools"
 stage_python() { run_pytest -m 'not full' tests; }
 
 define_stage readme default 1 "the README's examples"
@@ -110,7 +110,7 @@ stage_upgrade() { run_pytest -m full tests/releases; }
 define_stage resilience full 7 "slow disks and links with their time limits, and repairs that must not happen"
 stage_resilience() { run_pytest -m full tests/resilience; }
 
-define_stage libraries full 8 "the client libraries: time limits, installations and the example application"
+define_stage libraries full 15 "the client libraries: time limits, installations and the example application"
 stage_libraries() { run_pytest -m full tests/libraries; }
 
 define_stage scenarios full 10 "19 fault scenarios, with their time limits"

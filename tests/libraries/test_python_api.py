@@ -2,10 +2,13 @@
 
 import asyncio
 import gc
+import re
+from contextlib import ExitStack
 
 import pytest
 
 import roster
+from prove.checks import http_get
 from prove.ports import free_port
 
 from .slow_link import slow_link
@@ -88,6 +91,24 @@ def test_first_list_arrives_over_a_slow_link(harness):
             service.add(f"i{number}", 1, metadata={"padding": "x" * 3000})
         with roster.discover("web", endpoints=endpoint, timeout=60) as web:
             assert len(web.instances) == 100
+
+
+@pytest.mark.full
+def test_leases_are_renewed_together(service):
+    def calls():
+        total = 0
+        for server in service.cluster:
+            with http_get(f"http://{server.client_address}/metrics") as page:
+                counts = re.findall(r'(?m)^roster_requests_total.*"Leases/Renew".* (\d+)$', page.read().decode())
+            total += sum(map(int, counts))
+        return total
+
+    with ExitStack() as registrations:
+        for port in range(1, 101):
+            registrations.enter_context(roster.register(service.name, port=port, ttl=3))
+        before = calls()
+        service.wait_for_renewals("127.0.0.1:1", 3)
+        assert 0 < calls() - before < 20
 
 
 def test_unused_discovery_ends_its_watch(service):

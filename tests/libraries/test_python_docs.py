@@ -50,7 +50,7 @@ def repository(tmp_path_factory):
 def requirements(source, repository):
     if source == "git":
         [documented] = set(re.findall(r'pip install "(.*)"', "".join((REPO_ROOT / it).read_text() for it in PAGES)))
-        return [documented.replace("URL", repository.as_uri())]
+        return [documented.replace("URL", f"file://localhost{repository}")]
     [package] = repository.glob("dist/*.tar.gz" if source == "sdist" else "dist/*.whl")
     oldest = re.findall(
         r'"(grpclib|protobuf|httpx)>=([\d.]+)', (repository / "clients/python/pyproject.toml").read_text()

@@ -140,7 +140,7 @@ def test_watchers_have_seen_a_finished_drain(start_driver, cluster, service):
     owner, caller = start_driver(cluster.endpoints), start_driver(cluster.endpoints)
     owner.register("r", service=service.name, port=1, id="a")
     caller.discover("d", service=service.name)
-    service.watched_server().pause()
+    break_clients_node(service, hang)
     started_at = time.monotonic()
     owner.drain("r")
     assert caller.ids("d") == []
@@ -410,6 +410,23 @@ def test_lease_and_list_survive_a_lost_quorum(driver, cluster, service):
     eventually(lambda: state(driver, "r"), "registered")
     eventually(lambda: age_ms(driver, "d") < 3000)
     assert identity(service.records()["a"]) == identity(before)
+
+
+@pytest.mark.full
+def test_patience_ends_when_the_cluster_has_recovered(driver, cluster, service):
+    driver.register("r", service=service.name, port=1, id="a")
+    driver.discover("d", service=service.name)
+    for server in cluster:
+        server.pause()
+    eventually(lambda: age_ms(driver, "d") > 10_000)
+    cluster.heal()
+    eventually(lambda: age_ms(driver, "d") < 3000)
+    service.wait_for_renewals("a", 2)
+    break_clients_node(service, hang)
+    failed_at = time.monotonic()
+    service.add("b", 2)
+    eventually(lambda: driver.ids("d"), ["a", "b"])
+    assert time.monotonic() - failed_at < FAILOVER_S
 
 
 @pytest.mark.full
