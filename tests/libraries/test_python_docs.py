@@ -51,7 +51,7 @@ def repository(tmp_path_factory):
 def requirements(source, repository):
     if source == "git":
         [documented] = set(re.findall(r'pip install "(.*)"', "".join((REPO_ROOT / it).read_text() for it in PAGES)))
-        return [documented.replace("URL", repository.as_uri())]
+        return [documented.replace("URL", f"file://localhost{repository}")]
     if source == "checkout":
         [documented] = re.findall(r"`pip install (.*?)`", (REPO_ROOT / "README.md").read_text())
         return [f"{repository / documented}[httpx]"]
