@@ -60,7 +60,7 @@ pub(super) struct InstanceArgs {
     #[arg(long, value_parser = parse_status)]
     pub(super) status: Option<v1::instance::Status>,
     /// Fencing token: increase it on each restart, so that an old process cannot modify the instance [default: the
-    /// Unix time in nanoseconds with `roster run` or --hold, otherwise whatever replaces the existing record]
+    /// Unix time in nanoseconds with `roster run` or --hold, otherwise none]
     #[arg(long, value_name = "N")]
     incarnation: Option<i64>,
     /// Time after which the instance expires unless its lease is renewed, 1s to 24h [default: 15s]

@@ -169,7 +169,7 @@ Examples:
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     if init::is_pid_1()
-        && let Ok(Arguments { global, command }) = Arguments::try_parse()
+        && let Ok(Arguments { global, command }) = parse(env::args_os())
         && matches!(command, Command::Run(_) | Command::Lock(_) | Command::Elect(_))
     {
         match init::run() {

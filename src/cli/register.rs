@@ -11,7 +11,7 @@ use roster_api::{
     time::{duration_from_proto, duration_to_proto, format_duration},
     v1::{self, register_request::Hold, register_response::Outcome},
 };
-use roster_client::{Client, Error, Registration, RegistrationState};
+use roster_client::{Client, DEFAULT_TTL, Error, Registration, RegistrationState};
 
 use super::{
     failure::Failure,
@@ -22,6 +22,7 @@ use super::{
     table::duration_or_dash,
     values::parse_lease_id,
 };
+use crate::wire::instance::spec_from_proto;
 
 /// Registers an instance
 ///
@@ -67,7 +68,7 @@ impl RegisterArgs {
             ..Default::default()
         };
         let started_at = Instant::now();
-        let response = register_or_replace(&session.client, request).await?;
+        let response = register_past_tombstone(&session.client, request).await?;
         print_registration(session, &response)?;
         if let Some(note) = expiry_note(&response, started_at.elapsed()) {
             session.output.print_note(&note);
@@ -76,21 +77,51 @@ impl RegisterArgs {
     }
 }
 
-/// Registers an instance. Like an HTTP PUT, a request without an incarnation replaces the record or the tombstone that
-/// fences it: first with that incarnation, and for a tombstone with the next one.
-async fn register_or_replace(client: &Client, mut request: v1::RegisterRequest) -> Result<v1::RegisterResponse, Error> {
-    let has_incarnation = request.instance.as_ref().is_some_and(|it| it.incarnation != 0);
-    let mut result = client.register(request.clone()).await;
-    for _ in 0..if has_incarnation { 0 } else { 2 } {
-        let detail = result.as_ref().err().and_then(Error::detail);
-        let Some(fenced_by) = detail.and_then(ApiError::fencing_incarnation) else {
-            break;
-        };
-        let instance = request.instance.get_or_insert_default();
-        instance.incarnation = fenced_by.max(instance.incarnation.saturating_add(1));
-        result = client.register(request.clone()).await;
+/// Registers an instance. If the request has no incarnation, it isn't fenced by a process that has ended, nor by a record
+/// that it would only renew. Any other record may belong to a running process.
+async fn register_past_tombstone(
+    client: &Client,
+    mut request: v1::RegisterRequest,
+) -> Result<v1::RegisterResponse, Error> {
+    let result = client.register(request.clone()).await;
+    let detail = result.as_ref().err().and_then(Error::detail);
+    let fenced_by = detail.and_then(ApiError::fencing_incarnation);
+    let (Some(fenced_by), Some(instance @ v1::Instance { incarnation: 0, .. })) = (fenced_by, &mut request.instance)
+    else {
+        return result;
+    };
+    let key = instance.key.clone();
+    match client.get(v1::GetRequest { key, read: None }).await {
+        Err(error) if error.reason() == Some(Reason::InstanceNotFound) => {
+            instance.incarnation = fenced_by.saturating_add(1);
+            request.expected_mod_revision = Some(0);
+        }
+        Ok(v1::GetResponse {
+            instance: Some(record), ..
+        }) => {
+            instance.incarnation = record.incarnation;
+            request.expected_mod_revision = Some(record.mod_revision);
+            if !is_renewal(&request, record) {
+                return result;
+            }
+        }
+        _ => return result,
     }
-    result
+    client.register(request).await
+}
+
+/// Returns true if `request` changes neither `record` nor the kind or TTL of its lease.
+fn is_renewal(request: &v1::RegisterRequest, record: v1::Instance) -> bool {
+    let has_same_lease = match request.hold {
+        Some(Hold::OwnLease(lease)) => record.ttl == lease.ttl.or(Some(duration_to_proto(DEFAULT_TTL))),
+        Some(Hold::LeaseId(lease_id)) => record.lease_id == lease_id,
+        Some(Hold::Permanent(_)) | None => record.lease_id == 0,
+    };
+    let requested = request
+        .instance
+        .clone()
+        .and_then(|instance| spec_from_proto(instance).ok());
+    has_same_lease && requested == spec_from_proto(record).ok()
 }
 
 /// Assigns a random id if the instance has none. The id is chosen on the client so that it stays the same when the

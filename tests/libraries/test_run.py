@@ -144,7 +144,8 @@ def test_wildcard_address_gets_a_warning(cluster, service, address):
 def test_pid_1_reaps_orphans_and_forwards_signals(start, command):
     if subprocess.run([*AS_PID_1, "true"], capture_output=True, check=False).returncode != 0:
         pytest.skip("needs permission to create a PID namespace with unshare")
-    process = start(*command, "--", "sh", "-c", ORPHANS, prefix=AS_PID_1)
+    # Compose files often set empty variables.
+    process = start(*command, "--", "sh", "-c", ORPHANS, prefix=[*AS_PID_1, "env", "ROSTER_CA="])
     wait_for_output(process, "reaped\n")
     with open(f"/proc/{process.pid}/task/{process.pid}/children") as children:
         subprocess.run(["sh", "-c", f"kill {children.read()}"], check=True)
@@ -158,6 +159,16 @@ def test_register_works_after_run_has_ended(cluster, service):
     assert "(unchanged, lease renewed;" in cluster.cli("register", service.name, "--port", port)
     result = run_cli(cluster.binary, cluster.endpoints, "register", service.name, "--port", port, "--incarnation", 1)
     assert result.returncode == 1
+    assert "FENCED" in result.stderr
+
+
+@pytest.mark.parametrize("options", [["--port", 2], ["--port", 1, "--ttl", "2s"], ["--port", 1, "--permanent"]])
+def test_register_does_not_change_the_record_of_a_running_process(start, cluster, service, options):
+    start("run", service.name, "--id", "a", "--port", 1, "--no-wait", "--allow-open-port", "--", "sleep", "600")
+    eventually(service.statuses, {"a": "UP"})
+    before = service.records()
+    result = run_cli(cluster.binary, cluster.endpoints, "register", service.name, "--id", "a", *options)
+    assert (result.returncode, service.records()) == (1, before)
     assert "FENCED" in result.stderr
 
 

@@ -76,29 +76,31 @@ impl Follower {
         loop {
             let error = match result {
                 Ok(listed) => self.watch(listed).await,
-                Err(error) => error,
+                Err(error) => Some(error),
             };
-            if self.list.error().is_none_or(|last| last.reason() != error.reason()) {
-                tracing::warn!(%error, "cannot follow the instances, keeping the last list");
+            if let Some(error) = error {
+                if self.list.error().is_none_or(|last| last.reason() != error.reason()) {
+                    tracing::warn!(%error, "cannot follow the instances, keeping the last list");
+                }
+                self.list.set_error(Some(error));
+                sleep(backoff.next_delay()).await;
             }
-            self.list.set_error(Some(error));
-            sleep(backoff.next_delay()).await;
             result = self.read_list().await;
         }
     }
 
     async fn read_list(&mut self) -> Result<Listed, Error> {
         let listed = Listed::read(&self.client, &self.selector).await?;
-        self.publish(&listed.view, true, Some(listed.sent_at));
+        self.publish(&listed.view, true, listed.sent_at);
         Ok(listed)
     }
 
-    /// Applies the changes after `listed`, until the watch fails permanently.
-    async fn watch(&mut self, listed: Listed) -> Error {
-        let first_position = listed.view.position().cloned().unwrap_or_default();
+    /// Applies the changes after `listed`, until the watch fails permanently. Returns `None` if a node belongs to
+    /// another cluster, because only a new linearizable list shows which cluster is the current one.
+    async fn watch(&mut self, listed: Listed) -> Option<Error> {
         let request = v1::WatchRequest {
             selector: Some(self.selector.clone()),
-            start: Some(Start::After(first_position.clone())),
+            start: listed.view.position().cloned().map(Start::After),
             progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
             max_age: None,
         };
@@ -108,6 +110,7 @@ impl Follower {
         loop {
             watcher.set_message_timeout(self.patience());
             let (header, is_changed) = match watcher.next().await {
+                Ok(WatchEvent::Step(step)) if step.reset == Some(v1::reset::Reason::OtherCluster) => return None,
                 Ok(WatchEvent::Step(mut step)) => (step.messages.pop().and_then(|last| last.header), true),
                 Ok(WatchEvent::Progress(message)) => (message.header, false),
                 Ok(WatchEvent::Resumed(_)) => continue,
@@ -116,12 +119,9 @@ impl Follower {
                     self.list.set_error(Some(error));
                     continue;
                 }
-                Err(error) => return error,
+                Err(error) => return Some(error),
             };
-            let is_first_cluster = watcher
-                .position()
-                .is_some_and(|position| position.cluster_id == first_position.cluster_id);
-            let current_at = watcher.current_at().or(is_first_cluster.then_some(listed.sent_at));
+            let current_at = watcher.current_at().unwrap_or(listed.sent_at);
             self.publish(watcher.view(), is_changed, current_at);
 
             let age = header.map_or(Duration::ZERO, |header| node_age(&header));
@@ -146,7 +146,7 @@ impl Follower {
     }
 
     /// Shows `view` to the readers, unless it has just become empty.
-    fn publish(&mut self, view: &View, is_changed: bool, current_at: Option<ClockInstant>) {
+    fn publish(&mut self, view: &View, is_changed: bool, current_at: ClockInstant) {
         if view.is_empty() && !self.list.instances().is_empty() {
             let now = self.client.now();
             if !self.keep_until.get_or_insert(now.after(self.empty_grace)).has_passed() {

@@ -56,8 +56,8 @@ impl SharedList {
         lock(&self.current_at).map(ClockInstant::elapsed)
     }
 
-    pub(super) fn set_current_at(&self, time: Option<ClockInstant>) {
-        *lock(&self.current_at) = time;
+    pub(super) fn set_current_at(&self, time: ClockInstant) {
+        *lock(&self.current_at) = Some(time);
     }
 
     pub(super) fn error(&self) -> Option<Error> {

@@ -94,7 +94,7 @@ impl Discovery {
         let listed = match (Listed::read(&client, &selector).await, cached) {
             (Ok(listed), _) => {
                 list.replace(listed.view.instances().cloned().collect());
-                list.set_current_at(Some(listed.sent_at));
+                list.set_current_at(listed.sent_at);
                 Some(listed)
             }
             (Err(error), Some(cached)) if !error.is_permanent() => {
@@ -130,7 +130,7 @@ impl Discovery {
     /// Returns an upper bound on the age of the list: it includes every write that was acknowledged longer ago. With a
     /// healthy cluster, the bound stays below 3 s, and changes arrive within milliseconds.
     ///
-    /// Returns `None` for a list from the cache file, and for a moment after the cluster has been restored or replaced.
+    /// Returns `None` for a list from the cache file.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         self.list.age()
