@@ -488,6 +488,24 @@ def test_restored_cluster_gets_the_current_record(start_driver, harness, tmp_pat
     eventually(lambda: driver.ids("d"), ["a"])
 
 
+@pytest.mark.full
+def test_forgotten_node_of_the_old_cluster_does_not_bring_its_list_back(start_driver, harness, tmp_path):
+    original = harness.new_cluster("original").start()
+    Service(original, "web").add("old", 1)
+    original.cli("snapshot", "save", tmp_path / "backup")
+    original["n1"].kill()
+    original["n2"].kill()
+    restored = restore(harness.new_cluster("restored", size=1), tmp_path / "backup")
+    Service(restored, "web").add("new", 2)
+    Service(restored, "web").remove("old")
+
+    driver = start_driver(f"{restored.endpoints},{original['n3'].client_address}")
+    driver.discover("d", service="web")
+    restored["n1"].kill()
+    eventually(lambda: age_ms(driver, "d") > 5000)
+    assert driver.ids("d") == ["new"]
+
+
 # Security.
 
 
@@ -515,3 +533,19 @@ def test_tls_and_tokens(start_driver, harness, tmp_path):
     service.remove("fixed")
     eventually(lambda: rotating.ids("d"), ["rotating"])
     service.wait_for_renewals("rotating", 1)
+
+
+@pytest.mark.full
+def test_forbidden_lease_does_not_stop_the_others(start_driver, harness, tmp_path):
+    cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure", size=1)).start()
+    token_file = tmp_path / "token"
+    token_file.write_text(cluster.create_token("both", "--write", "web", "--write", "db"))
+    driver = start_driver(cluster.endpoints, ROSTER_CA=cluster.client_ca, ROSTER_TOKEN_FILE=token_file)
+    web, db = Service(cluster, "web"), Service(cluster, "db")
+    for service in (web, db):
+        driver.register(service.name, service=service.name, port=1, id="a", ttl_ms=4000)
+    before = web.records()
+    replace_file(token_file, cluster.create_token("one", "--write", "web").encode())
+    cluster.cli("auth", "token", "revoke", "both")
+    eventually(db.records, {})
+    assert web.records() == before

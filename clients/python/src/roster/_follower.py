@@ -70,16 +70,19 @@ class Follower:
         self._update_age()
 
     async def watch(self) -> None:
-        """Keeps the view up to date. Even a rejection is retried, because the alternative is a frozen list."""
+        """Keeps the view up to date. Even a rejection is retried, because the alternative is a frozen list.
+
+        Returns if a node has another history. Only a new linearizable list shows which history is the current one.
+        """
         rejection = None
         while True:
             node = self._nodes.current
             try:
                 await self._watch_on(node)
             except Error as error:
-                if error.reason == "REVISION_IN_FUTURE":
-                    self._position = None
-                elif isinstance(error, RejectedError) and (error.reason != rejection or not self._failures):
+                if error.reason in ("REVISION_IN_FUTURE", "OTHER_CLUSTER"):
+                    return
+                if isinstance(error, RejectedError) and (error.reason != rejection or not self._failures):
                     rejection = error.reason
                     log.warning("cannot watch %s; keeping the last list: %s", self._selector.services.names[0], error)
                 self._failures += 1
@@ -102,6 +105,8 @@ class Follower:
         raise UnavailableError(f"{node.endpoint} closed the watch")
 
     def _receive(self, message: pb.WatchResponse) -> float:
+        if message.reset.reason == pb.Reset.OTHER_CLUSTER:
+            raise UnavailableError(f"node {message.header.node} belongs to another cluster", "OTHER_CLUSTER")
         if message.kind in (pb.WatchResponse.SNAPSHOT, pb.WatchResponse.CHANGES):
             if message.HasField("reset") or (self._step and self._step[0].kind != message.kind):
                 self._step = []

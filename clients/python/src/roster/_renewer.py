@@ -2,6 +2,9 @@
 
 An acknowledged renewal guarantees a lease for one TTL, counted from the time at which the renewal was sent. An overdue
 lease is still renewed, because leases don't expire while the cluster has no quorum.
+
+Only leases with the same TTL share a call, because the shortest TTL decides how long a node waits for the commit. A
+node rejects the whole call if the token may not renew one lease, so the leases of a rejected call continue one by one.
 """
 
 import asyncio
@@ -13,7 +16,7 @@ from ._clock import backoff, now
 from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
 from ._node import RENEW, Node
 from ._nodes import Nodes
-from ._tasks import log, wait_for
+from ._tasks import log, spawn, wait_for
 
 _BATCH_MAX = 10_000
 # asyncio's timers stand still while the machine is suspended, so the renewer reads its own clock at least this often.
@@ -34,6 +37,7 @@ class Lease:
     on_end: Callable[[], None]
     has_ended: bool = False
     rejection: Error | None = None
+    needs_own_call: bool = False
 
     def is_valid(self) -> bool:
         return not self.has_ended and now() < self.sent_at + self.ttl_s * (1 - _CLOCK_DRIFT) - _EXPIRY_MARGIN_S
@@ -50,27 +54,54 @@ def _response_timeout(ttl_s: float, is_slow: bool) -> float:
 
 class Renewer:
     def __init__(self, nodes: Nodes) -> None:
-        self._nodes = nodes
-        self._leases: set[Lease] = set()
-        self._added = asyncio.Event()
-        self._is_slow = False
+        self.nodes = nodes
+        self._groups: dict[float | Lease, _Group] = {}
 
     def add(self, lease: Lease) -> None:
-        self._leases.add(lease)
-        self._added.set()
+        key = _group_key(lease)
+        if key not in self._groups:
+            self._groups[key] = _Group(self, lease.ttl_s)
+        self._groups[key].add(lease)
 
     def remove(self, lease: Lease) -> None:
-        self._leases.discard(lease)
+        key = _group_key(lease)
+        if group := self._groups.get(key):
+            group.leases.discard(lease)
+            if not group.leases:
+                self._groups.pop(key).task.cancel()
 
-    async def run(self) -> None:
+    def close(self) -> None:
+        for group in self._groups.values():
+            group.task.cancel()
+
+
+def _group_key(lease: Lease) -> float | Lease:
+    return lease if lease.needs_own_call else lease.ttl_s
+
+
+class _Group:
+    """Renews leases that can share a call."""
+
+    def __init__(self, renewer: Renewer, ttl_s: float) -> None:
+        self.leases: set[Lease] = set()
+        self._renewer = renewer
+        self._nodes = renewer.nodes
+        self._ttl_s = ttl_s
+        self._added = asyncio.Event()
+        self._is_slow = False
+        self.task = spawn(self._run())
+
+    def add(self, lease: Lease) -> None:
+        self.leases.add(lease)
+        self._added.set()
+
+    async def _run(self) -> None:
         failures = 0
-        while True:
+        while self.leases:
             await self._wait_until_due()
-            # The call also blocks the leases that aren't in it, so the shortest TTL of all sets its limits.
-            ttl_s = min(lease.ttl_s for lease in self._leases)
             node = self._nodes.current
             try:
-                await self._renew(node, self._next_batch(), ttl_s)
+                await self._renew(node, self._next_batch())
                 failures = 0
             except Error as error:
                 failures += 1
@@ -78,12 +109,12 @@ class Renewer:
                 self._nodes.fail_over(node, error)
                 if isinstance(error, RejectedError) and failures == 1:
                     log.warning("cannot renew leases: %s", error)
-                await asyncio.sleep(backoff(failures, len(self._nodes), min(1.0, ttl_s / 10)))
+                await asyncio.sleep(backoff(failures, len(self._nodes), min(1.0, self._ttl_s / 10)))
 
     async def _wait_until_due(self) -> None:
         while True:
             self._added.clear()
-            due_at = min((lease.sent_at + lease.ttl_s / 3 for lease in self._leases), default=float("inf"))
+            due_at = min((lease.sent_at + lease.ttl_s / 3 for lease in self.leases), default=float("inf"))
             if due_at <= now():
                 return
             await wait_for(self._added, min(due_at - now(), _SLEEP_MAX_S))
@@ -91,21 +122,24 @@ class Renewer:
     def _next_batch(self) -> list[Lease]:
         """Returns the leases that are at least half due. Renewing them early aligns their schedules."""
         time = now()
-        batch = [lease for lease in self._leases if lease.sent_at + lease.ttl_s / 6 <= time]
+        batch = [lease for lease in self.leases if lease.sent_at + lease.ttl_s / 6 <= time]
         return sorted(batch, key=lambda lease: lease.sent_at + lease.ttl_s)[:_BATCH_MAX]
 
-    async def _renew(self, node: Node, batch: list[Lease], ttl_s: float) -> None:
+    async def _renew(self, node: Node, batch: list[Lease]) -> None:
         sent_at = now()
         request = pb.RenewRequest(lease_ids=[lease.id for lease in batch])
         try:
-            response = await node.call(RENEW, request, _response_timeout(ttl_s, self._is_slow))
+            response = await node.call(RENEW, request, _response_timeout(self._ttl_s, self._is_slow))
         except RejectedError as error:
+            if error.reason == "NOT_ALLOWED" and len(batch) > 1:
+                self._separate(batch)
+                return
             if self._nodes.is_temporary(error, has_succeeded=True):
                 raise
             for lease in batch:
                 self._end(lease, error)
             return
-        self._is_slow = now() - sent_at > _response_timeout(ttl_s, is_slow=False) / 2
+        self._is_slow = now() - sent_at > _response_timeout(self._ttl_s, is_slow=False) / 2
         results = {result.lease_id: result for result in response.results}
         is_confirmed = True
         for lease in batch:
@@ -122,8 +156,14 @@ class Renewer:
         if not is_confirmed:
             raise UnavailableError(f"{node.endpoint} could not confirm a renewal in time")
 
+    def _separate(self, batch: list[Lease]) -> None:
+        for lease in self.leases.intersection(batch):
+            self._renewer.remove(lease)
+            lease.needs_own_call = True
+            self._renewer.add(lease)
+
     def _end(self, lease: Lease, rejection: Error | None = None) -> None:
-        self.remove(lease)
+        self._renewer.remove(lease)
         lease.has_ended = True
         lease.rejection = rejection
         lease.on_end()

@@ -15,11 +15,11 @@ class Session:
         self.nodes = Nodes(config)
         self.renewer = Renewer(self.nodes)
         self.users = 0
-        self._tasks = [spawn(self.renewer.run()), spawn(self.nodes.learn_members())]
+        self._learning = spawn(self.nodes.learn_members())
 
     def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._learning.cancel()
+        self.renewer.close()
         self.nodes.disconnect()
 
 
