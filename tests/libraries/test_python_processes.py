@@ -141,3 +141,15 @@ def test_preloaded_gunicorn_registers_and_discovers(programs, service):
     assert service.records() == {}
     assert "DRAINING" in service.cluster.cli("explain", f"{service.name}/127.0.0.1:{port}")
     assert "Traceback" not in process.output()
+
+
+def test_gevent_program_does_not_see_the_librarys_event_loop(programs, service):
+    """Django refuses database queries if it does."""
+    service.add("a", 1)
+    code = """if True:
+        from gevent import monkey
+        monkey.patch_all()
+        import asyncio, sys, roster
+        print(roster.discover(sys.argv[1]).pick(), asyncio._get_running_loop())
+    """
+    assert programs.run(code, service.name) == "127.0.0.1:1 None\n"

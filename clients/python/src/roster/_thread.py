@@ -4,8 +4,9 @@ import asyncio
 import os
 import selectors
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -15,6 +16,25 @@ _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 # A child process never runs its parent's loop. Collecting the loop would act on the connections that they share.
 _inherited_loops: list[asyncio.AbstractEventLoop] = []
+
+
+@contextmanager
+def _hidden_loop() -> Iterator[None]:
+    """Surrounds a call that blocks the loop's thread. With gevent, that is a greenlet, and the program runs on the same
+    thread in the meantime. Django refuses database queries if it finds a running loop there."""
+    loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
+
+
+def _new_selector() -> selectors.BaseSelector:
+    # Unlike epoll, poll has no state in the kernel that a forked child could change for its parent.
+    selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
+    selector.select = _hidden_loop()(selector.select)  # type: ignore[method-assign]
+    return selector
 
 
 class _DaemonExecutor(ThreadPoolExecutor):
@@ -32,7 +52,8 @@ class _DaemonExecutor(ThreadPoolExecutor):
                 future.set_exception(error)
 
         try:
-            threading.Thread(target=work, name="roster-io", daemon=True).start()
+            with _hidden_loop():
+                threading.Thread(target=work, name="roster-io", daemon=True).start()
         except RuntimeError:
             # Python 3.12 and later start no threads while the interpreter exits.
             work()
@@ -44,8 +65,7 @@ def submit(coroutine: Coroutine[Any, Any, T]) -> Future[T]:
     global _loop
     with _lock:
         if _loop is None:
-            # Unlike epoll, poll has no state in the kernel that a forked child could change for its parent.
-            _loop = asyncio.SelectorEventLoop(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+            _loop = asyncio.SelectorEventLoop(_new_selector())
             _loop.set_default_executor(_DaemonExecutor())
             threading.Thread(target=_loop.run_forever, name="roster", daemon=True).start()
         return asyncio.run_coroutine_threadsafe(coroutine, _loop)

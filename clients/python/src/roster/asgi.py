@@ -149,7 +149,7 @@ class _Lifespan:
         """Returns a separate id for each worker of a server, so that they neither fence nor deregister each other.
 
         A worker holds the lowest free number by binding an abstract socket, which the kernel releases however the
-        process ends. The ids are thus the same after a restart, and an operator's drain still applies.
+        process ends. The ids are thus the same after a restart, but not after a reload that overlaps the workers.
         """
         if sys.platform != "linux":
             return f"{instance_id}-{os.getpid()}"
