@@ -291,9 +291,10 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["tests" | "examples" | "benches", _, "main.rs"]
                 | ["tests", "faults" | "harness", "lib.rs"]
                 | ["tests", "faults", "examples", _]
+                | ["tests", "libraries", _]
                 | ["crates", _, "build.rs"]
                 | ["crates", _, "src", "lib.rs"]
-                | ["crates", _, "tests", _]
+                | ["crates", _, "tests" | "examples", _]
                 // The following crate roots belong to separate workspaces.
                 | ["tests", "fuzz", "lib.rs" | "libfuzzer.rs"]
                 | ["benches", _, "src", "lib.rs" | "main.rs"]

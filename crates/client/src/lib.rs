@@ -40,6 +40,7 @@ mod registration;
 mod renewal_stream;
 mod retry;
 mod rpc;
+mod stream;
 mod token;
 mod view;
 mod watcher;

@@ -10,7 +10,7 @@ use tokio::{
     runtime::{self, Handle},
     time::Instant,
 };
-use tonic::{Request, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
+use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
     Endpoint, Endpoints, Error, ErrorKind, Options, Token, lock, random::random_u64, renewal_stream::RenewalStream,
@@ -122,16 +122,6 @@ impl Node {
             Err(_) => Err(self.error(ErrorKind::Timeout(timeout))),
         }
     }
-}
-
-/// Returns the next message of a stream that the node is expected to keep open.
-pub(crate) async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
-    stream.message().await?.ok_or_else(stream_closed)
-}
-
-/// Returns the status for a stream that the node closed without an error. It is treated as a lost connection.
-pub(crate) fn stream_closed() -> Status {
-    Status::from_error("the node closed the stream".into())
 }
 
 /// The nodes that a client can connect to, and the one that it currently uses. Shared by all clones of the client.

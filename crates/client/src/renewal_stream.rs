@@ -16,7 +16,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status, transport::Channel};
 
-use crate::nodes::{next_message, stream_closed};
+use crate::stream::{next_message, stream_closed};
 
 /// The number of unanswered messages at which further renewals wait. A node reads ahead twice as many.
 const IN_FLIGHT_MAX: usize = 32;

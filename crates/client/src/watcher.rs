@@ -13,10 +13,8 @@ use roster_api::{
 use tonic::Streaming;
 
 use crate::{
-    Client, ClockInstant, Endpoint, Error, ErrorKind, View,
-    age::AgeTracker,
-    nodes::{Node, next_message},
-    retry::Backoff,
+    Client, ClockInstant, Endpoint, Error, ErrorKind, View, age::AgeTracker, nodes::Node, retry::Backoff,
+    stream::next_message,
 };
 
 /// The server's default interval between `PROGRESS` messages.
