@@ -1,5 +1,6 @@
 """No call from Python, Rust or an xDS client fails while instances are replaced, and while nodes fail."""
 
+import shutil
 import signal
 import sys
 import time
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from clients.mesh import Caller, kill_group
+from clients.mesh import Caller, documented_example, kill_group
 from clients.xds.support import new_mesh_with_dns_name
 from prove.checks import CheckSkipped
 from prove.ports import free_port
@@ -77,12 +78,25 @@ class Deployment:
         assert {caller.name: caller.failures()[:3] for caller in self.callers if caller.failures()} == {}
 
 
+def start_haproxy(mesh):
+    """Puts the manual's load balancer between the xDS clients and the nodes."""
+    mesh.xds_address = f"127.0.0.1:{free_port()}"
+    addresses = {f"registry-{server.name[1:]}.internal:7400": server.client_address for server in mesh.cluster}
+    configuration = mesh.harness.new_dir("haproxy") / "haproxy.cfg"
+    addresses["bind :7400"] = f"bind {mesh.xds_address}"
+    configuration.write_text(documented_example("haproxy-nodes", addresses))
+    program = shutil.which("haproxy") or "/usr/sbin/haproxy"
+    mesh.harness.new_process("haproxy").spawn([program, "-db", "-f", configuration])
+
+
 @pytest.fixture
-def deployment(harness):
+def deployment(harness, request):
     try:
         mesh = new_mesh_with_dns_name(harness)
     except CheckSkipped as reason:
         pytest.skip(str(reason))
+    if getattr(request, "param", None) == "haproxy":
+        start_haproxy(mesh)
     with mesh:
         deployment = Deployment(mesh)
         try:
@@ -113,12 +127,19 @@ def test_killed_leader_fails_no_call(deployment):
     deployment.assert_no_call_failed()
 
 
+# Without a load balancer, gRPC's xDS client stays with a hung node.
+@pytest.mark.parametrize("deployment", ["haproxy"], indirect=True)
 @pytest.mark.parametrize("leader", ["n1", "n2"])
 def test_hung_node_of_the_callers_fails_no_call(deployment, leader):
     make_leader(deployment.cluster, leader)
     deployment.cluster["n1"].pause()
-    # gRPC's xDS client stays with a hung node, so it learns no new ports.
-    deployment.replace_all(keep_ports=True)
+    deployment.replace_all(keep_ports=False)
+    deployment.assert_no_call_failed()
+
+
+def test_hung_node_fails_no_call_without_a_deployment(deployment):
+    deployment.cluster["n1"].pause()
+    deployment.call_for(20)
     deployment.assert_no_call_failed()
 
 
