@@ -4,8 +4,8 @@
 //! `benches/etcd` implements them for etcd.
 //!
 //! All clients run in this process. They call the API through its generated stubs, without the client library's
-//! retries, so every response and error is counted. An operation is measured if it was sent after the warm-up. Each
-//! task keeps its own statistics, and the results are merged at the end.
+//! retries, so every response and error is counted. Operations during the warm-up aren't measured. Each task or
+//! group of tasks keeps its own statistics, and the results are merged at the end.
 //!
 //! Each run uses unique service names. At the end, the run revokes its leases, which removes its instances. Only
 //! `register` and `memory --keep` leave their instances to expire.

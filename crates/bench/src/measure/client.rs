@@ -2,7 +2,7 @@
 
 use std::{
     future::Future,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -49,8 +49,57 @@ pub async fn run_client<C: ClosedLoopClient>(
     counters: Arc<ProgressCounters>,
 ) -> ClientResult<C> {
     let (mut warmup, mut measured) = (Measurements::new(), Measurements::new());
+    let record = |sent_at, outcome| {
+        let is_measured = schedule.is_measured(sent_at);
+        record(if is_measured { &mut measured } else { &mut warmup }, outcome);
+    };
+    make_calls(&mut client, &schedule, &counters, record).await;
+    ClientResult {
+        client,
+        warmup,
+        measured,
+    }
+}
+
+/// Like [`run_client`], but adds the measured calls to those of other clients. A histogram for each of thousands of
+/// clients would take gigabytes, and slow the clients down.
+///
+/// A call is measured if it completes after the warm-up. The measured time is also spent on calls that were sent earlier,
+/// so the rate of thousands of clients would be too low without them.
+pub(crate) async fn run_client_in_group<C: ClosedLoopClient>(
+    mut client: C,
+    schedule: Arc<Schedule>,
+    counters: Arc<ProgressCounters>,
+    group: Arc<Mutex<Measurements>>,
+) -> C {
+    let record = |_, outcome| {
+        if schedule.is_measured(Instant::now()) {
+            record(&mut group.lock().unwrap_or_else(PoisonError::into_inner), outcome);
+        }
+    };
+    make_calls(&mut client, &schedule, &counters, record).await;
+    client
+}
+
+/// The number of operations and the latency of a call, or its error.
+type CallOutcome = Result<(u64, Duration), CallError>;
+
+fn record(measurements: &mut Measurements, outcome: CallOutcome) {
+    match outcome {
+        Ok((operations, latency)) => measurements.record(operations, latency),
+        Err(error) => measurements.record_error(error),
+    }
+}
+
+/// Passes each call's outcome to `record`, along with the time at which it was sent.
+async fn make_calls(
+    client: &mut impl ClosedLoopClient,
+    schedule: &Schedule,
+    counters: &ProgressCounters,
+    mut record: impl FnMut(Instant, CallOutcome),
+) {
     while schedule.is_running() && !client.is_done() {
-        let prepare_result = client.prepare(&schedule).await;
+        let prepare_result = client.prepare(schedule).await;
         let sent_at = Instant::now();
         let result = match prepare_result {
             // The run may have stopped during `prepare`.
@@ -58,27 +107,17 @@ pub async fn run_client<C: ClosedLoopClient>(
             Ok(()) => client.call().await,
             Err(error) => Err(error),
         };
-        let measurements = if schedule.is_measured(sent_at) {
-            &mut measured
-        } else {
-            &mut warmup
-        };
         match result {
             Ok(operations) => {
-                measurements.record(operations, sent_at.elapsed());
+                record(sent_at, Ok((operations, sent_at.elapsed())));
                 counters.record(operations);
             }
             Err(error) => {
-                measurements.record_error(error);
+                record(sent_at, Err(error));
                 counters.record_error();
                 schedule.wait_until(Instant::now() + ERROR_BACKOFF).await;
             }
         }
-    }
-    ClientResult {
-        client,
-        warmup,
-        measured,
     }
 }
 
@@ -131,6 +170,27 @@ mod tests {
         assert_eq!(measured.errors.total(), 2);
         assert_eq!((warmup.operations, warmup.errors.total()), (0, 0));
         assert_eq!(counters, (50, 2));
+    }
+
+    /// A client whose only call lasts from the warm-up into the measurement.
+    struct SlowClient(Arc<Schedule>);
+
+    impl ClosedLoopClient for SlowClient {
+        async fn call(&mut self) -> Result<u64, CallError> {
+            self.0.wait_until(self.0.measurement_start()).await;
+            self.0.stop();
+            Ok(1)
+        }
+    }
+
+    #[tokio::test]
+    async fn group_counts_calls_that_complete_after_the_warmup() {
+        let group = Arc::<Mutex<Measurements>>::default();
+        for _ in 0..2 {
+            let schedule = Schedule::start(Duration::from_millis(5), Schedule::OPEN_ENDED);
+            run_client_in_group(SlowClient(schedule.clone()), schedule, Arc::default(), group.clone()).await;
+        }
+        assert_eq!(group.lock().unwrap().operations, 2);
     }
 
     #[tokio::test]

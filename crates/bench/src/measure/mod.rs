@@ -14,6 +14,7 @@ mod schedule;
 mod text_report;
 mod write_counts;
 
+pub(crate) use client::run_client_in_group;
 pub use client::{ClientResult, ClosedLoopClient, run_client};
 pub use delivery_tracker::{Anomalies, DeliveryTracker, WriteTag};
 pub use deprecated::*;
