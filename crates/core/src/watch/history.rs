@@ -2,12 +2,15 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    hash::BuildHasher as _,
     sync::Arc,
 };
 
+use foldhash::fast::FixedState;
+
 use super::{HubLimits, MountDeletions};
 use crate::{
-    model::{Instance, Revision},
+    model::{Instance, Revision, Scope, Selector, ServiceName},
     registry::Change,
 };
 
@@ -28,6 +31,12 @@ pub(super) struct Entry {
     bytes: u32,
     /// The number of watcher groups that have yet to read the change.
     pins: u32,
+    /// Lets a scan skip most changes of other services without reading their records.
+    service_hash: u8,
+}
+
+fn service_hash(name: &ServiceName) -> u8 {
+    FixedState::default().hash_one(name).to_le_bytes()[0]
 }
 
 impl From<Change> for Entry {
@@ -35,6 +44,7 @@ impl From<Change> for Entry {
         let records = change.before.iter().chain(&change.after);
         let bytes = CHANGE_OVERHEAD_BYTES + records.map(|record| encoded_put_size(record)).sum::<usize>();
         Self {
+            service_hash: service_hash(&change.key().service),
             change,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             pins: 0,
@@ -235,6 +245,22 @@ impl HistoryRange {
         (self.base..)
             .zip(entries.map(|entry| &entry.change))
             .skip_while(|(_, change)| change.revision <= self.after)
+    }
+
+    /// Returns the changes of the services in a selector's scope.
+    pub(super) fn covered_by<'a>(&'a self, selector: &'a Selector) -> impl Iterator<Item = (Offset, &'a Change)> {
+        let mut may_cover = [true; 1 << u8::BITS];
+        if let Scope::Services(names) = &selector.scope {
+            may_cover.fill(false);
+            names
+                .iter()
+                .for_each(|name| may_cover[usize::from(service_hash(name))] = true);
+        }
+        let entries = (self.base..).zip(self.segments.iter().flat_map(|segment| segment.iter()));
+        entries
+            .filter(move |(_, entry)| may_cover[usize::from(entry.service_hash)])
+            .map(|(offset, entry)| (offset, &entry.change))
+            .filter(|(_, change)| change.revision > self.after && selector.covers(change.key()))
     }
 
     pub(super) fn newest_first(&self) -> impl Iterator<Item = &Change> {

@@ -322,7 +322,7 @@ impl Hub {
     /// limit, or if the cost of evaluating the selector exceeds `catch_up_cost`.
     fn scan(&self, selector: &Selector, range: &HistoryRange, mut backlog: Vec<ChangeRef>) -> Option<Vec<ChangeRef>> {
         let (cost, mut total_cost) = (selector.match_cost(), 0);
-        for (offset, change) in range.iter().filter(|(_, change)| selector.covers(change.key())) {
+        for (offset, change) in range.covered_by(selector) {
             total_cost += cost.for_tag_count(filter::tag_count(change));
             backlog.extend(ChangeRef::new(selector, offset, change, key_hash(change)));
             if backlog.len() > self.limits.queue_changes || total_cost > self.limits.catch_up_cost {
