@@ -2,10 +2,10 @@
 //!
 //! openraft informs each follower immediately when the commit index advances. If there are no entries to send, it sends
 //! an empty append, called a *commit notice* here. When a client writes sequentially, every other message is a notice,
-//! even though the next entries follow within a millisecond and carry the same commit index.
+//! even though the next entries follow at once, and carry the same commit index.
 //!
-//! A notice is therefore held back until the next entries arrive, but only if entries quickly followed each of the last
-//! few notices. In a quiet cluster, notices are sent immediately. This avoids extra latency for watchers on followers,
+//! A notice is therefore held back until the next entries arrive, but only if entries quickly followed each of the
+//! recent notices. In a quiet cluster, notices are sent immediately. This avoids extra latency for watchers on followers,
 //! and for clients that write to one node and then read from another.
 
 use std::time::Duration;
@@ -19,11 +19,13 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
-const EMPTY_APPEND_DELAY_MAX: Duration = Duration::from_millis(1);
+/// The maximum delay for an append that only carries the commit index. It must cover the way to a client and back, and
+/// from a follower to the leader. Timer granularity may add 1 ms.
+const EMPTY_APPEND_DELAY_MAX: Duration = Duration::from_millis(3);
 /// The threshold for delaying empty appends. A delay only pays off if new entries follow the empty append within
-/// `EMPTY_APPEND_DELAY_MAX`, so the leader starts delaying only after that has happened this many times in a row.
-const EMPTY_APPEND_STREAK_MIN: u32 = 8;
+/// `EMPTY_APPEND_DELAY_MAX`, so the leader starts delaying only after that has happened this many times in a row. A
+/// client that reads each of its writes from a follower waits for one delay in each streak.
+const EMPTY_APPEND_STREAK_MIN: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -99,7 +101,7 @@ mod tests {
         *,
     };
 
-    const SHORT_GAP: Duration = Duration::from_micros(400);
+    const SHORT_GAP: Duration = Duration::from_micros(1_500);
     const LONG_GAP: Duration = Duration::from_millis(20);
 
     /// Returns an append with the commit index `committed`, and with the entry after `last` if `with_entry` is set.
