@@ -39,19 +39,19 @@ pub(super) fn reserve_response(bytes: usize) -> io::Result<Reservation> {
 
 /// Like [`reserve_response`], but attaches the reservation to an HTTP body. The reservation is released when hyper
 /// drops the body.
-pub(super) fn reserve_body(body: String) -> io::Result<Bytes> {
+pub(super) fn reserve_body(body: Vec<u8>) -> io::Result<Bytes> {
     let _reservation = reserve_response(body.capacity())?;
     Ok(Bytes::from_owner(ReservedBody { body, _reservation }))
 }
 
 struct ReservedBody {
-    body: String,
+    body: Vec<u8>,
     _reservation: Reservation,
 }
 
 impl AsRef<[u8]> for ReservedBody {
     fn as_ref(&self) -> &[u8] {
-        self.body.as_bytes()
+        &self.body
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn only_large_amounts_fail_at_the_limits() {
-        let unread = reserve_body(String::with_capacity(RESPONSE_MAX_BYTES)).unwrap();
+        let unread = reserve_body(Vec::with_capacity(RESPONSE_MAX_BYTES)).unwrap();
         assert!(reserve_response(MEDIUM_RESPONSE_MAX_BYTES + 1).is_err());
         let medium = [MEDIUM_RESPONSE_MAX_BYTES; 8].map(|bytes| reserve_response(bytes).unwrap());
         assert!(reserve_response(SMALL_RESPONSE_MAX_BYTES).is_ok());

@@ -42,6 +42,7 @@ pub struct Snapshot {
     pub(super) cluster_id: String,
     pub(super) revision: Revision,
     pub(super) services: OrdMap<ServiceKey, ServiceInstances>,
+    pub(super) instance_count: usize,
     /// An index of the services for case-insensitive lookups, keyed by [`case_folded_key`].
     by_folded_name: OrdMap<(String, String), OrdSet<ServiceKey>>,
     /// An upper bound on the most recent revision at which any instance changed.
@@ -256,9 +257,11 @@ impl Snapshot {
             };
             if let Some(before) = &before {
                 self.paths.update(before, false);
+                self.instance_count -= 1;
             }
             if let Change::Put(after) = &change {
                 self.paths.update(after, true);
+                self.instance_count += 1;
             }
             if service.instances.is_empty() {
                 self.services.remove(&key.service_key());
@@ -291,6 +294,7 @@ impl Snapshot {
         self.record_progress(last);
         if step.snapshot {
             self.services.clear();
+            self.instance_count = 0;
             self.by_folded_name.clear();
             self.paths.clear();
             self.emptied_at = self.revision;
@@ -395,6 +399,7 @@ mod tests {
             let sides = change.as_ref().map(|change| [&change.before, &change.after]);
             let ids = sides.map(|sides| sides.map(|side| side.as_ref().map(|it| it.key().id.as_str())));
             assert_eq!(ids, expected, "{id} {exists}");
+            assert_eq!(next.instance_count, next.instances().count());
             snapshot = next;
         }
     }

@@ -7,16 +7,17 @@ use std::{
     time::Duration,
 };
 
-use serde_json::{Value as Json, json};
+use serde::Serialize;
 
 use super::{
     Params,
-    output::{self, JsonResponse},
+    output::{self, CheckEntry, JsonResponse},
 };
 use crate::{
     agent::{
         context::{Context, scan},
         error::{Error, Result},
+        local::CheckStatus,
         memory::RESPONSE_MAX_BYTES,
         snapshot::Snapshot,
     },
@@ -33,6 +34,9 @@ const INLINE_INSTANCES_MAX: usize = 200;
 /// The maximum number of instances in a short read. Reading a larger service, or a whole namespace, can take seconds.
 /// Such long reads use a separate queue, so that they don't delay short reads.
 const SHORT_READ_INSTANCES_MAX: usize = 5_000;
+
+/// The size of a typical entry of a health query, with its checks.
+const ENTRY_BYTES: usize = 1 << 10;
 
 static LONG_READS: SerialQueue = SerialQueue::new();
 
@@ -134,28 +138,28 @@ async fn wait_for_index(context: &Context, selector: &Selector, params: &Params)
     view.snapshot()
 }
 
-/// Returns an instance's health checks. They are listed individually if this agent runs them and their results are
-/// consistent with the instance's status. Otherwise, a single summary check is returned.
-fn checks(context: &Context, instance: &Instance) -> Vec<Json> {
+/// Calls `use_checks` with an instance's health checks. They are listed individually if this agent runs them and their
+/// results are consistent with the instance's status. Otherwise, there is a single summary check.
+fn with_checks<T>(context: &Context, instance: &Instance, use_checks: impl FnOnce(Vec<CheckEntry<'_>>) -> T) -> T {
     let (id, node) = output::id_and_node(instance);
-    let local = context.local.with_host(node, |host| {
-        let service = host
-            .services
-            .get(id)
-            .filter(|service| service.lease_if_owner(instance).is_some())?;
-        let checks = service
-            .checks
-            .values()
-            .map(|check| output::local_check(node, Some(service), check).1);
-        Some(checks.collect::<Vec<_>>())
-    });
-    let explains_status = |checks: &Vec<Json>| match checks.iter().any(|check| check["Status"] == "critical") {
-        true => instance.status() == Status::Down,
-        false => instance.is_serving() && !checks.is_empty(),
-    };
-    local
-        .filter(explains_status)
-        .unwrap_or_else(|| vec![output::service_check(instance)])
+    let explains_status =
+        |checks: &Vec<CheckEntry<'_>>| match checks.iter().any(|it| it.status == CheckStatus::Critical) {
+            true => instance.status() == Status::Down,
+            false => instance.is_serving() && !checks.is_empty(),
+        };
+    context.local.read_host(node, |host| {
+        let service = host.and_then(|host| host.services.get(id));
+        let local = service
+            .filter(|service| service.lease_if_owner(instance).is_some())
+            .map(|service| {
+                let checks = service.checks.values();
+                checks
+                    .map(|check| output::local_check(node, Some(service), check))
+                    .collect()
+            });
+        let local = local.filter(explains_status);
+        use_checks(local.unwrap_or_else(|| vec![output::service_check(instance)]))
+    })
 }
 
 /// Returns a map from node name to address.
@@ -174,57 +178,91 @@ fn node_addresses<'a>(instances: impl Iterator<Item = &'a Instance>) -> BTreeMap
     addresses
 }
 
-fn render(context: &Context, read: &Read, instances: &[&Instance]) -> Result<String> {
-    let own_node = (context.config.name.as_str(), context.config.address.as_str());
-    let instances = instances.iter().copied();
+fn render(context: &Context, read: &Read, instances: &[&Instance]) -> Result<Vec<u8>> {
+    let mut array = JsonArray::with_capacity(ENTRY_BYTES * instances.len().min(INLINE_INSTANCES_MAX));
+    let mut instances = instances.iter().copied();
     let nodes = || {
         let mut addresses = node_addresses(instances.clone());
-        addresses.extend([own_node]);
+        addresses.insert(&context.config.name, &context.config.address);
         addresses
     };
-    let service_checks = || instances.clone().flat_map(|instance| checks(context, instance));
-    let all_checks = || nodes().into_keys().map(output::node_check).chain(service_checks());
     match read {
-        Read::HealthService(_) => array(instances.map(|it| output::health_entry(it, checks(context, it)))),
-        Read::HealthChecks(_) => array(service_checks()),
-        Read::HealthNode(node) => array(all_checks().filter(|check| check["Node"] == *node)),
-        Read::HealthState(state) => array(all_checks().filter(|check| state == "any" || check["Status"] == *state)),
-        Read::Service(_) => array(instances.map(output::catalog_entry)),
-        Read::Nodes => array(nodes().into_iter().map(|(name, address)| output::node(name, address))),
+        Read::HealthService(_) => instances.try_for_each(|instance| {
+            with_checks(context, instance, |checks| {
+                array.push(&output::health_entry(instance, checks))
+            })
+        })?,
+        Read::HealthChecks(_) | Read::HealthNode(_) | Read::HealthState(_) => {
+            let mut push = |checks: Vec<CheckEntry<'_>>| {
+                let mut selected = checks.iter().filter(|check| is_selected(read, check));
+                selected.try_for_each(|check| array.push(check))
+            };
+            if !matches!(read, Read::HealthChecks(_)) {
+                push(nodes().into_keys().map(output::node_check).collect())?;
+            }
+            instances.try_for_each(|instance| with_checks(context, instance, &mut push))?;
+        }
+        Read::Service(_) => instances.try_for_each(|instance| array.push(&output::catalog_entry(instance)))?,
+        Read::Nodes => {
+            for (name, address) in nodes() {
+                array.push(&output::node(name, address))?;
+            }
+        }
         Read::Services => {
             let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
             for spec in instances.map(|instance| &instance.spec) {
                 let tags = services.entry(spec.key.service.as_str()).or_default();
                 tags.extend(spec.tags.iter().map(Text::as_str));
             }
-            join(
-                ['{', '}'],
-                services
-                    .iter()
-                    .map(|(name, tags)| format!("{}:{}", json!(name), json!(tags))),
-            )
+            let mut json = Vec::new();
+            return append_json(&mut json, &services).map(|()| json);
         }
+    }
+    Ok(array.finish())
+}
+
+fn is_selected(read: &Read, check: &CheckEntry<'_>) -> bool {
+    match read {
+        Read::HealthNode(node) => check.node == node,
+        Read::HealthState(state) => matches!(
+            (state.as_str(), check.status),
+            ("any", _)
+                | ("passing", CheckStatus::Passing)
+                | ("warning", CheckStatus::Warning)
+                | ("critical", CheckStatus::Critical)
+        ),
+        _ => true,
     }
 }
 
-/// Encodes a JSON array one element at a time, because a tree of JSON values uses much more memory than the serialized
-/// text.
-fn array(elements: impl Iterator<Item = Json>) -> Result<String> {
-    join(['[', ']'], elements.map(|element| element.to_string()))
+/// A JSON array that is encoded one element at a time, so that it can fail as soon as it is too large.
+struct JsonArray(Vec<u8>);
+
+impl JsonArray {
+    fn with_capacity(bytes: usize) -> Self {
+        let mut json = Vec::with_capacity(bytes);
+        json.push(b'[');
+        Self(json)
+    }
+
+    fn push(&mut self, element: &impl Serialize) -> Result<()> {
+        self.0.extend((self.0.len() > 1).then_some(b','));
+        append_json(&mut self.0, element)
+    }
+
+    fn finish(mut self) -> Vec<u8> {
+        self.0.push(b']');
+        self.0
+    }
 }
 
-fn join([open, close]: [char; 2], elements: impl Iterator<Item = String>) -> Result<String> {
-    let mut text = String::from(open);
-    for element in elements {
-        if text.len() + element.len() >= RESPONSE_MAX_BYTES {
-            let limit = RESPONSE_MAX_BYTES >> 20;
-            return Err(Error::Invalid(format!(
-                "the response would exceed {limit} MiB: select a service or a tag"
-            )));
-        }
-        text.extend((text.len() > 1).then_some(','));
-        text.push_str(&element);
+fn append_json(json: &mut Vec<u8>, value: &impl Serialize) -> Result<()> {
+    serde_json::to_writer(&mut *json, value).expect("all keys are strings");
+    if json.len() >= RESPONSE_MAX_BYTES {
+        let limit = RESPONSE_MAX_BYTES >> 20;
+        return Err(Error::Invalid(format!(
+            "the response would exceed {limit} MiB: select a service or a tag"
+        )));
     }
-    text.push(close);
-    Ok(text)
+    Ok(())
 }

@@ -101,7 +101,7 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
 }
 
 impl Caller {
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<String> {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Vec<u8>> {
         let (head, body) = request.into_parts();
         match requested_host(&head) {
             Ok(Some(host)) if !self.context.config.allowed_hosts.contains(&host) => {
@@ -246,7 +246,8 @@ impl Caller {
                     let drains = owners.filter_map(|(service, reason)| {
                         Some(output::maintenance_check(name, service, reason.as_ref()?))
                     });
-                    checks.chain(drains).collect::<Json>().into()
+                    let checks = checks.chain(drains).map(|check| (check.check_id.clone(), json!(check)));
+                    checks.collect::<Json>().into()
                 }));
             }
             _ => return Err(unsupported("GET", path)),
@@ -303,8 +304,8 @@ fn unsupported(method: &str, path: &str) -> Error {
     Error::Invalid(format!("{method} {} is not supported: {supported}", truncate(path)))
 }
 
-fn text_response(status: StatusCode, text: String) -> Response<String> {
-    let mut response = Response::new(text);
+fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {
+    let mut response = Response::new(text.into_bytes());
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(
@@ -315,7 +316,7 @@ fn text_response(status: StatusCode, text: String) -> Response<String> {
     response
 }
 
-fn json_response(JsonResponse { body, index }: JsonResponse) -> Response<String> {
+fn json_response(JsonResponse { body, index }: JsonResponse) -> Response<Vec<u8>> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -1,15 +1,126 @@
 //! Renders records and local services in the JSON format that Consul's API uses.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, time::Duration};
 
+use serde::{Serialize, Serializer};
 use serde_json::{Value as Json, json};
 
 use super::{input::WEIGHT_FACTOR, params::DATACENTER};
 use crate::{
     agent::local::{Check, CheckKind, CheckStatus, LocalService, ServiceDefinition},
     health_check::{Probe, REASON_KEY},
-    model::{Instance, Status, Text},
+    model::{Instance, Revision, Status, Text},
 };
+
+/// The index of an object that never changes.
+const FIRST_INDEX: Indexes = Indexes {
+    create_index: Revision(1),
+    modify_index: Revision(1),
+};
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Node<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    node: &'a str,
+    address: &'a str,
+    datacenter: &'a str,
+    tagged_addresses: EmptyObject,
+    meta: EmptyObject,
+    #[serde(flatten)]
+    indexes: Indexes,
+}
+
+/// An entry in a `/v1/health/service` response.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HealthEntry<'a> {
+    node: Node<'a>,
+    service: Service<'a>,
+    checks: Vec<CheckEntry<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Service<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    service: &'a str,
+    tags: Vec<&'a str>,
+    address: &'a str,
+    #[serde(serialize_with = "metadata")]
+    meta: &'a Instance,
+    port: u16,
+    weights: Weights,
+    enable_tag_override: bool,
+    #[serde(flatten)]
+    indexes: Indexes,
+}
+
+/// An entry in a `/v1/catalog/service` response.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct CatalogEntry<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    node: &'a str,
+    address: &'a str,
+    datacenter: &'a str,
+    tagged_addresses: EmptyObject,
+    node_meta: EmptyObject,
+    service_kind: &'a str,
+    #[serde(rename = "ServiceID")]
+    service_id: &'a str,
+    service_name: &'a str,
+    service_tags: Vec<&'a str>,
+    service_address: &'a str,
+    #[serde(serialize_with = "metadata")]
+    service_meta: &'a Instance,
+    service_port: u16,
+    service_weights: Weights,
+    service_enable_tag_override: bool,
+    #[serde(flatten)]
+    indexes: Indexes,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct CheckEntry<'a> {
+    pub(super) node: &'a str,
+    #[serde(rename = "CheckID")]
+    pub(super) check_id: Cow<'a, str>,
+    name: Cow<'a, str>,
+    pub(super) status: CheckStatus,
+    notes: &'a str,
+    output: Cow<'a, str>,
+    #[serde(rename = "ServiceID")]
+    service_id: &'a str,
+    service_name: &'a str,
+    service_tags: Vec<&'a str>,
+    /// Only set for the checks that this agent runs.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    r#type: &'a str,
+    #[serde(flatten)]
+    indexes: Option<Indexes>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Indexes {
+    create_index: Revision,
+    modify_index: Revision,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Weights {
+    passing: u32,
+    warning: u32,
+}
+
+#[derive(Serialize)]
+struct EmptyObject {}
 
 /// Returns the Consul service id and node name of a record. Instances registered through Consul's API have ids of the
 /// form `ID:HOST`. For any other id, such as `10.0.0.7:8080`, the node is named after the address that clients see.
@@ -20,70 +131,102 @@ pub(super) fn id_and_node(instance: &Instance) -> (&str, &str) {
     parts.unwrap_or((id, instance.spec.host()))
 }
 
-pub(super) fn node(name: &str, address: &str) -> Json {
-    json!({
-        "ID": "", "Node": name, "Address": address, "Datacenter": DATACENTER, "TaggedAddresses": {}, "Meta": {},
-        "CreateIndex": 1, "ModifyIndex": 1,
-    })
+pub(super) fn node<'a>(name: &'a str, address: &'a str) -> Node<'a> {
+    Node {
+        id: "",
+        node: name,
+        address,
+        datacenter: DATACENTER,
+        tagged_addresses: EmptyObject {},
+        meta: EmptyObject {},
+        indexes: FIRST_INDEX,
+    }
 }
 
-fn weights(weight: u32) -> Json {
-    json!({ "Passing": (weight / WEIGHT_FACTOR).max(1), "Warning": 1 })
+fn weights(weight: u32) -> Weights {
+    Weights {
+        passing: (weight / WEIGHT_FACTOR).max(1),
+        warning: 1,
+    }
 }
 
 fn tags(instance: &Instance) -> Vec<&str> {
     instance.spec.tags.iter().map(Text::as_str).collect()
 }
 
-fn metadata(instance: &Instance) -> BTreeMap<&str, &str> {
+fn metadata<S: Serializer>(instance: &Instance, serializer: S) -> Result<S::Ok, S::Error> {
     let entries = instance.spec.metadata.iter().filter(|(key, _)| key != REASON_KEY);
-    entries.map(|(key, value)| (key.as_str(), value.as_str())).collect()
+    serializer.collect_map(entries.map(|(key, value)| (key.as_str(), value.as_str())))
+}
+
+fn indexes(instance: &Instance) -> Indexes {
+    Indexes {
+        create_index: instance.create_revision,
+        modify_index: instance.mod_revision,
+    }
 }
 
 fn port(instance: &Instance) -> u16 {
     instance.spec.ports.first().map_or(0, |port| port.number)
 }
 
-/// Formats an instance as an entry in a `/v1/health/service` response.
-pub(super) fn health_entry(instance: &Instance, mut checks: Vec<Json>) -> Json {
+pub(super) fn health_entry<'a>(instance: &'a Instance, mut checks: Vec<CheckEntry<'a>>) -> HealthEntry<'a> {
     let ((id, name), host) = (id_and_node(instance), instance.spec.host());
     checks.insert(0, node_check(name));
-    json!({
-        "Node": node(name, host),
-        "Service": {
-            "ID": id, "Service": instance.key().service.as_str(), "Tags": tags(instance), "Address": host,
-            "Meta": metadata(instance), "Port": port(instance), "Weights": weights(instance.spec.weight),
-            "EnableTagOverride": false, "CreateIndex": instance.create_revision, "ModifyIndex": instance.mod_revision,
+    HealthEntry {
+        node: node(name, host),
+        service: Service {
+            id,
+            service: instance.key().service.as_str(),
+            tags: tags(instance),
+            address: host,
+            meta: instance,
+            port: port(instance),
+            weights: weights(instance.spec.weight),
+            enable_tag_override: false,
+            indexes: indexes(instance),
         },
-        "Checks": checks,
-    })
+        checks,
+    }
 }
 
-/// Formats an instance as an entry in a `/v1/catalog/service` response.
-pub(super) fn catalog_entry(instance: &Instance) -> Json {
+pub(super) fn catalog_entry(instance: &Instance) -> CatalogEntry<'_> {
     let ((id, name), host) = (id_and_node(instance), instance.spec.host());
-    json!({
-        "ID": "", "Node": name, "Address": host, "Datacenter": DATACENTER, "TaggedAddresses": {}, "NodeMeta": {},
-        "ServiceKind": "", "ServiceID": id, "ServiceName": instance.key().service.as_str(),
-        "ServiceTags": tags(instance), "ServiceAddress": host, "ServiceMeta": metadata(instance),
-        "ServicePort": port(instance), "ServiceWeights": weights(instance.spec.weight),
-        "ServiceEnableTagOverride": false,
-        "CreateIndex": instance.create_revision, "ModifyIndex": instance.mod_revision,
-    })
+    CatalogEntry {
+        id: "",
+        node: name,
+        address: host,
+        datacenter: DATACENTER,
+        tagged_addresses: EmptyObject {},
+        node_meta: EmptyObject {},
+        service_kind: "",
+        service_id: id,
+        service_name: instance.key().service.as_str(),
+        service_tags: tags(instance),
+        service_address: host,
+        service_meta: instance,
+        service_port: port(instance),
+        service_weights: weights(instance.spec.weight),
+        service_enable_tag_override: false,
+        indexes: indexes(instance),
+    }
 }
 
 /// Returns the `serfHealth` check that Consul reports for each live node. It always passes, because the services of a
 /// dead host expire.
-pub(super) fn node_check(node: &str) -> Json {
-    json!({
-        "Node": node, "CheckID": "serfHealth", "Name": "Serf Health Status", "Status": CheckStatus::Passing,
-        "Notes": "", "Output": "", "ServiceID": "", "ServiceName": "", "ServiceTags": [],
-        "CreateIndex": 1, "ModifyIndex": 1,
-    })
+pub(super) fn node_check(node: &str) -> CheckEntry<'_> {
+    CheckEntry {
+        node,
+        check_id: "serfHealth".into(),
+        name: "Serf Health Status".into(),
+        status: CheckStatus::Passing,
+        indexes: Some(FIRST_INDEX),
+        ..CheckEntry::default()
+    }
 }
 
 /// Returns a single Consul check that summarizes an instance's health.
-pub(super) fn service_check(instance: &Instance) -> Json {
+pub(super) fn service_check(instance: &Instance) -> CheckEntry<'_> {
     let ((id, node), spec) = (id_and_node(instance), &instance.spec);
     let (check_id, name) = match instance.status() {
         Status::Draining => (format!("_service_maintenance:{id}"), "Service Maintenance Mode".into()),
@@ -97,11 +240,18 @@ pub(super) fn service_check(instance: &Instance) -> Json {
             spec.metadata.get(REASON_KEY).map_or(status.name(), Text::as_str),
         ),
     };
-    json!({
-        "Node": node, "CheckID": check_id, "Name": name, "Status": status, "Notes": "", "Output": reason,
-        "ServiceID": id, "ServiceName": spec.key.service.as_str(), "ServiceTags": tags(instance),
-        "CreateIndex": instance.create_revision, "ModifyIndex": instance.mod_revision,
-    })
+    CheckEntry {
+        node,
+        check_id: check_id.into(),
+        name: name.into(),
+        status,
+        output: reason.into(),
+        service_id: id,
+        service_name: spec.key.service.as_str(),
+        service_tags: tags(instance),
+        indexes: Some(indexes(instance)),
+        ..CheckEntry::default()
+    }
 }
 
 /// Formats a local service as an entry in a `/v1/agent/services` response.
@@ -113,8 +263,8 @@ pub(super) fn local_service(service: &ServiceDefinition) -> Json {
     })
 }
 
-/// Returns a check's id and its JSON entry in the `/v1/agent/checks` response.
-pub(super) fn local_check(node: &str, service: Option<&LocalService>, check: &Check) -> (String, Json) {
+/// Describes a check that this agent runs.
+pub(super) fn local_check<'a>(node: &'a str, service: Option<&'a LocalService>, check: &'a Check) -> CheckEntry<'a> {
     let (status, output) = check.status();
     let kind = match &check.spec.kind {
         CheckKind::Ttl(_) => "ttl",
@@ -125,41 +275,53 @@ pub(super) fn local_check(node: &str, service: Option<&LocalService>, check: &Ch
             Probe::Exec { .. } => "script",
         },
     };
-    let fields = json!({
-        "CheckID": check.spec.id, "Name": check.spec.name, "Status": status, "Notes": check.spec.notes,
-        "Output": output, "Type": kind,
-    });
-    (check.spec.id.clone(), with_owner(fields, node, service))
+    CheckEntry {
+        check_id: check.spec.id.as_str().into(),
+        name: check.spec.name.as_str().into(),
+        status,
+        notes: &check.spec.notes,
+        output: output.into(),
+        r#type: kind,
+        ..owned_check(node, service)
+    }
 }
 
-/// Returns the check id and the `/v1/agent/checks` entry for a service or host that is in maintenance mode.
-pub(super) fn maintenance_check(node: &str, service: Option<&LocalService>, reason: &str) -> (String, Json) {
-    let (id, name) = match service {
-        Some(service) => (
-            format!("_service_maintenance:{}", service.definition.id),
-            "Service Maintenance Mode",
-        ),
+/// Describes the maintenance mode of a service or a host as a check.
+pub(super) fn maintenance_check<'a>(
+    node: &'a str,
+    service: Option<&'a LocalService>,
+    reason: &'a str,
+) -> CheckEntry<'a> {
+    let (id, name) = match service.map(|service| &service.definition.id) {
+        Some(id) => (format!("_service_maintenance:{id}"), "Service Maintenance Mode"),
         None => ("_node_maintenance".into(), "Node Maintenance Mode"),
     };
-    let fields = json!({
-        "CheckID": id, "Name": name, "Status": CheckStatus::Critical, "Notes": reason, "Output": "",
-        "Type": "maintenance",
-    });
-    (id, with_owner(fields, node, service))
+    CheckEntry {
+        check_id: id.into(),
+        name: name.into(),
+        status: CheckStatus::Critical,
+        notes: reason,
+        r#type: "maintenance",
+        ..owned_check(node, service)
+    }
 }
 
-fn with_owner(mut check: Json, node: &str, service: Option<&LocalService>) -> Json {
+/// Returns a check that only names its node and its service.
+fn owned_check<'a>(node: &'a str, service: Option<&'a LocalService>) -> CheckEntry<'a> {
     let service = service.map(|service| &service.definition);
-    check["Node"] = node.into();
-    check["ServiceID"] = service.map_or("", |service| &service.id).into();
-    check["ServiceName"] = service.map_or("", |service| &service.name).into();
-    check["ServiceTags"] = service.map_or(&[][..], |service| &service.tags).into();
-    check
+    let tags = service.into_iter().flat_map(|service| &service.tags);
+    CheckEntry {
+        node,
+        service_id: service.map_or("", |service| &service.id),
+        service_name: service.map_or("", |service| &service.name),
+        service_tags: tags.map(String::as_str).collect(),
+        ..CheckEntry::default()
+    }
 }
 
 #[derive(Default)]
 pub(super) struct JsonResponse {
-    pub(super) body: String,
+    pub(super) body: Vec<u8>,
     /// The `X-Consul-Index` value and the age of the view, if the response was served from the agent's view.
     pub(super) index: Option<(u64, Duration)>,
 }
@@ -167,7 +329,7 @@ pub(super) struct JsonResponse {
 impl From<Json> for JsonResponse {
     fn from(json: Json) -> Self {
         Self {
-            body: json.to_string(),
+            body: json.to_string().into(),
             index: None,
         }
     }

@@ -4,7 +4,6 @@ mod name;
 mod rotation;
 
 use std::{
-    collections::BTreeSet,
     convert::Infallible,
     io,
     net::{IpAddr, SocketAddr},
@@ -21,6 +20,7 @@ use domain::{
     },
     rdata::{A, Aaaa, Cname, Soa, Srv},
 };
+use foldhash::{HashSet, HashSetExt as _};
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
 use self::{
@@ -81,6 +81,8 @@ struct Endpoint<'a> {
     address: Option<IpAddr>,
     port: Option<u16>,
     weight: u32,
+    /// True if an earlier endpoint has the same host.
+    is_repeated: bool,
 }
 
 pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infallible {
@@ -109,8 +111,6 @@ pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infal
         if let Err(error) = exchange.await {
             tracing::debug!(target: "roster::agent::dns", %error, "cannot receive a DNS query");
         }
-        // Yield, so that UDP queries don't starve the TCP connections.
-        tokio::task::yield_now().await;
     }
 }
 
@@ -150,13 +150,17 @@ fn decode_frame(buffer: &mut BytesMut) -> io::Result<Option<BytesMut>> {
 
 /// Returns true if answering a request may scan more than [`INLINE_INSTANCES_MAX`] instances.
 fn is_for_large_service(context: &Context, request: &[u8]) -> bool {
+    let snapshot = context.backend.view.snapshot().ok();
+    let Some(snapshot) = snapshot.filter(|snapshot| snapshot.instance_count > INLINE_INSTANCES_MAX) else {
+        return false;
+    };
     let target = Message::from_octets(request).ok().and_then(|request| {
         parse_name(
             &request.sole_question().ok()?.qname().to_vec(),
             &context.config.namespace,
         )
     });
-    let (Some((_, Target::Service(lookups))), Ok(snapshot)) = (target, context.backend.view.snapshot()) else {
+    let Some((_, Target::Service(lookups))) = target else {
         return false;
     };
     let keys = lookups
@@ -287,12 +291,12 @@ impl Responder<'_> {
             answer.header_mut().set_rcode(Rcode::NXDOMAIN);
             return Ok((zone, Vec::new()));
         };
-        let (ttl, mut seen, mut targets) = (self.ttl(), BTreeSet::new(), Vec::new());
+        let (ttl, mut targets) = (self.ttl(), Vec::new());
         let max_weight = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or(1);
         // A CNAME can't coexist with address records, so answer with a CNAME only if no endpoint has an IP address.
         let is_alias = endpoints.iter().all(|endpoint| endpoint.address.is_none());
         let result = endpoints.iter().enumerate().try_for_each(|(index, endpoint)| {
-            let is_new = seen.insert(endpoint.host);
+            let is_new = !endpoint.is_repeated;
             match (kind, endpoint.address, endpoint.port) {
                 (Rtype::A | Rtype::ANY, Some(IpAddr::V4(address)), _) if is_new => {
                     answer.push((name, ttl, A::new(address)))
@@ -347,6 +351,7 @@ impl Responder<'_> {
                     address: Some(*address),
                     port: None,
                     weight: 1,
+                    is_repeated: false,
                 }]);
             }
             Target::Service(lookups) => lookups,
@@ -374,12 +379,14 @@ impl Responder<'_> {
                     address: host.parse().ok(),
                     port: port.map(|port| port.number),
                     weight: instance.spec.weight,
+                    is_repeated: false,
                 })
             });
-        let mut endpoints: Vec<_> = endpoints.take(limit).collect();
-        let offset = offset.checked_rem(endpoints.len())?;
-        endpoints.rotate_left(offset);
-        Some(order_for_pairing(endpoints))
+        let mut selected = Vec::with_capacity(limit);
+        selected.extend(endpoints.take(limit));
+        let offset = offset.checked_rem(selected.len())?;
+        selected.rotate_left(offset);
+        Some(order_for_pairing(selected))
     }
 
     /// Finds the first service that matches a name, ignoring case. If service names differ only in case, prefers the
@@ -442,10 +449,12 @@ fn order_for_pairing(mut endpoints: Vec<Endpoint<'_>>) -> Vec<Endpoint<'_>> {
             !matches!(endpoint.address, Some(IpAddr::V4(_))),
         )
     });
-    let mut seen = BTreeSet::new();
-    let (mut first, others): (Vec<_>, Vec<_>) = endpoints.into_iter().partition(|endpoint| seen.insert(endpoint.host));
-    first.extend(others);
-    first
+    let mut seen = HashSet::with_capacity(endpoints.len());
+    for endpoint in &mut endpoints {
+        endpoint.is_repeated = !seen.insert(endpoint.host);
+    }
+    endpoints.sort_by_key(|endpoint| endpoint.is_repeated);
+    endpoints
 }
 
 fn apex(zone: Zone) -> OwnedName {

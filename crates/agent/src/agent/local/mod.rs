@@ -151,6 +151,11 @@ impl LocalState {
         result
     }
 
+    /// Reads the registrations of a host, which are `None` if it has none.
+    pub(super) fn read_host<T>(&self, name: &str, read: impl FnOnce(Option<&Host>) -> T) -> T {
+        read(self.hosts.lock().get(name))
+    }
+
     /// Registers a service, replacing any service with the same id. If the write fails, restores the previous service.
     pub(super) async fn register(
         &self,
