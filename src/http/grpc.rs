@@ -19,7 +19,7 @@ use tower::ServiceExt as _;
 use super::{
     error::{Error, Result},
     json::to_json_line,
-    json_body,
+    json_body, transcode,
 };
 use crate::{
     blocking::SerialQueue,
@@ -147,7 +147,13 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
 
 /// Converts an encoded response to a line of JSON.
 pub(super) async fn to_json(descriptor: MessageDescriptor, encoded: Bytes) -> Result<Bytes> {
-    let json = convert(encoded.len(), || to_json_line(&Json::from(decode(descriptor, encoded))));
+    let json = convert(encoded.len(), move || match transcode::to_json(&descriptor, &encoded) {
+        Some(mut json) => {
+            json.push(b'\n');
+            json
+        }
+        None => to_json_line(&Json::from(decode(descriptor, encoded))),
+    });
     Ok(json.await?.into())
 }
 

@@ -13,7 +13,7 @@
 //! | `body`, `json_body` | request bodies, their limits and their compression; their JSON syntax |
 //! | `body_lease` | the lease fields of an instance in a request body |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
-//! | `json`, `media_types` | JSON responses, and the media types of a request |
+//! | `json`, `transcode`, `media_types` | JSON responses, their conversion from Protobuf, and a request's media types |
 //! | `error` | errors and their HTTP statuses |
 //! | `browser` | protection against requests from foreign web pages |
 //! | `openapi`, `ui` | the OpenAPI document and the files of the web UI |
@@ -38,6 +38,7 @@ mod reads;
 mod routes;
 #[cfg(test)]
 mod tests;
+mod transcode;
 mod ui;
 mod writes;
 
