@@ -93,7 +93,8 @@ pub(in crate::service) async fn serve_page<'a, C, R: Message + Default, F: Futur
                 request: call.get_ref().encode_to_vec(),
             };
             let timeout = deadline.saturating_duration_since(Instant::now());
-            return match node.peers().forward_page(token.node_id, forward, timeout).await {
+            // The box keeps the future of each first page small.
+            return match Box::pin(node.peers().forward_page(token.node_id, forward, timeout)).await {
                 Ok(reply) => R::decode(Bytes::from(reply.response))
                     .map(Response::new)
                     .map_err(|_| page_expired()),
@@ -236,14 +237,11 @@ pub(in crate::service) async fn collect_instance_page(
         if !page.has_more || page.elements.len() == count {
             return Ok(page);
         }
-        let _turn = limits.admit_large_page().await;
+        let _turn = Box::pin(limits.admit_large_page()).await;
         return Ok(scan(state, selector, count, max_bytes));
     }
     let (state, selector) = (state.clone(), selector.clone());
-    let page = limits
-        .queues
-        .scan(move || scan(&state, &selector, count, max_bytes))
-        .await;
+    let page = Box::pin(limits.queues.scan(move || scan(&state, &selector, count, max_bytes))).await;
     page.map_err(|_| NodeError::ShuttingDown)
 }
 

@@ -177,7 +177,10 @@ impl RunningWatch {
     /// batching window.
     async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
         let (changes, revision) = match delivery {
-            Delivery::Snapshot { state, reset } => return self.send_snapshot(tx, &state, reset).await,
+            // The box keeps the task of each watch small.
+            Delivery::Snapshot { state, reset } => {
+                return Box::pin(async move { self.send_snapshot(tx, &state, reset).await }).await;
+            }
             Delivery::Changes { changes, revision } => (changes, revision),
         };
         let busy = is_busy(changes.len(), self.sent_at.elapsed());

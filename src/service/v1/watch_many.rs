@@ -136,7 +136,8 @@ impl WatchManyStream {
         self.tasks.spawn(async move {
             let run = for_client(tx.connection.client_key(), async {
                 let deadline = Instant::now() + CALL_TIMEOUT;
-                match RunningWatch::open(tx.connection.limits, node, holder, watch_id, request, deadline).await {
+                let open = RunningWatch::open(tx.connection.limits, node, holder, watch_id, request, deadline);
+                match Box::pin(open).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,
                 }
