@@ -284,7 +284,7 @@ impl Api {
         }
         if call.method.access == Access::Public {
             // Health checks and reflection need no token, and are never rejected.
-            let _pending = call.admit(Some(Lane::Public), &head).await;
+            call.admit(Some(Lane::Public), &head).await?;
             let stream = call.reserve_public_stream()?;
             let request = Request::from_parts(head, call.limit_body(body, Some(Lane::Public)));
             let Ok(response) = route(&self.shared.router, request).await;
@@ -293,7 +293,7 @@ impl Api {
         let services = services.ok_or_else(not_ready)?;
 
         let (caller, lane) = call.identify(&services.node, &head);
-        let _pending = call.admit(lane, &head).await?;
+        call.admit(lane, &head).await?;
         let caller = call.authenticate(caller, &head).await?;
         let stream = call.reserve_stream(&caller)?;
         let request = Request::from_parts(head, call.limit_body(body, lane));

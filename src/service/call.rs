@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Status, metadata::MetadataMap};
 
-use super::status::read_error;
+use super::{limits::Limits, status::read_error};
 use crate::{
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node},
@@ -116,6 +116,9 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
 /// Reads the registry's state with the consistency that `options` requires, and returns it with a response header.
 pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
     let (state, freshness) = node.read(options, deadline).await.map_err(read_error)?;
+    if matches!(freshness, Freshness::Linearizable) {
+        Limits::of_process().resume_read().await;
+    }
     Ok((header(node, state.revision(), freshness), state))
 }
 

@@ -170,8 +170,7 @@ pub(super) enum CallKind {
     /// A write that usually adds an instance, lease or key. An overloaded node delays or rejects these writes as it
     /// does reads, but queues them in a separate lane.
     Registration,
-    /// Any other call, which may modify state. It may have to wait for admission, but if the wait times out, the call
-    /// is admitted rather than rejected.
+    /// Any other call, which may modify state. It may have to wait for admission, but is never rejected.
     Change,
 }
 
@@ -185,35 +184,52 @@ impl CallKind {
     }
 }
 
-/// An admission queue for one kind of call. The lanes share the rate limit equally, so that a flood of calls in one
-/// lane doesn't block the other lanes.
+/// An admission queue for one kind of call. The lanes take turns, so that a flood of calls in one lane doesn't block
+/// the other lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Reads,
+    /// Linearizable reads that have got their read index.
+    ResumedReads,
     Registrations,
     /// Calls that will probably be rejected because their token is missing or unknown.
     Unauthenticated,
     /// Health checks and reflection, which need no token.
     Public,
+    /// Status calls, which must not wait for writes that have no quorum.
+    Status,
     Others,
 }
 
 impl Lane {
     pub(super) const COUNT: usize = Self::Others as usize + 1;
+    pub(super) const ALL: [Self; Self::COUNT] = [
+        Self::Reads,
+        Self::ResumedReads,
+        Self::Registrations,
+        Self::Unauthenticated,
+        Self::Public,
+        Self::Status,
+        Self::Others,
+    ];
 
     pub(super) fn of(kind: CallKind) -> Option<Self> {
         match kind {
             CallKind::Read => Some(Self::Reads),
             CallKind::Registration => Some(Self::Registrations),
-            CallKind::Status | CallKind::Change => Some(Self::Others),
+            CallKind::Status => Some(Self::Status),
+            CallKind::Change => Some(Self::Others),
             CallKind::Renewal => None,
         }
     }
 
-    /// Returns true if this lane rejects calls that have waited too long. The other lanes admit such calls, even if
-    /// that exceeds the rate limit.
+    pub(super) fn has_writes(self) -> bool {
+        matches!(self, Self::Registrations | Self::Others)
+    }
+
+    /// Returns true if this lane rejects calls that have waited too long. In the other lanes, they keep waiting.
     pub(super) fn may_reject(self) -> bool {
-        !matches!(self, Self::Public | Self::Others)
+        matches!(self, Self::Reads | Self::Registrations | Self::Unauthenticated)
     }
 }
 

@@ -6,6 +6,7 @@ use axum::BoxError;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, request::Parts};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, body::Body, server::NamedService as _};
 
@@ -15,7 +16,7 @@ use super::{
     caller::Caller,
     etcd::{self, EtcdApi},
     limits::{
-        admission::{self, PendingGuard},
+        admission::{self, Running},
         connection::Connection,
         request_body::{Admission, READ_TIMEOUT, RequestBody},
         stream_limits::Reservation,
@@ -43,6 +44,7 @@ pub(super) struct IncomingCall<'a> {
     pub(super) method: &'static Method,
     connection: &'a Arc<Connection>,
     arrived_at: Instant,
+    running: Arc<Mutex<Running>>,
 }
 
 impl<'a> IncomingCall<'a> {
@@ -51,6 +53,7 @@ impl<'a> IncomingCall<'a> {
             method: Method::of(head.uri.path()),
             connection,
             arrived_at: Instant::now(),
+            running: Arc::default(),
         }
     }
 
@@ -66,13 +69,11 @@ impl<'a> IncomingCall<'a> {
         (caller, Lane::of(self.method.kind))
     }
 
-    pub(super) async fn admit(
-        &self,
-        lane: Option<Lane>,
-        head: &Parts,
-    ) -> Result<Option<PendingGuard<'static>>, Status> {
+    pub(super) async fn admit(&self, lane: Option<Lane>, head: &Parts) -> Result<(), Status> {
+        let Some(lane) = lane else { return Ok(()) };
         let admitted = admission::admit(lane, self.connection, || self.deadline(head)).await;
-        admitted.map_err(|error| self.overload_converter()(*error))
+        *self.running.lock() = admitted.map_err(|error| self.overload_converter()(*error))?;
+        Ok(())
     }
 
     /// Checks the caller's token, after catching up with the leader if that is necessary.
@@ -107,6 +108,7 @@ impl<'a> IncomingCall<'a> {
             lane,
             connection: Arc::clone(self.connection),
             to_status: self.overload_converter(),
+            running: Arc::downgrade(&self.running),
         });
         RequestBody::new(body, self.method, admission)
     }

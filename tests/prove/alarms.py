@@ -270,8 +270,8 @@ def kept_instances(harness):
 @alarm_check("for-overload", "OVERLOADED")
 def overload(harness):
     with closing(harness.new_cluster("flooded", size=1).start()) as cluster:
-        flood, flags = harness.new_process("flood"), ["--clients", 200, "--connections", 200, "--seconds", 120]
-        flood.spawn([harness.binary, "bench", "list", "--instances", 5_000, *flags, "--endpoints", cluster.endpoints])
+        flood, flags = harness.new_process("flood"), ["--clients", 16_000, "--connections", 100, "--seconds", 120]
+        flood.spawn([harness.binary, "bench", "register", "--ttl", "5s", *flags, "--endpoints", cluster.endpoints])
         try:
             expect_raised(cluster["n1"], "OVERLOADED", "n1 is overloaded", timeout_s=90)
         finally:

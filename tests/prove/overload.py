@@ -1,15 +1,13 @@
 """Checks that floods of calls and of frames neither end leases nor delay renewals much.
 
-The limit on the renewals' latency is generous, because the flood and the nodes share a machine with other tests. With
-ROSTER_OVERLOAD_STRICT=1, each flood lasts a minute, and the p99 must also stay below 3 times its idle value. That needs
-an idle machine and the release build.
+The limit on the renewals' latency is generous, because the flood and the nodes share a machine with other tests.
+`scripts/bench-etcd --flood` measures it.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
-import os
 import socket
 import ssl
 import threading
@@ -32,14 +30,12 @@ TTL_S = 2
 # The leases are renewed in this many groups, one after the other, so each lease is renewed twice a second.
 GROUPS = 50
 CALL_INTERVAL_S = 0.01
-IS_STRICT = bool(os.environ.get("ROSTER_OVERLOAD_STRICT"))
-IDLE_CALLS, FLOOD_S = (2_000, 60) if IS_STRICT else (400, 6)
+IDLE_CALLS, FLOOD_S = 400, 6
 FLOODS = {
     "lists": ["list", "--instances", 5_000, "--clients", 200],
     "registrations": ["register", "--clients", 2_000, "--ttl", "10m"],
 }
 P99_MAX_S = TTL_S / 2
-STRICT_FACTOR = 3
 
 
 class Renewer(threading.Thread):
@@ -126,7 +122,7 @@ def flood(harness, cluster, renewer: Renewer, workload: list) -> tuple:
 @check("overload-spares-renewals", timeout_s=240 + 3 * FLOOD_S)
 def overload_spares_renewals(harness):
     """10,000 leases of 2 s live through a flood of lists of 5,000 instances, and through one of registrations. No
-    renewal is rejected or left unconfirmed."""
+    renewal is rejected or left unconfirmed, and no registration fails."""
     with closing(harness.new_cluster("overload").start()) as cluster, closing(Renewer(cluster.nodes)) as renewer:
         renewer.start()
         renewer.grant_leases(LEASES)
@@ -142,8 +138,9 @@ def overload_spares_renewals(harness):
         summary += f"; {p99 * 1000:.1f} ms ({p99 / idle_p99:.1f} times) beside {report['per_second']:.0f} {name}/s"
         summary += f" and the errors {errors}" if errors else ""
     assert_equal(problems, {}, f"{summary}; failed renewals")
-    limit = min(P99_MAX_S, STRICT_FACTOR * idle_p99) if IS_STRICT else P99_MAX_S
-    require(all(p99 < limit for _, p99 in results.values()), f"{summary}; want less than {limit * 1000:.1f} ms")
+    slowest = max(p99 for _, p99 in results.values())
+    require(slowest < P99_MAX_S, f"{summary}; want less than {P99_MAX_S * 1000:.0f} ms")
+    assert_equal(results["registrations"][0]["errors"], 0, f"{summary}; failed registrations")
     return f"0 of {LEASES} leases expired; {summary}"
 
 

@@ -48,6 +48,9 @@ impl Kv for EtcdApi {
             min_revision: Some(Revision::from_i64(request.revision)),
         };
         let (state, _) = call.node.read(options, deadline).await.map_err(error::from_node)?;
+        if !request.serializable {
+            call.caller.limits().resume_read().await;
+        }
         let response = call.read_range(state, request).await?;
         call.admit_response(response.kvs.iter()).await;
         Ok(Response::new(response))

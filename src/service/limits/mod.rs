@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 1 | `time_slice`, `paced_input` | the token's share of CPU time, and the pace of the socket's input |
 //! | 2 | `connection` | the memory of incomplete requests and unread responses |
-//! | 3 | `admission` | the rate of calls while the node is overloaded |
+//! | 3 | `admission` | the number of calls that start before other work has run |
 //! | 4 | `stream_limits` | the number of streams; handlers also reserve watches and subscriptions |
 //! | 5 | `request_body` | the timeout for the message, and a second admission if it is late |
 //! | 6 | `cluster_shares`, `heavy_writes` | for a write: the token's share of the cluster; size and cost |

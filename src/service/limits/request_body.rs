@@ -5,11 +5,12 @@
 //! because their handlers limit the memory of each stream.
 //!
 //! A call whose message arrives later than its headers goes through admission control again. Otherwise, a client could
-//! get many calls admitted while withholding their messages, and then start them all at once.
+//! get many calls admitted while withholding their messages, and then start them all at once. It doesn't count
+//! as in progress in between, or such calls could take all the room that they wait for.
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Weak},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -18,11 +19,12 @@ use axum::BoxError;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep};
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{
-    admission::{must_wait, wait_in_lane},
+    admission::{Running, admit, must_wait},
     connection::Connection,
 };
 use crate::{
@@ -43,12 +45,21 @@ pub(in crate::service) struct Admission {
     pub(in crate::service) lane: Lane,
     pub(in crate::service) connection: Arc<Connection>,
     pub(in crate::service) to_status: fn(ApiError) -> Status,
+    /// The result of the latest admission, which the call holds until its response is ready.
+    pub(in crate::service) running: Weak<Mutex<Running>>,
 }
 
 impl Admission {
     async fn readmit(self) -> Result<(), Status> {
-        let result = wait_in_lane(self.lane, &self.connection, deadline(&MetadataMap::new())).await;
-        result.map_err(|error| (self.to_status)(*error))
+        let result = admit(self.lane, &self.connection, || deadline(&MetadataMap::new())).await;
+        self.set_running(result.map_err(|error| (self.to_status)(*error))?);
+        Ok(())
+    }
+
+    fn set_running(&self, new: Running) {
+        if let Some(running) = self.running.upgrade() {
+            *running.lock() = new;
+        }
     }
 }
 
@@ -86,6 +97,9 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
                 // run without the call going through admission control again.
                 return frame.map_err(|_| Status::aborted("the client has canceled the request").into());
             }
+            if let Some(admission) = self.admission.as_ref().filter(|_| self.timer.is_none()) {
+                admission.set_running(Running::default());
+            }
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
             ready!(timer.as_mut().poll(cx));
         }
@@ -112,8 +126,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
             if frame.is_some() || !is_late {
                 return Poll::Ready(frame);
             }
-            let admission = self.admission.take().filter(|it| must_wait(&it.connection));
-            self.second_admission = admission.map(|admission| admission.readmit().boxed());
+            self.second_admission = self.admission.take().map(|admission| admission.readmit().boxed());
         }
         let Some(admission) = &mut self.second_admission else {
             return Poll::Ready(None);

@@ -11,7 +11,7 @@ use std::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use parking_lot::Mutex;
@@ -37,7 +37,6 @@ pub(super) struct TimeSlices {
     pub(super) new: Arc<TimeSlice>,
     pub(super) unauthenticated: Arc<TimeSlice>,
     by_holder: Mutex<BTreeMap<Holder, Weak<TimeSlice>>>,
-    longest_wait_ns: AtomicU64,
 }
 
 impl Default for TimeSlices {
@@ -46,7 +45,6 @@ impl Default for TimeSlices {
             new: TimeSlice::new(),
             unauthenticated: TimeSlice::new(),
             by_holder: Mutex::default(),
-            longest_wait_ns: AtomicU64::new(0),
         }
     }
 }
@@ -61,18 +59,6 @@ impl TimeSlices {
             slices.insert(holder, Arc::downgrade(&slice));
             slice
         })
-    }
-
-    /// Waits until `slice` has time left, and records the wait.
-    pub(super) async fn wait(&self, slice: Arc<TimeSlice>) {
-        let since = Instant::now();
-        slice.wait().await;
-        self.longest_wait_ns.fetch_max(elapsed_ns(since), Relaxed);
-    }
-
-    /// Returns the longest time that a task has waited for a slice since the last call.
-    pub(super) fn take_longest_wait(&self) -> Duration {
-        Duration::from_nanos(self.longest_wait_ns.swap(0, Relaxed))
     }
 }
 

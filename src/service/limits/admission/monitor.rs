@@ -1,27 +1,22 @@
-//! The task that measures the load, sets the rate limit, and evicts connections that hold too much memory.
+//! The task that starts waiting calls, detects overload, and evicts connections that hold too much memory.
 
 use std::{convert::Infallible, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use tokio::{
-    runtime::Handle,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-use super::{
-    LARGE_PAGE_COST, PROBE_INTERVAL,
-    rate_limit::{LoadSample, SEVERE_DELAY},
-};
+use super::PROBE_INTERVAL;
 use crate::service::limits::{
     Limits,
     connection::{self, CHARGED_MAX_BYTES},
 };
 
-/// The probe interval while no calls are arriving. It is longer than the normal interval, so that an idle node wakes up
-/// less often.
+/// The probe interval while no calls are in progress. It is longer than the normal interval, so that an idle node wakes
+/// up less often.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// The approximate time that a large page continues to count as a pending call after the page is built. This accounts
-/// for the CPU time spent sending the page.
-const LARGE_PAGE_LINGER: Duration = Duration::from_millis(200);
+/// The node is overloaded if a call waits this long for admission, or if the probe's timer is this late.
+const OVERLOAD_DELAY: Duration = Duration::from_millis(200);
+/// The time for which the node still counts as overloaded after such a delay.
+const OVERLOAD_COOLDOWN: Duration = Duration::from_secs(2);
 /// The time for which connections may exceed their memory limit before eviction starts. A client that keeps reading its
 /// responses drains them well within this time.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -29,44 +24,35 @@ const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// would be costly, because all requests for large pages are blocked during a grace period.
 const IMMEDIATE_EVICTION_PERIOD: Duration = Duration::from_secs(30);
 
-/// Monitors the load of the current runtime and the memory charged to connections. Without this task, all calls are
-/// admitted.
+/// Paces the calls on the current runtime, and monitors its load and the memory charged to connections. Without this
+/// task, all calls are admitted at once.
 pub async fn monitor_load() -> Infallible {
-    let Limits {
-        admission,
-        connections,
-        time_slices,
-        ..
-    } = Limits::of_process();
-    let threads = u32::try_from(Handle::current().metrics().num_workers()).unwrap_or(u32::MAX);
-    let (mut evict_at, mut strict_until) = (Instant::now(), Instant::now());
-    let (mut started, mut lingering) = (0, 0.0);
+    let limits = Limits::of_process();
+    tokio::select! {
+        never = limits.admission.rounds.run() => never,
+        never = probe(limits) => never,
+    }
+}
+
+async fn probe(limits: &Limits) -> Infallible {
+    let (admission, connections) = (&limits.admission, &limits.connections);
+    let [mut evict_at, mut strict_until, mut overloaded_until] = [Instant::now(); 3];
     loop {
-        let is_busy = started > 0 || admission.is_overloaded() || connections.charged_bytes() > 0;
+        let is_busy = connections.charged_bytes() > 0;
         let interval = if is_busy { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
-        let since = Instant::now();
-        let overdue_after_ms = u64::try_from((interval + SEVERE_DELAY).as_millis()).expect("the interval fits in u64");
+        let due = Instant::now() + interval;
+        let overdue_after_ms =
+            u64::try_from((interval + OVERLOAD_DELAY).as_millis()).expect("the interval fits in u64");
         admission
             .probe_overdue_at_ms
             .store(admission.uptime_ms() + overdue_after_ms, Relaxed);
         sleep(interval).await;
         let now = Instant::now();
 
-        started = admission.started_calls.swap(0, Relaxed);
-        lingering *= (-(now - since).div_duration_f64(LARGE_PAGE_LINGER)).exp();
-        lingering += f64::from(admission.large_pages.swap(0, Relaxed) * LARGE_PAGE_COST);
-        let sample = LoadSample {
-            now,
-            // A client's renewals are also delayed while its tasks wait for a time slice, which the probe's timer
-            // doesn't measure. Use the timer's delay or the longest wait for a time slice, whichever is greater.
-            delay: (now - (since + interval)).max(time_slices.take_longest_wait()),
-            calls_per_second: f64::from(started) / (now - since).as_secs_f64(),
-            pending_calls: f64::from(admission.pending.load(Relaxed)) + lingering,
-            threads,
-        };
-        admission
-            .is_limited
-            .store(admission.rate_limit.lock().update(&sample), Relaxed);
+        if (now - due).max(admission.rounds.take_longest_wait()) > OVERLOAD_DELAY {
+            overloaded_until = now + OVERLOAD_COOLDOWN;
+        }
+        admission.is_overloaded.store(now < overloaded_until, Relaxed);
 
         let unread = connections.charged_bytes();
         if unread <= CHARGED_MAX_BYTES {

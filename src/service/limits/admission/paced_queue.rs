@@ -19,13 +19,18 @@ pub struct PacedQueue(FairQueue);
 impl PacedQueue {
     pub async fn wait(&self, client_key: u64) {
         let _turn = for_client(client_key, self.0.turn()).await;
-        // One yield may not be enough: tokio resumes a yielded task after polling the sockets, even if other tasks are
-        // still waiting to run.
-        for _ in 0..YIELDS_MAX {
-            with_priority(yield_now()).await;
-            if !has_backlog() {
-                break;
-            }
+        with_priority(yield_until_idle(|| true)).await;
+    }
+}
+
+/// Lets the runtime poll its sockets and run its other tasks, until it has no backlog and `is_done` returns true.
+pub(super) async fn yield_until_idle(is_done: impl Fn() -> bool) {
+    // One yield may not be enough: tokio resumes a yielded task after polling the sockets, even if other tasks are still
+    // waiting to run.
+    for _ in 0..YIELDS_MAX {
+        yield_now().await;
+        if !has_backlog() && is_done() {
+            break;
         }
     }
 }

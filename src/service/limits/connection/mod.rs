@@ -35,13 +35,13 @@ pub use self::{
 };
 use super::{
     Limits,
+    admission::WaitingCalls,
     shares::{Holder, Share},
     time_slice::TimeSlice,
 };
 use crate::{
     budget::{Budget, Rule},
     model::Token,
-    service::call_kind::Lane,
 };
 
 /// The maximum number of health check and reflection streams per connection. These streams require no token.
@@ -109,11 +109,7 @@ impl fmt::Display for Origin {
 pub struct Connection {
     pub(in crate::service) limits: &'static Limits,
     pub(in crate::service) origin: Origin,
-    /// One lock per lane, so that the connection has at most one call in each lane's queue.
-    pub(super) turns: [tokio::sync::Mutex<()>; Lane::COUNT],
-    /// Ensures that the connection has at most one call in the overdue queue. That queue paces the calls that have
-    /// timed out waiting for admission but must not be rejected.
-    pub(super) overdue_turn: tokio::sync::Mutex<()>,
+    pub(super) waiting_calls: WaitingCalls,
     pub(in crate::service) public_streams: Budget<Holder>,
     /// The identity of the first caller that authenticated on this connection.
     first_caller: OnceLock<FirstCaller>,
@@ -152,8 +148,7 @@ impl Connection {
         let connection = Arc::new(Self {
             limits,
             origin,
-            turns: Default::default(),
-            overdue_turn: tokio::sync::Mutex::default(),
+            waiting_calls: WaitingCalls::default(),
             public_streams: Budget::new(PUBLIC_STREAMS_PER_CONNECTION_MAX),
             first_caller: OnceLock::new(),
             limit,

@@ -47,7 +47,9 @@ impl<F: Future> Future for Sliced<F> {
             return this.task.poll(cx).map(Some);
         };
         if this.wait.is_none() && !*this.has_priority && slice.is_used_up() {
-            *this.wait = Some(this.connection.limits.time_slices.wait(Arc::clone(slice)).boxed());
+            let (admission, queued_at) = (&this.connection.limits.admission, tokio::time::Instant::now());
+            let wait = Arc::clone(slice).wait();
+            *this.wait = Some(wait.map(move |()| admission.record_wait(queued_at)).boxed());
         }
         if let Some(wait) = this.wait {
             ready!(wait.poll_unpin(cx));

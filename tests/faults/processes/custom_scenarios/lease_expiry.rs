@@ -20,7 +20,6 @@ const TTL_MS: u64 = 12_000;
 const TTL: Duration = Duration::from_millis(TTL_MS);
 /// The first lease id. Ids from 2^62 upwards are reserved for clients to choose.
 const FIRST_LEASE_ID: i64 = (1 << 62) + 2_000_000_000;
-/// The number of concurrent grants. At 256, admission control would treat them as a flood and throttle them.
 const GRANT_CONCURRENCY: usize = 128;
 /// The number of leases in one renewal request.
 const RENEW_BATCH_SIZE: usize = 10_000;
