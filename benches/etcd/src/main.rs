@@ -1,8 +1,10 @@
-//! Compares Roster with etcd, and measures Roster with a million instances.
+//! Compares Roster with etcd and Consul, and measures Roster under floods and with a million instances.
 //!
 //! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. Both are built on
 //!   `roster-bench` and print the same JSON object.
-//! - `compare` starts clusters of three nodes, runs both commands in turn, and prints one table.
+//! - `fleet` and `lookup` are workloads that call Roster and the other systems with the same code.
+//! - `compare` starts clusters of three nodes, runs those commands in turn, and prints one table.
+//! - `flood` measures Roster with ever more callers, beside short leases.
 //! - `echo` measures gRPC overhead against a no-op server.
 //! - `scale` fills Roster with a million instances, keeps them alive under load, and compares the cost of calls with
 //!   a 10,000-instance baseline.
@@ -11,12 +13,19 @@ mod compare;
 mod echo;
 mod error;
 mod etcd;
+mod fleet;
+mod flood;
+mod grpc;
+mod http;
+mod lookup;
+mod report;
 mod scale;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use roster_harness::processes as harness;
+use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::error::Error;
 
@@ -34,7 +43,10 @@ struct Arguments {
 #[derive(Subcommand, Debug)]
 enum Command {
     Etcd(etcd::EtcdArgs),
+    Fleet(fleet::FleetArgs),
+    Lookup(lookup::LookupArgs),
     Compare(compare::CompareArgs),
+    Flood(flood::FloodArgs),
     Echo(echo::EchoArgs),
     Scale(scale::ScaleArgs),
     #[command(hide = true)]
@@ -45,9 +57,13 @@ enum Command {
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    raise_file_limit();
     let result = match Arguments::parse().command {
         Command::Etcd(args) => args.run().await,
+        Command::Fleet(args) => args.run().await,
+        Command::Lookup(args) => args.run().await,
         Command::Compare(args) => args.run().await,
+        Command::Flood(args) => args.run().await,
         Command::Echo(args) => args.run().await,
         Command::Scale(args) => args.run().await,
         Command::EchoServer(args) => args.run().await,
@@ -59,6 +75,15 @@ async fn main() -> ExitCode {
             eprintln!("bench-etcd: {error}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Lets this process and its children open thousands of connections.
+fn raise_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        eprintln!("bench-etcd: cannot raise the limit on open files: {error}");
     }
 }
 

@@ -1,47 +1,48 @@
-//! Runs a local three-node Roster or etcd cluster.
+//! Runs a local cluster of three servers.
 
 use std::{
     fs,
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    process::Command,
     time::{Duration, Instant},
 };
 
 use clap::Args;
-use etcd_client::Client;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
+use roster_api::transport::Connector;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
+pub(crate) use super::system::System;
+use super::{
+    process::{kill, spawn},
+    security::{Certificates, create_etcd_token, create_roster_token},
+    system::{ConsulAddresses, agent_arguments, consul_arguments, etcd_arguments, get_json},
+};
 use crate::{
     error::{Error, ResultExt as _},
     harness::{self, Addresses},
 };
 
-const NODE_COUNT: usize = 3;
+pub(super) const NODE_COUNT: usize = 3;
+const PORTS_PER_NODE: usize = 5;
 /// The maximum time to wait for a node to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum time to wait for a killed process to exit.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Runs a program under the same process id, adds 700 ms to its syncs, and doesn't stop it for other system calls.
 const SLOW_SYNCS: &str =
     "strace -D -f --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter=700000";
 
-/// The system under test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum System {
-    Roster,
-    Etcd,
-}
-
-impl System {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Roster => "Roster",
-            Self::Etcd => "etcd",
-        }
-    }
+/// How a cluster differs from the default one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Setup<'a> {
+    /// Extra command-line options for each node.
+    pub(crate) options: &'a [&'a str],
+    /// Delays each sync with strace, because etcd doesn't call the C library.
+    pub(crate) has_slow_syncs: bool,
+    /// Starts an agent beside each of Roster's nodes.
+    pub(crate) has_agents: bool,
+    /// Requires TLS and a token. This `roster` binary creates the certificates.
+    pub(crate) secured_by: Option<&'a Path>,
 }
 
 /// A node's command line and current process. Saved in `nodes.json`, so that the `kill-and-restart` subcommand can
@@ -59,60 +60,129 @@ pub(crate) struct Cluster {
     system: System,
     dir: PathBuf,
     nodes: Vec<Node>,
+    agent_pids: Vec<u32>,
+    consul_addresses: Vec<ConsulAddresses>,
+    connector: Connector,
+    /// The certificate of the CA and the clients' token, if the cluster is secure.
+    pub(super) credentials: Option<(PathBuf, String)>,
 }
 
 impl Cluster {
     /// Starts three nodes with default timings, and waits until they serve requests.
-    pub(super) async fn start(system: System, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
-        Self::start_with(system, binary, dir, &[]).await
+    pub(crate) async fn start(system: System, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
+        Self::start_with(system, binary, dir, Setup::default()).await
     }
 
-    /// Like [`Self::start`], but passes extra command-line options to each node.
     pub(crate) async fn start_with(
         system: System,
         binary: &Path,
         dir: PathBuf,
-        options: &[&str],
+        setup: Setup<'_>,
     ) -> Result<Self, Error> {
-        Self::launch(system, vec![binary.display().to_string()], dir, options).await
-    }
-
-    /// Like [`Self::start`], but delays each sync. It uses strace, because etcd doesn't call the C library.
-    pub(super) async fn start_with_slow_syncs(system: System, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
-        let program = SLOW_SYNCS
-            .split(' ')
-            .map(str::to_owned)
-            .chain([binary.display().to_string()]);
-        Self::launch(system, program.collect(), dir, &[]).await
-    }
-
-    async fn launch(system: System, program: Vec<String>, dir: PathBuf, options: &[&str]) -> Result<Self, Error> {
         fs::create_dir_all(&dir).context(dir.display())?;
-        let addresses = free_addresses(2 * NODE_COUNT)?;
-        let addresses = (0..NODE_COUNT).map(|index| Addresses::direct(addresses[index], addresses[NODE_COUNT + index]));
-        let members = harness::Node::cluster(&dir, addresses);
+        let addresses = free_addresses(PORTS_PER_NODE * NODE_COUNT)?;
+        let (addresses, _) = addresses.as_chunks::<PORTS_PER_NODE>();
+        let direct = addresses
+            .iter()
+            .map(|&[client, peer, ..]| Addresses::direct(client, peer));
+        let members = harness::Node::cluster(&dir, direct);
+        let certificates = match setup.secured_by {
+            Some(roster) => Some(Certificates::create(roster, &dir).await?),
+            None => None,
+        };
+        let connector = certificates.as_ref().map(Certificates::connector).transpose()?;
+        let consul_addresses = addresses
+            .iter()
+            .map(|&[.., http, dns, gossip]| ConsulAddresses { http, dns, gossip });
         let mut cluster = Self {
             system,
             dir,
             nodes: Vec::new(),
+            agent_pids: Vec::new(),
+            consul_addresses: consul_addresses.collect(),
+            connector: connector.unwrap_or_default(),
+            credentials: None,
         };
-        for member in &members {
-            let mut command = program.clone();
-            command.extend(match system {
-                System::Roster => member.arguments(),
-                System::Etcd => etcd_arguments(member, &members),
-            });
-            command.extend(options.iter().map(|&option| option.to_owned()));
-            cluster.nodes.push(Node {
-                pid: spawn(&command, &member.log_path)?,
-                command,
-                log: member.log_path.clone(),
-                client_address: member.addresses.client.to_string(),
-            });
+        let tls = certificates.as_ref().map(|certificates| certificates.node.as_path());
+        for index in 0..NODE_COUNT {
+            cluster.start_node(binary, &members, index, setup, tls)?;
         }
-        cluster.save_nodes()?;
-        cluster.wait_until_ready().await?;
+        if let Some(certificates) = certificates {
+            let token = cluster.create_token(binary, &members[0].data_dir).await?;
+            cluster.credentials = Some((certificates.ca, token));
+        } else {
+            cluster.wait_until_ready().await?;
+        }
+        if setup.has_agents && system == System::Roster {
+            cluster.start_agents(binary, &members).await?;
+        }
         Ok(cluster)
+    }
+
+    fn start_node(
+        &mut self,
+        binary: &Path,
+        members: &[harness::Node],
+        index: usize,
+        setup: Setup<'_>,
+        tls: Option<&Path>,
+    ) -> Result<(), Error> {
+        let (member, consul) = (&members[index], self.consul_addresses[index]);
+        let wrapper = SLOW_SYNCS.split(' ').filter(|_| setup.has_slow_syncs);
+        let mut command = Vec::from_iter(wrapper.map(str::to_owned).chain([binary.display().to_string()]));
+        match self.system {
+            System::Roster => {
+                command.extend(member.arguments());
+                command.extend(tls.map(|directory| format!("--tls={}", directory.display())));
+            }
+            System::Etcd => command.extend(etcd_arguments(member, members, tls)),
+            System::Consul => command.extend(consul_arguments(member, consul, &self.consul_addresses)),
+        }
+        command.extend(setup.options.iter().map(|&option| option.to_owned()));
+        let client_address = match (self.system, tls) {
+            (System::Consul, _) => consul.http.to_string(),
+            (_, Some(_)) => format!("https://{}", member.addresses.client),
+            (_, None) => member.addresses.client.to_string(),
+        };
+        self.nodes.push(Node {
+            pid: spawn(&command, &member.log_path)?,
+            command,
+            log: member.log_path.clone(),
+            client_address,
+        });
+        self.save_nodes()
+    }
+
+    /// Waits until the cluster is ready, and returns a new token.
+    async fn create_token(&self, binary: &Path, data_dir: &Path) -> Result<String, Error> {
+        if self.system == System::Etcd {
+            self.wait_until_ready().await?;
+            return create_etcd_token(&self.nodes[0].client_address, &self.connector).await;
+        }
+        let token = poll("the admin socket", async || create_roster_token(binary, data_dir).await).await?;
+        for node in &self.nodes {
+            self.wait_for_node(node, Some(&token)).await?;
+        }
+        Ok(token)
+    }
+
+    async fn start_agents(&mut self, binary: &Path, members: &[harness::Node]) -> Result<(), Error> {
+        for (member, addresses) in members.iter().zip(&self.consul_addresses) {
+            let command = [vec![binary.display().to_string()], agent_arguments(member, *addresses)].concat();
+            self.agent_pids.push(spawn(&command, &member.log_path)?);
+            let address = addresses.http.to_string();
+            poll(&address, async || get_json(&address, "/readyz").await).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses of Consul's HTTP API and those of DNS, as comma-separated lists.
+    pub(super) fn consul_endpoints(&self) -> [String; 2] {
+        let list = |address: fn(&ConsulAddresses) -> SocketAddr| {
+            let addresses = self.consul_addresses.iter();
+            Vec::from_iter(addresses.map(|it| address(it).to_string())).join(",")
+        };
+        [list(|it| it.http), list(|it| it.dns)]
     }
 
     pub(crate) fn endpoints(&self) -> String {
@@ -120,10 +190,15 @@ impl Cluster {
         endpoints.join(",")
     }
 
-    /// Returns the nodes' process ids as a comma-separated list, in the order of the endpoints.
+    /// Returns the nodes' process ids as a comma-separated list, in the order of the endpoints, and then those of the
+    /// agents.
     pub(crate) fn pids(&self) -> String {
-        let pids: Vec<String> = self.nodes.iter().map(|node| node.pid.to_string()).collect();
-        pids.join(",")
+        Vec::from_iter(self.all_pids().map(|pid| pid.to_string())).join(",")
+    }
+
+    fn all_pids(&self) -> impl Iterator<Item = u32> {
+        let nodes = self.nodes.iter().map(|node| node.pid);
+        nodes.chain(self.agent_pids.iter().copied())
     }
 
     /// Returns the path of the file that describes the nodes.
@@ -145,51 +220,15 @@ impl Cluster {
     /// Waits until every node can serve linearizable reads.
     async fn wait_until_ready(&self) -> Result<(), Error> {
         for node in &self.nodes {
-            self.wait_for_node(node).await?;
+            self.wait_for_node(node, None).await?;
         }
         Ok(())
     }
 
-    async fn wait_for_node(&self, node: &Node) -> Result<(), Error> {
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            let Err(error) = self.check_ready(node).await else {
-                return Ok(());
-            };
-            if Instant::now() > deadline {
-                let log = node.log.display();
-                return Err(Error(format!(
-                    "{} is not ready: {}; see {log}",
-                    node.client_address, error.0
-                )));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn check_ready(&self, node: &Node) -> Result<(), Error> {
-        let timeout = Duration::from_secs(1);
-        match self.system {
-            System::Roster => {
-                let options = roster_client::Options {
-                    timeout,
-                    unavailable_timeout: Duration::ZERO,
-                    unreachable_timeout: Duration::ZERO,
-                    ..Default::default()
-                };
-                let endpoint: roster_client::Endpoint = node.client_address.parse()?;
-                let client = roster_client::Client::new(endpoint.into(), options);
-                client.list_namespaces(Default::default()).await?;
-            }
-            System::Etcd => {
-                let request = async {
-                    let mut client = Client::connect([&node.client_address], None).await?;
-                    client.get("a", None).await
-                };
-                tokio::time::timeout(timeout, request).await??;
-            }
-        }
-        Ok(())
+    async fn wait_for_node(&self, node: &Node, token: Option<&str>) -> Result<(), Error> {
+        let address = &node.client_address;
+        let check = async || self.system.check_ready(address, &self.connector, token).await;
+        poll(address, check).await.context(node.log.display())
     }
 
     /// Kills and restarts one follower, or every node if `all` is set. Returns how long the restart took.
@@ -198,7 +237,7 @@ impl Cluster {
         let targets = if all {
             0..self.nodes.len()
         } else {
-            self.find_follower().await?
+            self.find_follower().await.map(|index| index..index + 1)?
         };
         for node in &self.nodes[targets.clone()] {
             kill(node.pid, Signal::KILL)?;
@@ -208,7 +247,7 @@ impl Cluster {
             node.pid = spawn(&node.command, &node.log)?;
         }
         for node in &self.nodes[targets] {
-            self.wait_for_node(node).await?;
+            self.wait_for_node(node, None).await?;
         }
         let elapsed = started_at.elapsed();
         self.save_nodes()?;
@@ -217,7 +256,7 @@ impl Cluster {
 
     /// Kills a follower without restarting it, and returns its index.
     pub(crate) async fn kill_follower(&mut self) -> Result<usize, Error> {
-        let index = self.find_follower().await?.start;
+        let index = self.find_follower().await?;
         kill(self.nodes[index].pid, Signal::KILL)?;
         Ok(index)
     }
@@ -240,21 +279,16 @@ impl Cluster {
         fs::read_to_string(log).context(log.display())
     }
 
-    async fn find_follower(&self) -> Result<std::ops::Range<usize>, Error> {
+    /// Returns the index of a follower.
+    pub(super) async fn find_follower(&self) -> Result<usize, Error> {
+        let token = self.credentials.as_ref().map(|(_, token)| token.as_str());
         for (index, node) in self.nodes.iter().enumerate() {
-            let is_leader = match self.system {
-                System::Roster => {
-                    let endpoint: roster_client::Endpoint = node.client_address.parse()?;
-                    let client = roster_client::Client::new(endpoint.into(), roster_client::Options::default());
-                    client.node_status().await?.role == "leader"
-                }
-                System::Etcd => {
-                    let status = Client::connect([&node.client_address], None).await?.status().await?;
-                    status.header().map(etcd_client::ResponseHeader::member_id) == Some(status.leader())
-                }
-            };
-            if !is_leader {
-                return Ok(index..index + 1);
+            if !self
+                .system
+                .is_leader(&node.client_address, &self.connector, token)
+                .await?
+            {
+                return Ok(index);
             }
         }
         Err(Error("no follower found".into()))
@@ -271,9 +305,9 @@ impl Drop for Cluster {
         if let Err(Error(error)) = self.reload_nodes() {
             eprintln!("bench-etcd: {error}");
         }
-        for node in &self.nodes {
+        for pid in self.all_pids() {
             // This is a no-op if the node has already exited.
-            if let Err(Error(error)) = kill(node.pid, Signal::KILL) {
+            if let Err(Error(error)) = kill(pid, Signal::KILL) {
                 eprintln!("bench-etcd: {error}");
             }
         }
@@ -334,70 +368,16 @@ impl KillAndRestartArgs {
     }
 }
 
-/// Returns the etcd command-line arguments for `node` in a cluster of `members`.
-fn etcd_arguments(node: &harness::Node, members: &[harness::Node]) -> Vec<String> {
-    let Addresses { client, peer, .. } = node.addresses;
-    let initial_cluster: Vec<_> = members
-        .iter()
-        .map(|member| format!("{}=http://{}", member.name, member.addresses.peer))
-        .collect();
-    vec![
-        format!("--name={}", node.name),
-        format!("--data-dir={}", node.data_dir.display()),
-        format!("--listen-client-urls=http://{client}"),
-        format!("--advertise-client-urls=http://{client}"),
-        format!("--listen-peer-urls=http://{peer}"),
-        format!("--initial-advertise-peer-urls=http://{peer}"),
-        format!("--initial-cluster={}", initial_cluster.join(",")),
-        "--initial-cluster-state=new".into(),
-        "--log-level=warn".into(),
-    ]
-}
-
-/// Starts a process whose output is appended to a file.
-fn spawn(command: &[String], log: &Path) -> Result<u32, Error> {
-    let output = harness::open_log(log).context(log.display())?;
-    let (program, arguments) = command
-        .split_first()
-        .ok_or_else(|| Error("cannot start a node: its command line is empty".into()))?;
-    let mut command = Command::new(program);
-    command.args(arguments);
-    let child = harness::spawn(command, output.into()).context(program)?;
-    // Return the PID instead of the `Child`, because the `kill-and-restart` subcommand kills and restarts nodes from a
-    // separate process.
-    Ok(child.id())
-}
-
-/// Sends a signal and waits until the process has exited.
-fn kill(pid: u32, signal: Signal) -> Result<(), Error> {
-    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let process = process.ok_or_else(|| Error(format!("invalid process id {pid}")))?;
-    if kill_process(process, signal).is_err() {
-        // The process has already exited.
-        return Ok(());
-    }
-    let deadline = Instant::now() + EXIT_TIMEOUT;
+/// Repeats `attempt` until it succeeds, or until a server should have started.
+async fn poll<T>(subject: &str, attempt: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        // `waitpid` only works for our own children. If another process spawned the node, check instead whether the
-        // node's process is gone or has become a zombie.
-        let status = waitpid(Some(process), WaitOptions::NOHANG);
-        if matches!(status, Ok(Some(_))) || test_kill_process(process).is_err() || is_zombie(pid) {
-            return Ok(());
+        let result = attempt().await;
+        if result.is_ok() || Instant::now() > deadline {
+            return result.context(format_args!("{subject} is not ready"));
         }
-        if Instant::now() > deadline {
-            return Err(Error(format!("timed out waiting for process {pid} to exit")));
-        }
-        std::thread::sleep(Duration::from_millis(2));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns true if the process is a zombie with no live threads. Checking the state alone isn't enough: the main thread
-/// can exit first, and the ports aren't released until the last thread exits.
-fn is_zombie(pid: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let state = stat.rsplit_once(") ").map(|(_, fields)| fields.starts_with('Z'));
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-    state == Some(true) && threads <= 1
 }
 
 /// Returns free loopback addresses. The ports are below the ephemeral range, so that an outgoing connection can't take

@@ -1,6 +1,9 @@
-//! Runs the same workloads on Roster and etcd in turn, and prints one table.
+//! Runs the same workloads on Roster and on etcd or Consul in turn, and prints one table.
 
 pub(crate) mod cluster;
+pub(crate) mod process;
+mod security;
+mod system;
 mod table;
 mod workloads;
 
@@ -15,15 +18,18 @@ use std::{
 use clap::Args;
 pub(crate) use cluster::KillAndRestartArgs;
 use serde_json::Value;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    process::Command,
+    signal::unix::{SignalKind, signal},
+};
 
 use self::{
-    cluster::{Cluster, System},
-    workloads::{Baseline, KEYS_OPTION, SLOW_DISKS_ID, WORKLOADS, WorkloadSpec},
+    cluster::{Cluster, Setup, System},
+    workloads::{KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SLOW_DISKS_ID, WORKLOADS, WorkloadSpec},
 };
 use crate::error::{Error, ResultExt as _};
 
-/// Runs the same workloads on clusters of Roster and etcd in turn, and prints one table
+/// Runs the same workloads on clusters of Roster and of etcd or Consul in turn, and prints one table
 #[derive(Args, Debug)]
 pub(crate) struct CompareArgs {
     /// Path of the roster binary
@@ -32,6 +38,9 @@ pub(crate) struct CompareArgs {
     /// Path of the etcd binary
     #[arg(long)]
     etcd: PathBuf,
+    /// Path of the consul binary; without it, Roster runs those workloads alone
+    #[arg(long)]
+    consul: Option<PathBuf>,
     /// Data directory for both clusters
     #[arg(long)]
     dir: PathBuf,
@@ -83,19 +92,18 @@ impl CompareArgs {
         self.only.is_empty() || self.only.iter().any(|id| workload.matches(id))
     }
 
-    /// Runs each workload, alternating between Roster and etcd so that changes in machine performance over time affect
+    /// Runs each workload, alternating between the systems so that changes in machine performance over time affect
     /// both equally.
     async fn run_rounds(&self, results: &mut Results) -> Result<(), Error> {
         let started_at = Instant::now();
         for workload in WORKLOADS.iter().filter(|workload| self.is_selected(workload)) {
             for round in 1..=self.rounds {
-                let mut systems = vec![System::Roster];
-                if let Baseline::Etcd = workload.baseline
-                    && !self.roster_only
-                {
-                    systems.push(System::Etcd);
-                }
-                for system in systems {
+                let is_available = |system: &System| *system != System::Consul || self.consul.is_some();
+                let other = workload
+                    .baseline
+                    .system()
+                    .filter(|it| !self.roster_only && is_available(it));
+                for system in [System::Roster].into_iter().chain(other) {
                     let minutes = started_at.elapsed().as_secs() / 60;
                     eprintln!(
                         "{minutes:3} min  {} on {}, {round} of {}",
@@ -103,7 +111,7 @@ impl CompareArgs {
                         system.name(),
                         self.rounds
                     );
-                    let result = self.run_workload(system, workload.id, workload.arguments).await;
+                    let result = self.run_workload(system, workload).await;
                     let result = result.context(format_args!("{} on {}", workload.id, system.name()))?;
                     self.save_result(workload.id, system, &result)?;
                     results.entry((workload.id, system.name())).or_default().push(result);
@@ -114,18 +122,28 @@ impl CompareArgs {
     }
 
     /// Runs a workload on a fresh cluster, to isolate it from earlier workloads.
-    async fn run_workload(&self, system: System, id: &str, arguments: &[&str]) -> Result<Value, Error> {
+    async fn run_workload(&self, system: System, workload: &WorkloadSpec) -> Result<Value, Error> {
+        let WorkloadSpec { id, arguments, .. } = *workload;
         let dir = self.dir.join(format!("{}-{id}", system.name().to_lowercase()));
         remove_dir_if_exists(&dir)?;
         let binary = match system {
             System::Roster => &self.roster,
             System::Etcd => &self.etcd,
+            System::Consul => self.consul.as_ref().ok_or("--consul: expected a binary")?,
         };
-        let mut cluster = match id {
-            SLOW_DISKS_ID => Cluster::start_with_slow_syncs(system, binary, dir.clone()).await?,
-            _ => Cluster::start(system, binary, dir.clone()).await?,
+        let setup = Setup {
+            options: &[],
+            has_slow_syncs: id == SLOW_DISKS_ID,
+            has_agents: workload.baseline.system() == Some(System::Consul),
+            secured_by: arguments.contains(&SECURE_OPTION).then_some(&self.roster),
         };
-        let mut result = self.run_load_generator(system, &cluster, arguments).await?;
+        let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;
+        let command = match arguments.first().copied() {
+            Some("fleet") => fleet_command(system, &cluster, setup, arguments).await?,
+            Some("lookup") => self.lookup_command(&cluster, setup, arguments)?,
+            _ => self.bench_command(system, &cluster, arguments)?,
+        };
+        let mut result = run_for_report(command).await?;
         result["disk_bytes"] = cluster.disk_bytes().into();
         if arguments.first() == Some(&"memory") {
             for (field, all) in [("restart_one_us", false), ("restart_all_us", true)] {
@@ -138,21 +156,23 @@ impl CompareArgs {
         Ok(result)
     }
 
-    /// Runs the load generator against the cluster and returns its JSON report.
-    async fn run_load_generator(&self, system: System, cluster: &Cluster, arguments: &[&str]) -> Result<Value, Error> {
+    fn lookup_command(&self, cluster: &Cluster, setup: Setup<'_>, arguments: &[&str]) -> Result<Command, Error> {
+        let mut command = own_command(cluster, setup, arguments)?;
+        let [_, dns] = cluster.consul_endpoints();
+        command.args(["--dns", &dns, "--seconds", &self.seconds.to_string()]);
+        Ok(command)
+    }
+
+    /// Returns the command for a workload of `roster bench`.
+    fn bench_command(&self, system: System, cluster: &Cluster, arguments: &[&str]) -> Result<Command, Error> {
         let current_exe = std::env::current_exe()?;
-        let mut command = match system {
-            System::Roster if !arguments.contains(&KEYS_OPTION) => {
-                let mut command = tokio::process::Command::new(&self.roster);
-                command.args(["bench", "-o", "json"]);
-                command
-            }
-            System::Roster | System::Etcd => {
-                let mut command = tokio::process::Command::new(&current_exe);
-                command.arg("etcd");
-                command
-            }
+        let (program, subcommand) = if system == System::Roster && !arguments.contains(&KEYS_OPTION) {
+            (&self.roster, &["bench", "-o", "json"][..])
+        } else {
+            (&current_exe, &["etcd"][..])
         };
+        let mut command = Command::new(program);
+        command.args(subcommand);
         let workload = arguments.first().copied().unwrap_or_default();
         command.args(arguments);
         command.args(["--endpoints", &cluster.endpoints()]);
@@ -170,23 +190,7 @@ impl CompareArgs {
         } else {
             command.args(["--server-pids", &cluster.pids()]);
         }
-        let output = command
-            .stdin(Stdio::null())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .output();
-        let output = output.await.context("cannot run the workload")?;
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        if !output.status.success() {
-            return Err(Error(format!("{}: {}", output.status, stderr.trim())));
-        }
-        let text = String::from_utf8_lossy(&output.stdout);
-        let object: Value = serde_json::from_str(text.trim()).context("cannot parse the workload's JSON report")?;
-        let errors = object["errors"].as_u64().unwrap_or_default();
-        if errors > 0 {
-            eprintln!("         {errors} errors: {}", object["errors_by_reason"]);
-        }
-        Ok(object)
+        Ok(command)
     }
 
     fn save_result(&self, id: &str, system: System, result: &Value) -> Result<(), Error> {
@@ -196,6 +200,64 @@ impl CompareArgs {
         let line = serde_json::json!({ "row": id, "of": system.name(), "result": result });
         writeln!(file.context(path.display())?, "{line}").context(path.display())
     }
+}
+
+/// Returns the command for one of this program's own workloads.
+fn own_command(cluster: &Cluster, setup: Setup<'_>, arguments: &[&str]) -> Result<Command, Error> {
+    let [consul_endpoints, _] = cluster.consul_endpoints();
+    let endpoints = if setup.has_agents {
+        consul_endpoints
+    } else {
+        cluster.endpoints()
+    };
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(
+        arguments
+            .iter()
+            .filter(|it| ![SECURE_OPTION, RECONNECT_OPTION].contains(it)),
+    );
+    command.args(["--endpoints", &endpoints, "--server-pids", &cluster.pids()]);
+    Ok(command)
+}
+
+async fn fleet_command(
+    system: System,
+    cluster: &Cluster,
+    setup: Setup<'_>,
+    arguments: &[&str],
+) -> Result<Command, Error> {
+    let mut command = own_command(cluster, setup, arguments)?;
+    if !arguments.contains(&"--protocol") {
+        command.args(["--protocol", &system.name().to_lowercase()]);
+    }
+    if let Some((ca, token)) = &cluster.credentials {
+        command.args(["--token", token, "--ca"]).arg(ca);
+    }
+    if arguments.contains(&RECONNECT_OPTION) {
+        command.args(["--kill", &cluster.find_follower().await?.to_string()]);
+    }
+    Ok(command)
+}
+
+/// Runs a load generator, and returns its JSON report.
+pub(crate) async fn run_for_report(mut command: Command) -> Result<Value, Error> {
+    let output = command
+        .stdin(Stdio::null())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .output();
+    let output = output.await.context("cannot run the workload")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if !output.status.success() {
+        return Err(Error(format!("{}: {}", output.status, stderr.trim())));
+    }
+    let text = String::from_utf8_lossy(&output.stdout);
+    let object: Value = serde_json::from_str(text.trim()).context("cannot parse the workload's JSON report")?;
+    let errors = object["errors"].as_u64().unwrap_or_default();
+    if errors > 0 {
+        eprintln!("         {errors} errors: {}", object["errors_by_reason"]);
+    }
+    Ok(object)
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.

@@ -1,4 +1,4 @@
-//! Renders the results table, which shows each metric for Roster and etcd, their ratio and Roster's target.
+//! Renders the results table, which shows each metric for Roster and its baseline, their ratio and Roster's target.
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use serde_json::Value;
@@ -89,7 +89,7 @@ impl Target {
 pub(super) fn results_table(results: &Results) -> Table {
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
-    table.set_header(["workload", "metric", "Roster", "etcd", "ratio", "target", "met"]);
+    table.set_header(["workload", "metric", "Roster", "baseline", "ratio", "target", "met"]);
     for workload in WORKLOADS {
         for (index, metric) in workload.metrics.iter().enumerate() {
             if let Some(cells) = row_cells(results, workload, metric, index == 0) {
@@ -105,6 +105,7 @@ fn row_cells(results: &Results, workload: &WorkloadSpec, metric: &Metric, first:
     let roster = roster_values.median()?;
     let other = match workload.baseline {
         Baseline::Etcd => results.get(&(workload.id, "etcd")),
+        Baseline::Consul => results.get(&(workload.id, "Consul")),
         Baseline::OtherEtcdWorkload(id) => results.get(&(id, "etcd")),
         Baseline::OtherRosterWorkload(id) => results.get(&(id, "Roster")),
         Baseline::None => None,

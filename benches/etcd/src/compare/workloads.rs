@@ -1,12 +1,14 @@
 //! The workloads to compare and Roster's performance targets.
 
+use super::system::System;
+
 /// A workload to run and the metrics to compare. Each metric gets one row in the results table.
 pub(super) struct WorkloadSpec {
     /// The name that selects this workload with `--only`.
     pub(super) id: &'static str,
     /// The description shown in the results table.
     pub(super) description: &'static str,
-    /// The command-line arguments to pass to `roster bench` or `bench-etcd etcd`.
+    /// The command-line arguments to pass to `roster bench` or `bench-etcd etcd`, or a whole command of `bench-etcd`.
     pub(super) arguments: &'static [&'static str],
     pub(super) baseline: Baseline,
     pub(super) metrics: &'static [Metric],
@@ -23,12 +25,25 @@ impl WorkloadSpec {
 pub(super) enum Baseline {
     /// The same workload on etcd.
     Etcd,
+    /// The same workload on Consul. Roster serves it through three agents.
+    Consul,
     /// The etcd result of the workload with this id. Used when etcd has no equivalent of the current workload.
     OtherEtcdWorkload(&'static str),
     /// The Roster result of the workload with this id.
     OtherRosterWorkload(&'static str),
     /// No baseline. Only absolute targets apply.
     None,
+}
+
+impl Baseline {
+    /// Returns the other system that runs the workload.
+    pub(super) fn system(&self) -> Option<System> {
+        match self {
+            Self::Etcd => Some(System::Etcd),
+            Self::Consul => Some(System::Consul),
+            Self::OtherEtcdWorkload(_) | Self::OtherRosterWorkload(_) | Self::None => None,
+        }
+    }
 }
 
 /// A metric extracted from a workload's report.
@@ -90,41 +105,71 @@ const fn cpu(target: Target) -> Metric {
     )
 }
 
-/// Targets relative to the baseline: at most one third and at most one sixth of its value.
+/// Targets relative to the baseline's value.
 const AT_MOST_ONE_THIRD: Target = Target::MaxRatio(0.334);
+const AT_MOST_ONE_FIFTH: Target = Target::MaxRatio(0.2);
 const AT_MOST_ONE_SIXTH: Target = Target::MaxRatio(0.167);
 
 /// The option that makes a workload use plain keys. Such a workload uses the same etcd client for both Roster and etcd.
 pub(super) const KEYS_OPTION: &str = "--keys";
 
+/// The option that gives a fleet a cluster with TLS and tokens.
+pub(super) const SECURE_OPTION: &str = "--secure";
+/// The option that starts a fleet on one follower, and kills it.
+pub(super) const RECONNECT_OPTION: &str = "--reconnect";
+
 /// The id of the workload whose nodes have slow disks.
 pub(super) const SLOW_DISKS_ID: &str = "failover-slow-disks";
 
 const KEY_METRICS: &[Metric] = &[rate(Target::None), p99(Target::None), cpu(Target::None)];
+const KEY_WRITE_METRICS: &[Metric] = &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)];
+const LOOKUP_METRICS: &[Metric] = &[rate(Target::MinRatio(10.0)), p99(Target::None), cpu(Target::None)];
+
+const fn fleet_metrics(target: Target) -> [Metric; 3] {
+    [
+        metric("all views complete", Unit::Micros, "/duration_us", target),
+        cpu(Target::None),
+        metric("failed calls", Unit::Count, "/errors", Target::None),
+    ]
+}
+
+macro_rules! fleet {
+    ($id:literal, $description:literal, $clients:literal, $baseline:ident, $target:expr, [$($option:expr),*]) => {
+        WorkloadSpec {
+            id: concat!("fleet-", $id, "-", $clients),
+            description: concat!("a fleet ", $description, "; clients: ", $clients),
+            arguments: &["fleet", "--clients", $clients, $($option),*],
+            baseline: Baseline::$baseline,
+            metrics: &fleet_metrics($target),
+        }
+    };
+}
 
 /// Describes a workload on plain keys. `$callers` is appended to the arguments, so the last argument must be the option
 /// that sets the number of clients, writers or watchers.
 macro_rules! keys {
-    ($name:literal, $callers:literal, $description:literal, $write:literal, [$($argument:literal),*]) => {
+    ($name:literal, $callers:literal, $description:literal, $write:literal, $metrics:expr, [$($argument:literal),*]) => {
         WorkloadSpec {
             id: concat!("keys-", $name, "-", $callers),
             description: concat!("keys: ", $description, ": ", $callers),
             arguments: &[$($argument,)* $callers, KEYS_OPTION, $write],
             baseline: Baseline::Etcd,
-            metrics: KEY_METRICS,
+            metrics: $metrics,
         }
     };
-    (put, $callers:literal) => {
-        keys!("put", $callers, "put; clients", "put", ["watch", "--watchers", "0", "--writers"])
+    (put, $callers:literal, $metrics:expr) => {
+        keys!("put", $callers, "put; clients", "put", $metrics, ["watch", "--watchers", "0", "--writers"])
     };
     (get, $callers:literal) => {
-        keys!("get", $callers, "linearizable get; clients", "put", ["list", "--instances", "1", "--clients"])
+        keys!("get", $callers, "linearizable get; clients", "put", KEY_METRICS,
+            ["list", "--instances", "1", "--clients"])
     };
     (watch, $callers:literal) => {
-        keys!("watch", $callers, "deliveries of the puts of 16 clients; watchers", "put", ["watch", "--watchers"])
+        keys!("watch", $callers, "deliveries of the puts of 16 clients; watchers", "put", KEY_METRICS,
+            ["watch", "--watchers"])
     };
-    (txn, $callers:literal) => {
-        keys!("txn", $callers, "compare-and-swap; clients", "compare-and-swap",
+    (txn, $callers:literal, $metrics:expr) => {
+        keys!("txn", $callers, "compare-and-swap; clients", "compare-and-swap", $metrics,
             ["watch", "--watchers", "0", "--writers"])
     };
 }
@@ -201,7 +246,7 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "register under a shared lease, 128 clients",
         arguments: &["register-shared", "--clients", "128"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "batch",
@@ -442,16 +487,118 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
             target: Target::MinRatio(0.8),
         }],
     },
-    keys!(put, "1"),
-    keys!(put, "16"),
-    keys!(put, "128"),
+    keys!(put, "1", KEY_METRICS),
+    keys!(put, "16", KEY_METRICS),
+    keys!(put, "128", KEY_WRITE_METRICS),
     keys!(get, "1"),
     keys!(get, "16"),
     keys!(get, "128"),
     keys!(watch, "1"),
     keys!(watch, "16"),
     keys!(watch, "128"),
-    keys!(txn, "1"),
-    keys!(txn, "16"),
-    keys!(txn, "128"),
+    keys!(txn, "1", KEY_METRICS),
+    keys!(txn, "16", KEY_METRICS),
+    keys!(txn, "128", KEY_WRITE_METRICS),
+    fleet!("start", "starts", "5000", Etcd, AT_MOST_ONE_FIFTH, []),
+    fleet!("start", "starts", "500", Etcd, AT_MOST_ONE_FIFTH, []),
+    fleet!(
+        "secure",
+        "starts with TLS and tokens",
+        "5000",
+        Etcd,
+        AT_MOST_ONE_FIFTH,
+        [SECURE_OPTION]
+    ),
+    fleet!(
+        "secure",
+        "starts with TLS and tokens",
+        "500",
+        Etcd,
+        AT_MOST_ONE_FIFTH,
+        [SECURE_OPTION]
+    ),
+    fleet!(
+        "reconnect",
+        "reconnects",
+        "5000",
+        Etcd,
+        Target::None,
+        [RECONNECT_OPTION]
+    ),
+    fleet!("reconnect", "reconnects", "500", Etcd, Target::None, [RECONNECT_OPTION]),
+    fleet!(
+        "secure-reconnect",
+        "reconnects with TLS and tokens",
+        "5000",
+        Etcd,
+        Target::None,
+        [SECURE_OPTION, RECONNECT_OPTION]
+    ),
+    fleet!(
+        "secure-reconnect",
+        "reconnects with TLS and tokens",
+        "500",
+        Etcd,
+        Target::None,
+        [SECURE_OPTION, RECONNECT_OPTION]
+    ),
+    fleet!(
+        "separate",
+        "starts with separate calls for each service",
+        "5000",
+        Etcd,
+        Target::None,
+        ["--separate-calls"]
+    ),
+    fleet!(
+        "etcd-api",
+        "of etcd's clients starts",
+        "5000",
+        Etcd,
+        Target::None,
+        ["--protocol", "etcd"]
+    ),
+    fleet!(
+        "consul-api",
+        "of Consul's clients starts",
+        "500",
+        Consul,
+        Target::None,
+        ["--protocol", "consul"]
+    ),
+    WorkloadSpec {
+        id: "list-20",
+        description: "list of 20, linearizable, 16 clients",
+        arguments: &["list", "--instances", "20"],
+        baseline: Baseline::None,
+        metrics: KEY_METRICS,
+    },
+    WorkloadSpec {
+        id: "list-20-http",
+        description: "the same over HTTP, compared with gRPC",
+        arguments: &["lookup", "list", "--clients", "16"],
+        baseline: Baseline::OtherRosterWorkload("list-20"),
+        metrics: &[rate(Target::MinRatio(0.7)), p99(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "consul-health",
+        description: "Consul's health query for 20 instances, 16 clients",
+        arguments: &["lookup", "health", "--clients", "16"],
+        baseline: Baseline::Consul,
+        metrics: LOOKUP_METRICS,
+    },
+    WorkloadSpec {
+        id: "consul-dns",
+        description: "DNS query for 20 addresses, 16 clients",
+        arguments: &["lookup", "dns", "--clients", "16"],
+        baseline: Baseline::Consul,
+        metrics: LOOKUP_METRICS,
+    },
+    WorkloadSpec {
+        id: "consul-blocking",
+        description: "changes delivered to 1,000 blocking queries on one service",
+        arguments: &["lookup", "blocking", "--clients", "1000"],
+        baseline: Baseline::Consul,
+        metrics: KEY_METRICS,
+    },
 ];

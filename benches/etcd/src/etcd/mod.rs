@@ -11,7 +11,8 @@ mod backend;
 mod connection;
 mod error;
 mod keepalive;
-mod keys;
+pub(crate) mod keys;
+pub(crate) mod messages;
 mod plain_keys;
 mod watch;
 

@@ -137,7 +137,11 @@ impl ScaleArgs {
     async fn measure(&self, instances_per_lease: usize) -> Result<Value, Error> {
         remove_dir_if_exists(&self.dir)?;
         let (kind, dir) = (cluster::System::Roster, self.dir.clone());
-        let mut cluster = Cluster::start_with(kind, &self.roster, dir, &[LOG_RETENTION_FLAG]).await?;
+        let setup = cluster::Setup {
+            options: &[LOG_RETENTION_FLAG],
+            ..Default::default()
+        };
+        let mut cluster = Cluster::start_with(kind, &self.roster, dir, setup).await?;
         let client = || -> Result<Client, Error> { Ok(Client::new(cluster.endpoints().parse()?, Options::default())) };
         let load = Arc::new(LoadGenerator {
             client: client()?,

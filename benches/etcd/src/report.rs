@@ -1,0 +1,24 @@
+//! Prints the result of a workload in the JSON format of `roster bench`.
+
+use std::time::Duration;
+
+use roster_bench::measure::{Measurements, Metric, OperationStats, Report, ServerUsage, micros};
+use serde_json::Map;
+
+pub(crate) fn print(workload: &'static str, measurements: Measurements, duration: Duration, server: ServerUsage) {
+    let report = Report {
+        workload,
+        parameters: Map::new(),
+        interrupted: false,
+        primary: OperationStats {
+            name: workload,
+            measurements,
+            duration,
+        },
+        secondary: Vec::new(),
+        metrics: vec![Metric::new("duration_us", micros(duration), "")],
+        server,
+        violation: None,
+    };
+    println!("{}", report.to_json());
+}
