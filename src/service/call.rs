@@ -8,12 +8,10 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::{Status, metadata::MetadataMap};
 
-use super::{limits::Limits, status::read_error};
 use crate::{
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node},
-    registry::State,
-    wire::{request::ReadOptions, time::duration_to_proto, v1},
+    wire::{time::duration_to_proto, v1},
 };
 
 /// The size limit for requests to the services that don't require a token. Such requests contain only a name or a
@@ -111,15 +109,6 @@ pub(super) fn stale_header(node: &Node) -> v1::Header {
 /// Encodes a message for embedding in a [pre-encoded response](crate::wire::raw).
 pub(super) fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
-}
-
-/// Reads the registry's state with the consistency that `options` requires, and returns it with a response header.
-pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
-    let (state, freshness) = node.read(options, deadline).await.map_err(read_error)?;
-    if matches!(freshness, Freshness::Linearizable) {
-        Limits::of_process().resume_read().await;
-    }
-    Ok((header(node, state.revision(), freshness), state))
 }
 
 /// Returns the token in an `Authorization` header, or `None` if the scheme isn't Bearer.

@@ -187,3 +187,36 @@ pub(super) fn add_error_details(response: Response<Body>) -> Response<Body> {
         _ => response,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt as _, future::join_all};
+    use http_body_util::BodyExt as _;
+    use tokio::time::{sleep, sleep_until};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn write_with_a_late_message_only_counts_once_that_has_arrived() {
+        let (connection, writes_max) = admission::tests::paced_connection().await;
+        let (started_at, delay) = (Instant::now(), Duration::from_millis(10));
+        let late_write = async |_| {
+            let (head, ()) = Request::post("/roster.v1.Leases/GrantLease")
+                .body(())
+                .unwrap()
+                .into_parts();
+            let (call, lane) = (IncomingCall::new(&connection, &head), Some(Lane::Registrations));
+            call.admit(lane, &head).await.unwrap();
+            let message = sleep_until(started_at + delay).map(|()| Ok::<_, Infallible>("message"));
+            let body = call.limit_body(axum::body::Body::from_stream(message.into_stream()), lane);
+            body.collect().await.unwrap();
+            let running_at = started_at.elapsed();
+            sleep(delay).await;
+            running_at
+        };
+        let times = join_all((0..2 * writes_max).map(late_write)).await;
+        for time in [delay, 2 * delay] {
+            assert_eq!(times.iter().filter(|it| **it == time).count(), writes_max, "{time:?}");
+        }
+    }
+}

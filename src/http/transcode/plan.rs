@@ -1,4 +1,4 @@
-//! What the transcoder needs to know about a message type, looked up once instead of for each value.
+//! The fields of each message type, looked up once instead of for each value.
 
 use std::{collections::BTreeMap, sync::Arc};
 

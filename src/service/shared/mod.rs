@@ -4,9 +4,10 @@
 //! |---|---|
 //! | `paging` | pages of a list, all at one revision |
 //! | `stream`, `stream_body` | the task and the queue of a response stream, and its encoding |
-//! | `watches`, `renewals`, `writes` | the rules that Roster's, etcd's and xDS's calls have in common |
+//! | `reads`, `watches`, `renewals`, `writes` | the rules that Roster's, etcd's and xDS's calls have in common |
 
 pub(super) mod paging;
+pub(super) mod reads;
 pub(super) mod renewals;
 pub(super) mod stream;
 pub(super) mod stream_body;

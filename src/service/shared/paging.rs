@@ -18,9 +18,10 @@ use crate::{
     peer::PeerError,
     registry::State,
     service::{
-        call::{RpcResult, deadline, header, read},
+        call::{RpcResult, deadline, header},
         caller::Caller,
         limits::Limits,
+        shared::reads::read,
         status::read_error,
     },
     wire::{

@@ -13,8 +13,9 @@ use crate::{
     node::{Node, usage::User},
     registry::Outcome,
     service::{
-        call::{RpcResult, deadline, read, stale_header},
+        call::{RpcResult, deadline, stale_header},
         caller::Caller,
+        shared::reads::read,
         shared::{
             paging::{PAGE_MAX_BYTES, fill},
             writes::{unexpected_outcome, write},

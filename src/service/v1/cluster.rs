@@ -12,8 +12,9 @@ use crate::{
     quota::Quota,
     registry::Outcome,
     service::{
-        call::{RpcResult, deadline, read, stale_header},
+        call::{RpcResult, deadline, stale_header},
         caller::Caller,
+        shared::reads::read,
         shared::{
             stream_body::{PlaceholderStream, respond},
             writes::{unexpected_outcome, write},

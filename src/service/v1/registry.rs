@@ -16,10 +16,11 @@ use crate::{
     node::{Node, NodeError},
     registry::{BatchRegister, Command, Outcome, Rejection},
     service::{
-        call::{RpcResult, deadline, encode, read},
+        call::{RpcResult, deadline, encode},
         caller::Caller,
         shared::{
             paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
+            reads::read,
             stream_body::{PlaceholderStream, respond},
             writes::{execute, unexpected_outcome, validate_write, write},
         },

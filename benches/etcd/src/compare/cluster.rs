@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SLOW_SYNCS: &str =
     "strace -D -f --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter=700000";
 
-/// How a cluster differs from the default one.
+/// The differences between a cluster and the default one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Setup<'a> {
     /// Extra command-line options for each node.

@@ -1,4 +1,4 @@
-//! What one client of a fleet registers and watches, and what it has seen.
+//! The instance of one client of a fleet, and its views of the services that it watches.
 
 pub(super) const INSTANCES_PER_SERVICE: usize = 10;
 const WATCHED_SERVICES: usize = 5;

@@ -9,7 +9,7 @@ mod monitor;
 mod paced_queue;
 mod rounds;
 #[cfg(test)]
-mod tests;
+pub(in crate::service) mod tests;
 mod turn_queue;
 
 use std::{
@@ -108,7 +108,8 @@ pub(in crate::service) async fn admit(
     if !matches!(connection.origin, Origin::Client(_)) {
         return Ok(Running::default());
     }
-    let place = match control.rounds.start_or_queue(lane, Some(connection)) {
+    let source = Some((connection.client_key(), &connection.waiting_calls));
+    let place = match control.rounds.start_or_queue(lane, source) {
         Ok(running) => return Ok(running),
         Err(place) => place,
     };
@@ -124,7 +125,7 @@ pub(in crate::service) async fn admit(
             Ok(running) => Ok(running),
             Err(_) if lane.may_reject() => Err(control.reject(lane).into()),
             // The write must start now, so it moves to a lane that doesn't bound its calls in progress.
-            Err(_) => match control.rounds.start_or_queue(Lane::Status, Some(connection)) {
+            Err(_) => match control.rounds.start_or_queue(Lane::Status, source) {
                 Ok(running) => Ok(running),
                 Err(place) => Ok(place.wait().await),
             },

@@ -22,7 +22,7 @@ use super::{
     paced_queue::yield_until_idle,
     turn_queue::{Source, Ticket, TurnQueue},
 };
-use crate::service::{call_kind::Lane, limits::connection::Connection};
+use crate::service::call_kind::Lane;
 
 /// The number of calls that start in one round, for each thread. Ordinary calls take a few milliseconds in total, which
 /// is how long a round can delay a renewal at each of its steps.
@@ -80,12 +80,12 @@ impl Default for Rounds {
 }
 
 impl Rounds {
-    /// Starts a call if there is room for it. Otherwise, queues it and returns its place. Calls without a
-    /// connection start in the order of their arrival.
+    /// Starts a call if there is room for it. Otherwise, queues it and returns its place. `connection` has the
+    /// client's key. Calls without one start in the order of their arrival.
     pub(super) fn start_or_queue<'a>(
         &'static self,
         lane: Lane,
-        connection: Option<&'a Connection>,
+        connection: Option<(u64, &'a WaitingCalls)>,
     ) -> Result<Running, Place<'a>> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let has_room = state.free > 0 && state.in_progress[lane as usize].has_room(state.writes_max, now);
@@ -93,14 +93,14 @@ impl Rounds {
             return Ok(self.start(&mut state, lane, now));
         }
         let (release, released) = oneshot::channel();
-        let waiting = connection.map(|connection| &connection.waiting_calls[lane as usize]);
+        let waiting = connection.map(|(_, calls)| &calls[lane as usize]);
         let waiter = Waiter {
             queued_at: now,
             release,
         };
-        let source = connection.zip(waiting).map(|(connection, waiting)| Source {
-            client: connection.client_key(),
-            connection: ptr::from_ref(connection).addr(),
+        let source = connection.zip(waiting).map(|((client, _), waiting)| Source {
+            client,
+            connection: ptr::from_ref(waiting).addr(),
             waiting: waiting.fetch_add(1, Relaxed),
         });
         let ticket = state.queue.push(lane, source.unwrap_or_default(), waiter);

@@ -1,20 +1,12 @@
 //! Tests of admission on a paused clock, which only advances while the runtime is idle.
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, atomic::AtomicUsize},
-};
+use std::sync::{Arc, atomic::AtomicUsize};
 
-use axum::body::Body;
 use futures_util::{FutureExt as _, future::join_all};
-use http_body_util::BodyExt as _;
-use tokio::{
-    task::{JoinHandle, yield_now},
-    time::sleep_until,
-};
+use tokio::task::{JoinHandle, yield_now};
 
 use super::{in_progress::COUNTED_FOR, rounds::WRITES_PER_THREAD, *};
-use crate::service::{call_kind::CallKind, incoming_call::IncomingCall};
+use crate::service::call_kind::CallKind;
 
 const FLOOD: usize = 8_192;
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -29,6 +21,11 @@ async fn running_limits() -> (&'static Limits, JoinHandle<()>) {
     let rounds = tokio::spawn(limits.admission.rounds.run().map(drop));
     yield_now().await;
     (limits, rounds)
+}
+
+/// Returns a connection whose calls start in rounds, and the number of writes that may be in progress.
+pub(in crate::service) async fn paced_connection() -> (Arc<Connection>, usize) {
+    (connect(running_limits().await.0), WRITES_PER_THREAD)
 }
 
 async fn call(lane: Lane, connection: &Connection) -> Result<(), Box<ApiError>> {
@@ -120,34 +117,6 @@ async fn stuck_removals_delay_no_status_call_and_make_no_removal_miss_its_deadli
         .await
         .unwrap();
     assert_eq!(started_at.elapsed(), TIMEOUT / 2 - HANDLER_RESERVE);
-}
-
-#[tokio::test(start_paused = true)]
-async fn write_with_a_late_message_only_counts_once_that_has_arrived() {
-    let (limits, _rounds) = running_limits().await;
-    let (connection, started_at, delay) = (connect(limits), Instant::now(), COUNTED_FOR / 10);
-    let late_write = async |_| {
-        let (head, ()) = http::Request::post("/roster.v1.Leases/GrantLease")
-            .body(())
-            .unwrap()
-            .into_parts();
-        let (call, lane) = (IncomingCall::new(&connection, &head), Some(Lane::Registrations));
-        call.admit(lane, &head).await.unwrap();
-        let message = sleep_until(started_at + delay).map(|()| Ok::<_, Infallible>("message"));
-        let body = call.limit_body(Body::from_stream(message.into_stream()), lane);
-        body.collect().await.unwrap();
-        let running_at = started_at.elapsed();
-        sleep(delay).await;
-        running_at
-    };
-    let times = join_all((0..2 * WRITES_PER_THREAD).map(late_write)).await;
-    for time in [delay, 2 * delay] {
-        assert_eq!(
-            times.iter().filter(|it| **it == time).count(),
-            WRITES_PER_THREAD,
-            "{time:?}"
-        );
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,7 +12,7 @@ use crate::service::call_kind::Lane;
 /// one call for each turn, a flood needs twice the CPU time.
 const CALLS_PER_TURN: u64 = 16;
 
-/// Where a call comes from.
+/// The origin of a call.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Source {
     /// Identifies the token, or else the address.
