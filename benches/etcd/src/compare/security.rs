@@ -9,7 +9,7 @@ use etcd_client::Permission;
 use roster_api::transport::Connector;
 use tokio::process::Command;
 
-use super::system::etcd_client;
+use super::system::{ETCD_PASSWORD, etcd_client};
 use crate::{
     error::{Error, ResultExt as _},
     etcd::{
@@ -20,7 +20,6 @@ use crate::{
 };
 
 const USER: &str = "fleet";
-const PASSWORD: &str = "only-for-this-benchmark";
 
 pub(super) struct Certificates {
     pub(super) ca: PathBuf,
@@ -53,9 +52,9 @@ pub(super) async fn create_roster_token(roster: &Path, data_dir: &Path) -> Resul
 /// Enables authentication, and logs in once. All clients share that token, because each login would cost a hash of the
 /// password.
 pub(super) async fn create_etcd_token(address: &str, connector: &Connector) -> Result<String, Error> {
-    let mut client = etcd_client(address, connector).await?;
+    let mut client = etcd_client(address, connector, None).await?;
     for name in ["root", USER] {
-        client.user_add(name, PASSWORD, None).await?;
+        client.user_add(name, ETCD_PASSWORD, None).await?;
         client.role_add(name).await?;
         client.user_grant_role(name, name).await?;
     }
@@ -64,7 +63,7 @@ pub(super) async fn create_etcd_token(address: &str, connector: &Connector) -> R
     client.auth_enable().await?;
     let endpoint = address.parse()?;
     let login = async {
-        let (name, password) = (USER.into(), PASSWORD.into());
+        let (name, password) = (USER.into(), ETCD_PASSWORD.into());
         let connection = grpc::Connection::open(&endpoint, connector, None).await?;
         let request = AuthenticateRequest { name, password };
         connection.call("/etcdserverpb.Auth/Authenticate", request).await

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
-use etcd_client::ResponseHeader;
+use etcd_client::{ConnectOptions, ResponseHeader};
 use roster_api::transport::Connector;
 use roster_client::{Endpoint, Options, Token};
 use serde_json::Value;
@@ -14,6 +14,8 @@ use crate::{
     http,
 };
 
+/// The password of all users of a secure etcd cluster.
+pub(super) const ETCD_PASSWORD: &str = "only-for-this-benchmark";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The system under test.
@@ -54,7 +56,7 @@ impl System {
                     let client = roster_client(address.parse()?, connector, token)?;
                     client.list_services(Default::default()).await?;
                 }
-                Self::Etcd => drop(etcd_client(address, connector).await?.get("a", None).await?),
+                Self::Etcd => drop(etcd_client(address, connector, None).await?.get("a", None).await?),
                 Self::Consul => {
                     let nodes = get_json(address, "/v1/catalog/nodes?consistent").await?;
                     let count = nodes.as_array().map_or(0, Vec::len);
@@ -80,7 +82,8 @@ impl System {
                 client.node_status().await?.role == "leader"
             }
             Self::Etcd => {
-                let status = etcd_client(address, connector).await?.status().await?;
+                let login = token.map(|_| ConnectOptions::new().with_user("root", ETCD_PASSWORD));
+                let status = etcd_client(address, connector, login).await?.status().await?;
                 status.header().map(ResponseHeader::member_id) == Some(status.leader())
             }
             Self::Consul => get_json(address, "/v1/agent/self").await?["Stats"]["consul"]["leader"] == "true",
@@ -104,10 +107,14 @@ fn roster_client(
     Ok(roster_client::Client::new(endpoint.into(), options))
 }
 
-pub(super) async fn etcd_client(address: &str, connector: &Connector) -> Result<etcd_client::Client, Error> {
+pub(super) async fn etcd_client(
+    address: &str,
+    connector: &Connector,
+    login: Option<ConnectOptions>,
+) -> Result<etcd_client::Client, Error> {
     let connection = grpc::Connection::open(&address.parse()?, connector, None).await;
     let channel = etcd_client::Channel::Tonic(connection.map_err(|error| error.message)?.channel);
-    Ok(etcd_client::Client::from_channel(channel, None).await?)
+    Ok(etcd_client::Client::from_channel(channel, login).await?)
 }
 
 pub(super) async fn get_json(address: &str, path: &str) -> Result<Value, Error> {
