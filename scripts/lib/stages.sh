@@ -98,6 +98,9 @@ stage_clients() { scripts/test-clients; }
 define_stage integrations full 1 "Prometheus, HAProxy, Caddy, systemd and Docker"
 stage_integrations() { scripts/test-clients integrations; }
 
+define_stage programs full 10 "Patroni, Kubernetes, Traefik and Consul's commands; imports; comparisons with Consul"
+stage_programs() { run_pytest -m full tests/programs; }
+
 define_stage runbooks full 2 "the runbooks, and a day of operations under load"
 stage_runbooks() { scripts/test-runbooks && scripts/day-in-the-life; }
 
