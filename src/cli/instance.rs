@@ -154,6 +154,7 @@ impl InstanceArgs {
             updated_at: None,
             drain: None,
             kept: false,
+            annotations: Default::default(),
         })
     }
 

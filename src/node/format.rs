@@ -84,8 +84,7 @@ async fn newest_format_of(node: &Node, member: &Member) -> u32 {
 }
 
 async fn propose(node: &Node, number: u32, term: Term) {
-    let version = env!("CARGO_PKG_VERSION").to_owned();
-    let write = Write::set_format(Format { number, version });
+    let write = Write::set_format(Format::of_this_version(number));
     let propose_by = node.now() + PROPOSE_TIMEOUT;
     let result = node.0.proposer.write(write, Some(term), propose_by).await;
     match result.map(|(_, reply)| reply.result) {

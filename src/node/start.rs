@@ -35,7 +35,7 @@ impl Node {
             check_in_requested: Notify::new(),
             role: OnceLock::new(),
             started_at: parts.clock.now(),
-            started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.revision().0 > 0,
+            started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.history_start().0 > 0,
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
             parts,

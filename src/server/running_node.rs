@@ -28,7 +28,7 @@ use crate::{
     node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, StopReason, SystemClock},
     peer::{self, Addresses, PeerHandlers, PeerService, Peers},
     raft::{Backup, Raft, RaftOptions, store_initial_state},
-    registry::State,
+    registry::{Format, State},
     service::{Api, Readiness},
     storage::{DataDir, Identity},
     transport::Tls,
@@ -149,9 +149,8 @@ impl RunningNode {
 
         // Join the cluster.
         let (identity, initial_members) = obtain_identity(config, &bootstrap, &addresses, &peers).await?;
-        let requires_tls = config.tls.as_ref().is_some_and(|tls| !tls.is_optional);
         if let Some(members) = &initial_members {
-            store_first_snapshot(backup, &identity, requires_tls, members, &storage)?;
+            store_first_snapshot(backup, &identity, config, bootstrap.initial_format(), members, &storage)?;
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         if has_log {
@@ -352,16 +351,18 @@ async fn obtain_identity(
 }
 
 /// Stores the first snapshot of a new cluster. The snapshot contains the state from `backup` if given, and otherwise an
-/// empty state with the cluster's first lease id. Blocks on disk I/O.
+/// empty state with the cluster's first lease id and `format`. Blocks on disk I/O.
 fn store_first_snapshot(
     backup: Option<Backup>,
     identity: &Identity,
-    requires_tokens: bool,
+    config: &Config,
+    format: u32,
     members: &[Member],
     storage: &NodeStorage,
 ) -> Result<(), ServerError> {
     let store = |state| store_initial_state(&state, members, &storage.snapshots);
     let Some(backup) = backup else {
+        let requires_tokens = config.tls.as_ref().is_some_and(|tls| !tls.is_optional);
         let state = if requires_tokens {
             tracing::info!(
                 "this cluster requires tokens: create the first with \
@@ -372,6 +373,7 @@ fn store_first_snapshot(
             State::default()
         };
         let state = state.skip_lease_ids(identity.cluster_id.lease_id_offset());
+        let state = state.starting_in(Format::of_this_version(format));
         return store(state).map_err(ServerError::system("cannot store the initial state"));
     };
     let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());

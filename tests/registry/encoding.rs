@@ -326,7 +326,12 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         settings().prop_map(|settings| Outcome::SettingsChanged(settings.into())),
         any::<bool>().prop_map(|changed| Outcome::AccessChanged { changed }),
         any::<bool>().prop_map(|changed| Outcome::DrainChanged { changed }),
-        any::<(bool, Vec<u32>)>().prop_map(|(succeeded, deleted)| Outcome::Txn { succeeded, deleted }),
+        any::<(bool, Vec<u32>, Vec<bool>)>().prop_map(|(succeeded, deleted, nested)| Outcome::Txn {
+            succeeded,
+            deleted,
+            nested
+        }),
+        any::<bool>().prop_map(|changed| Outcome::Compacted { changed }),
     ]
 }
 

@@ -145,10 +145,17 @@ struct IncarnationChecker {
     /// The incarnations that were explicitly deregistered.
     deregistered: BTreeSet<(InstanceKey, Incarnation)>,
     removed_leases: BTreeMap<LeaseId, Revision>,
+    /// The ids that callers have chosen. Those may be used again.
+    chosen_leases: BTreeSet<LeaseId>,
 }
 
 impl IncarnationChecker {
     fn check(&mut self, entry: &Entry, applied: &ApplyResult) {
+        for (request, reply) in entry.requests.iter().zip(&applied.replies) {
+            if let (Command::GrantLease { lease_id, .. }, Ok(_)) = (&request.command, &reply.result) {
+                self.chosen_leases.extend(lease_id);
+            }
+        }
         let renewed: BTreeSet<LeaseId> = entry
             .renewals
             .iter()
@@ -169,7 +176,7 @@ impl IncarnationChecker {
                     incarnation.0 == 0 || !self.deregistered.contains(&(key.clone(), incarnation)),
                     "{key} reappeared with deregistered incarnation {incarnation}"
                 );
-                let lease = after.lease_id().filter(|id| *id < LeaseId::FIRST_CALLER_CHOSEN);
+                let lease = after.lease_id().filter(|id| !self.chosen_leases.contains(id));
                 assert!(lease.is_none_or(|id| !self.removed_leases.contains_key(&id)));
             }
             let (Some(before), Some(reason)) = (&change.before, change.reason) else {
@@ -186,7 +193,7 @@ impl IncarnationChecker {
                 assert!(!renewed.contains(&lease), "one entry renewed and expired lease {lease}");
             }
             let ended = *self.removed_leases.entry(lease).or_insert(change.revision);
-            let is_caller_chosen = lease >= LeaseId::FIRST_CALLER_CHOSEN;
+            let is_caller_chosen = self.chosen_leases.contains(&lease);
             assert!(
                 ended == change.revision || is_caller_chosen,
                 "lease {lease} was removed twice"

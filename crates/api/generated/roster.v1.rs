@@ -1194,7 +1194,7 @@ pub struct Instance {
     /// The version of the software that the instance runs. Optional free text of at most 253 bytes.
     #[prost(string, tag = "7")]
     pub version: ::prost::alloc::string::String,
-    /// Labels for selecting instances: at most 64, each 1 to 64 bytes long. Duplicates are ignored.
+    /// Labels for selecting instances: at most 64, each 1 to 4,096 bytes long. Duplicates are ignored.
     #[prost(string, repeated, tag = "8")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Arbitrary data for clients: at most 64 entries, with keys of 1 to 64 bytes and values of at most 4 KiB. Like
@@ -1214,6 +1214,13 @@ pub struct Instance {
     /// such a registration can't replace a record that has an incarnation.
     #[prost(int64, tag = "11")]
     pub incarnation: i64,
+    /// Data that a protocol adapter keeps for its own clients, by the name of the protocol, such as "consul". At most 64
+    /// entries, with keys like those of `metadata`. Needs log format 2.
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub annotations: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// Output only: the id of the lease that the instance is attached to. 0 means that the instance is permanent.
     #[prost(int64, tag = "20")]
     pub lease_id: i64,

@@ -26,7 +26,7 @@ pub const LABEL_MAX_BYTES: usize = 253;
 /// The maximum number of tags per instance.
 pub const TAGS_MAX: usize = 64;
 /// The maximum length of a tag.
-pub const TAG_MAX_BYTES: usize = 64;
+pub const TAG_MAX_BYTES: usize = 4 << 10;
 /// The maximum number of metadata entries per instance.
 pub const METADATA_ENTRIES_MAX: usize = 64;
 /// The maximum length of a metadata key.
@@ -37,6 +37,8 @@ pub const METADATA_VALUE_MAX_BYTES: usize = 4 << 10;
 pub const TTL_MIN_MS: u64 = 1_000;
 /// The maximum TTL of a lease.
 pub const TTL_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
+/// The maximum TTL of a lease that is granted through etcd's API.
+pub const LONG_TTL_MAX_MS: u64 = 49 * TTL_MAX_MS;
 /// The default TTL of a lease.
 pub const TTL_DEFAULT_MS: u32 = 15_000;
 /// The maximum number of voters. It also limits the number of initial members of a new cluster.
@@ -100,9 +102,15 @@ pub const MATCH_VALUES_MAX: usize = 256;
 /// The maximum length of a stored key.
 pub const KEY_MAX_BYTES: usize = 4 << 10;
 /// The maximum length of a stored key's value.
-pub const VALUE_MAX_BYTES: usize = 512 << 10;
+pub const VALUE_MAX_BYTES: usize = 1_536 << 10;
 /// The maximum number of comparisons in a transaction, and of operations in each of its branches.
 pub const TXN_OPERATIONS_MAX: usize = 128;
+/// The maximum number of comparisons and operations in a transaction, including those of nested transactions.
+pub const TXN_ELEMENTS_MAX: usize = 1_024;
+/// The maximum nesting depth of transactions with comparisons.
+pub const TXN_DEPTH_MAX: usize = 16;
+/// The maximum time for which a key can't be locked after its holder's lease has ended.
+pub const LOCK_DELAY_MAX_MS: u32 = 60_000;
 /// The default limit on the total size of the stored keys (a replicated setting).
 pub const TOTAL_KEY_BYTES_MAX_DEFAULT: u64 = 256 << 20;
 /// The valid range of `max_total_key_bytes`.

@@ -1,5 +1,7 @@
 //! The role of the first node in `--initial-cluster`, which creates the cluster.
 
+use std::sync::atomic::Ordering;
+
 use tokio::time::Instant;
 
 use super::{
@@ -42,6 +44,7 @@ impl Bootstrap {
                 if *name != self.name {
                     check_is_waiting(&hello, cluster_id)?;
                 }
+                self.common_format.fetch_min(hello.format, Ordering::SeqCst);
                 infos.push(NodeInfo {
                     node_id,
                     name: hello.name,

@@ -18,7 +18,7 @@ mod other_node;
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -63,6 +63,8 @@ pub(super) struct Bootstrap {
     /// True once this node knows that the cluster's Raft log has been initialized.
     is_complete: Arc<AtomicBool>,
     identity_saved: Arc<Notify>,
+    /// The newest log format that all initial members support, as far as they have responded.
+    common_format: Arc<AtomicU32>,
 }
 
 impl Bootstrap {
@@ -78,6 +80,7 @@ impl Bootstrap {
             data_dir,
             is_complete: Arc::new(has_log.into()),
             identity_saved: Arc::default(),
+            common_format: Arc::new(FORMAT.into()),
         }
     }
 
@@ -94,6 +97,11 @@ impl Bootstrap {
             other_clusters,
             ..self
         }
+    }
+
+    /// Returns the log format in which the cluster that this node creates starts.
+    pub(super) fn initial_format(&self) -> u32 {
+        self.common_format.load(Ordering::SeqCst)
     }
 
     pub(super) fn has_identity(&self) -> bool {

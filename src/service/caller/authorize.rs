@@ -349,6 +349,9 @@ impl Caller {
     ) -> Result<(Revision, Outcome), CallError> {
         let (node, command) = (&self.0.node, &write.request.command);
         let leases = self.authorize_command(command)?;
+        if let Some((format, feature)) = command.required_format() {
+            Box::pin(self.require_format(format, feature, deadline)).await?;
+        }
         let (token, view) = (self.token(), node.hub().view());
         let guard = match self
             .limits()
@@ -405,6 +408,9 @@ impl Caller {
             Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => Ok(*lease_id),
             Command::RevokeLease { lease_id } => Ok(Some(*lease_id)),
             Command::Txn(txn) => return self.authorize_txn(txn),
+            Command::Compact(_) => self
+                .authorize_range(Role::Write, &KeyRange::with_prefix(b""))
+                .map(|_| None),
             Command::SetFormat(format) => admin(format!("set format {}", format.number)),
             Command::ChangeSettings(change) => admin(format!("{change:?}")),
             Command::ChangeAccess(AccessChange::CreateToken(token)) => {
@@ -421,20 +427,24 @@ impl Caller {
     }
 
     fn authorize_txn(&self, txn: &Txn) -> Result<Vec<LeaseId>, Denied> {
+        if txn.min_revision.0 > 0 {
+            self.authorize_any(Role::Admin)?;
+        }
         let mut leases = Vec::new();
         if self.has_unrestricted_role(Role::Write) {
             return Ok(leases);
         }
-        for compare in &txn.compares {
+        for compare in txn.all_compares() {
             self.authorize_stored_keys(Role::Read, &compare.range)?;
         }
-        for write in txn.success.iter().chain(&txn.failure) {
+        for write in txn.all_writes() {
             match write {
                 KeyWrite::Put(put) => {
                     self.authorize_stored_keys(Role::Write, &KeyRange::new(&put.key, &[]))?;
                     leases.extend(put.lease_id.flatten());
                 }
                 KeyWrite::Delete(range) => drop(self.authorize_stored_keys(Role::Write, range)?),
+                KeyWrite::Nested(_) => {}
             }
         }
         Ok(leases)

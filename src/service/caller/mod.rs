@@ -12,6 +12,7 @@
 mod audit;
 mod authenticate;
 mod authorize;
+mod format_gate;
 
 use std::sync::Arc;
 

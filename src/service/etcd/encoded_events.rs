@@ -67,6 +67,7 @@ fn write_key_value(kv: &mut FieldWriter<'_>, stored: &StoredKey) {
         create_revision,
         mod_revision,
         version,
+        attributes: _,
     } = stored;
     kv.write_bytes(1, key);
     kv.write_varint(2, create_revision.0);

@@ -7,16 +7,21 @@ use tonic::{Request, Response, Status};
 
 use super::{
     AuthorizedCall, EtcdApi, error,
-    nested::{flatten, nest},
+    nested::{operations, transactions},
 };
 use crate::{
-    model::{KeyRange, Revision, Role, limits::TXN_OPERATIONS_MAX},
+    model::{
+        KeyRange, Revision, Role,
+        limits::{TXN_ELEMENTS_MAX, TXN_OPERATIONS_MAX, VALUE_MAX_BYTES},
+    },
+    registry::{Format, Outcome},
     service::{
         call::{RpcResult, deadline},
         limits::connection::Charge,
         shared::{paging::SMALL_PAGE_MAX_BYTES, writes::unexpected_outcome},
     },
     wire::{
+        command::WriteRequest,
         etcd::{
             CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest,
             PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
@@ -52,7 +57,7 @@ impl Kv for EtcdApi {
             call.caller.limits().resume_read().await;
         }
         let response = call.read_range(state, request).await?;
-        call.admit_response(response.kvs.iter()).await;
+        call.admit_response(memory_usage(response.kvs.iter())).await;
         Ok(Response::new(response))
     }
 
@@ -72,33 +77,38 @@ impl Kv for EtcdApi {
 
     async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let call = self.authorize_any(&request, Role::Read)?;
-        let (deadline, mut request) = (deadline(request.metadata()), request.into_inner());
-        let (success, failure) = (flatten(&mut request.success)?, flatten(&mut request.failure)?);
+        let (deadline, request) = (deadline(request.metadata()), request.into_inner());
         let ranges = validate(&request)?;
         for (role, range) in &ranges {
             call.caller.authorize_range(*role, range)?;
         }
         let ranges = ranges.into_iter().map(|(_, range)| range).collect();
-        let mut response = match call.classify_txn(ranges, has_delete(&request), deadline).await? {
-            TxnTarget::Mounts => call.run_mounted_txn(&request, deadline).await?,
+        let response = match call.classify_txn(ranges, has_delete(&request), deadline).await? {
+            TxnTarget::Mounts => call.run_mounted_txn(request, deadline).await?,
             TxnTarget::StoredKeys => call.run_stored_txn(request, deadline).await?,
         };
-        call.admit_response(response.responses.iter().flat_map(key_values))
-            .await;
-        let shapes = if response.succeeded { success } else { failure };
-        response.responses = nest(&shapes, &mut response.responses.into_iter(), response.header);
+        let usage = memory_usage(response.responses.iter().flat_map(key_values));
+        call.admit_response(usage).await;
         Ok(Response::new(response))
     }
 
-    /// Hides older revisions from the clients of this node. Frees no memory, because the histories are compacted
-    /// automatically.
+    /// Hides older revisions from clients; in format 1, only on this node. Frees no memory, because the histories are
+    /// compacted automatically.
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let all_keys = KeyRange::with_prefix(b"");
         let call = self.authorize(&request, |caller| caller.authorize_range(Role::Write, &all_keys))?;
-        let current = call.linearizable_state(deadline(request.metadata())).await?.revision();
+        let deadline = deadline(request.metadata());
+        let state = call.linearizable_state(deadline).await?;
+        let current = state.revision();
         let requested = Revision::from_i64(request.get_ref().revision);
         if requested > current {
             return Err(error::future_revision());
+        }
+        if state.format().number >= Format::SECOND && requested.0 > 0 {
+            let result = call.write(WriteRequest::Compact(requested.0), deadline).await?;
+            if result.map_err(error::from_node)?.1 != (Outcome::Compacted { changed: true }) {
+                return Err(error::compacted());
+            }
         }
         if self.compact_revision.fetch_max(requested.0, Ordering::Relaxed) >= requested.0.max(1) {
             return Err(error::compacted());
@@ -111,21 +121,24 @@ impl Kv for EtcdApi {
 /// Validates a transaction, using etcd's errors where they exist. Returns the ranges of all comparisons and operations,
 /// each with the role that it requires.
 fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
-    let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
-    if lengths.iter().any(|length| *length > TXN_OPERATIONS_MAX) {
+    let lengths = || transactions(request).flat_map(|txn| [txn.compare.len(), txn.success.len(), txn.failure.len()]);
+    if lengths().any(|length| length > TXN_OPERATIONS_MAX) || lengths().sum::<usize>() > TXN_ELEMENTS_MAX {
         return Err(error::too_many_operations());
     }
-    for compare in &request.compare {
+    let compares = || transactions(request).flat_map(|txn| &txn.compare);
+    for compare in compares() {
         let unknown = |field| Status::invalid_argument(format!("invalid compare.{field}: unknown value"));
         CompareResult::try_from(compare.result).map_err(|_| unknown("result"))?;
         CompareTarget::try_from(compare.target).map_err(|_| unknown("target"))?;
     }
-    let compares = request.compare.iter();
-    let mut ranges: Vec<_> = compares
+    let mut ranges: Vec<_> = compares()
         .map(|it| (Role::Read, KeyRange::new(&it.key, &it.range_end)))
         .collect();
-    for operation in request.success.iter().chain(&request.failure) {
-        ranges.push(match &operation.request {
+    for operation in operations(request) {
+        ranges.push(match operation {
+            Some(Operation::RequestPut(put)) if put.value.len() > VALUE_MAX_BYTES => {
+                return Err(error::invalid("request is too large"));
+            }
             Some(Operation::RequestPut(put)) if put.ignore_value && !put.value.is_empty() => {
                 return Err(error::invalid("value is provided"));
             }
@@ -135,7 +148,13 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
             Some(Operation::RequestPut(put)) => (Role::Write, KeyRange::new(&put.key, &[])),
             Some(Operation::RequestRange(read)) => (Role::Read, KeyRange::new(&read.key, &read.range_end)),
             Some(Operation::RequestDeleteRange(delete)) => (Role::Write, KeyRange::new(&delete.key, &delete.range_end)),
-            Some(Operation::RequestTxn(_)) | None => {
+            Some(Operation::RequestTxn(nested)) if nested.min_revision != 0 => {
+                return Err(Status::invalid_argument(
+                    "a nested transaction must not have a min_revision",
+                ));
+            }
+            Some(Operation::RequestTxn(_)) => continue,
+            None => {
                 return Err(Status::invalid_argument("an operation has no request"));
             }
         });
@@ -146,13 +165,15 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
     Ok(ranges)
 }
 
-fn key_values(operation: &ResponseOp) -> &[KeyValue] {
-    match &operation.response {
+fn key_values(operation: &ResponseOp) -> Box<dyn Iterator<Item = &KeyValue> + '_> {
+    let kvs = match &operation.response {
         Some(OpResponse::ResponseRange(range)) => &range.kvs,
         Some(OpResponse::ResponsePut(put)) => put.prev_kv.as_slice(),
         Some(OpResponse::ResponseDeleteRange(delete)) => &delete.prev_kvs,
-        Some(OpResponse::ResponseTxn(_)) | None => &[],
-    }
+        Some(OpResponse::ResponseTxn(txn)) => return Box::new(txn.responses.iter().flat_map(key_values)),
+        None => &[],
+    };
+    Box::new(kvs.iter())
 }
 
 /// Returns the memory usage of `kvs` as `(copied_bytes, shared_bytes)`. Values whose buffers are shared with the state
@@ -171,8 +192,7 @@ fn memory_usage<'a>(kvs: impl Iterator<Item = &'a KeyValue>) -> (usize, usize) {
 }
 
 fn has_delete(request: &TxnRequest) -> bool {
-    let mut operations = request.success.iter().chain(&request.failure);
-    operations.any(|operation| matches!(operation.request, Some(Operation::RequestDeleteRange(_))))
+    operations(request).any(|operation| matches!(operation, Some(Operation::RequestDeleteRange(_))))
 }
 
 impl EtcdApi {
@@ -196,8 +216,7 @@ enum TxnTarget {
 impl AuthorizedCall {
     /// Waits for admission if the response is large. Encoding a response copies the values of its stored keys, so
     /// without admission control, a burst of small requests could allocate an unbounded amount of memory.
-    async fn admit_response(&self, kvs: impl Iterator<Item = &KeyValue>) {
-        let (copied_bytes, shared_bytes) = memory_usage(kvs);
+    async fn admit_response(&self, (copied_bytes, shared_bytes): (usize, usize)) {
         if copied_bytes + shared_bytes > SMALL_PAGE_MAX_BYTES {
             let _charge = self.caller.connection().charge(copied_bytes);
             drop(self.caller.limits().admit_large_page().await);
@@ -206,7 +225,7 @@ impl AuthorizedCall {
 
     /// Counts one `ResponseOp` towards the connection's memory usage while the rest of the response is built.
     pub(super) fn charge_response_op(&self, part: &ResponseOp) -> Charge {
-        let (copied_bytes, _) = memory_usage(key_values(part).iter());
+        let (copied_bytes, _) = memory_usage(key_values(part));
         self.caller.connection().charge(copied_bytes)
     }
 

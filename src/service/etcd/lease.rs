@@ -10,14 +10,14 @@ use super::{AuthorizedCall, EtcdApi, error, range::RESPONSE_MAX_BYTES};
 use crate::{
     model::{
         Role,
-        limits::{TTL_MAX_MS, TTL_MIN_MS},
+        limits::{LONG_TTL_MAX_MS, TTL_MAX_MS, TTL_MIN_MS},
     },
     mount::{
         Adapter,
         etcd::{lease_from_etcd, lease_to_etcd},
     },
     node::NodeError,
-    registry::{Outcome, RenewalOutcome},
+    registry::{Format, Outcome, RenewalOutcome},
     service::{
         call::{RpcResult, deadline},
         shared::{
@@ -28,7 +28,7 @@ use crate::{
         },
     },
     wire::{
-        command::WriteRequest,
+        command::{Write, WriteRequest},
         etcd::{
             LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
             LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -50,11 +50,17 @@ impl Lease for EtcdApi {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
         let call = self.authorize_any(&request, Role::Write)?;
         let (deadline, LeaseGrantRequest { ttl, id }) = (deadline(request.metadata()), request.into_inner());
-        let chosen = lease_from_etcd(id).filter(|id| id.is_caller_chosen());
+        let chosen = lease_from_etcd(id);
         match chosen {
             None if id != 0 => {
                 return Err(Status::invalid_argument(
-                    "invalid lease id: expected 1 to 2^62 - 1, or 0 to let the server choose",
+                    "invalid lease id: expected a positive number other than 2^62, or 0 to let the server choose",
+                ));
+            }
+            // Authorization relies on assigned ids never being reused, so only trusted callers may choose among them.
+            Some(id) if !id.is_caller_chosen() && !call.caller.has_unrestricted_role(Role::Write) => {
+                return Err(Status::invalid_argument(
+                    "invalid lease id: this token may choose 1 to 2^62 - 1, or 0 to let the server choose",
                 ));
             }
             // In Roster's API, granting an existing lease renews it, but etcd clients expect an error.
@@ -63,17 +69,28 @@ impl Lease for EtcdApi {
             }
             _ => {}
         }
-        let ttl_ms = u64::try_from(ttl)
+        let mut ttl_ms = u64::try_from(ttl)
             .unwrap_or(0)
             .saturating_mul(1_000)
-            .clamp(TTL_MIN_MS, TTL_MAX_MS);
+            .clamp(TTL_MIN_MS, LONG_TTL_MAX_MS);
+        if ttl_ms > TTL_MAX_MS
+            && !call
+                .caller
+                .has_format(Format::SECOND, deadline)
+                .await
+                .map_err(error::from_node)?
+        {
+            ttl_ms = TTL_MAX_MS;
+        }
         let request = v1::GrantLeaseRequest {
             lease_id: chosen.unwrap_or_default().as_i64(),
             ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),
             request_id: roster_client::request_id(),
         };
-        let result = call.write(call.caller.lease_grant_request(request), deadline).await?;
-        let (revision, Outcome::Granted(lease)) = result.map_err(error::from_node)? else {
+        let write = Write::etcd_grant(call.caller.lease_grant_request(request));
+        let write = write.map_err(|errors| Status::invalid_argument(errors.to_string()))?;
+        let result = call.caller.write(write, deadline).await;
+        let (revision, Outcome::Granted(lease)) = result.map_err(|it| it.into_status(error::from_node))? else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(LeaseGrantResponse {

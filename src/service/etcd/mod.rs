@@ -2,6 +2,7 @@
 //!
 //! See `docs/use/keys.md` and `docs/use/mounts.md` for the user guides.
 
+mod additions;
 mod encoded_events;
 mod error;
 mod events;
@@ -68,7 +69,8 @@ pub(super) struct EtcdApi {
 struct AuthorizedCall {
     node: Node,
     caller: Caller,
-    /// The revision of the last `Compact` on this node. Reads and new watches at earlier revisions fail.
+    /// The revision of the last `Compact` through this node, which may be ahead of the replicated one. Reads and new
+    /// watches at earlier revisions fail.
     compact_revision: Arc<AtomicU64>,
 }
 

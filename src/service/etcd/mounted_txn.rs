@@ -10,7 +10,14 @@ use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::{AuthorizedCall, error, mounted_write::AttemptError, range::RESPONSE_MAX_BYTES};
+use super::{
+    AuthorizedCall,
+    additions::has_addition,
+    error,
+    mounted_write::AttemptError,
+    nested::{flatten, nest, transactions},
+    range::RESPONSE_MAX_BYTES,
+};
 use crate::{
     model::{KeyRange, Revision},
     registry::State,
@@ -25,13 +32,17 @@ use crate::{
 /// The maximum number of comparisons, and of operations per branch, in a transaction on mounted keys.
 const OPERATIONS_MAX: usize = 8;
 
+fn unsupported<T>(reason: &str) -> Result<T, Status> {
+    Err(Status::unimplemented(format!(
+        "this transaction is not supported in a mount: {reason}"
+    )))
+}
+
 /// Checks that a transaction can be executed as a single conditional write.
 fn validate(request: &TxnRequest) -> Result<(), Status> {
-    let unsupported = |reason: &str| {
-        Err(Status::unimplemented(format!(
-            "this transaction is not supported in a mount: {reason}"
-        )))
-    };
+    if has_addition(request) {
+        return unsupported("only stored keys have flags, sessions and an origin");
+    }
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
     if lengths.iter().any(|length| *length > OPERATIONS_MAX) {
         return Err(error::too_many_operations());
@@ -69,11 +80,23 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
 }
 
 impl AuthorizedCall {
-    pub(super) async fn run_mounted_txn(&self, request: &TxnRequest, deadline: Instant) -> Result<TxnResponse, Status> {
-        validate(request)?;
+    pub(super) async fn run_mounted_txn(
+        &self,
+        mut request: TxnRequest,
+        deadline: Instant,
+    ) -> Result<TxnResponse, Status> {
+        if transactions(&request).skip(1).any(|nested| !nested.compare.is_empty()) {
+            return unsupported("it has nested comparisons; move them to the outer transaction");
+        }
+        let (success, failure) = (flatten(&mut request.success, &[]), flatten(&mut request.failure, &[]));
+        validate(&request)?;
         while Instant::now() < deadline {
-            match self.attempt(request, deadline).await {
-                Ok(response) => return Ok(response),
+            match self.attempt(&request, deadline).await {
+                Ok(mut response) => {
+                    let shapes = if response.succeeded { success } else { failure };
+                    response.responses = nest(&shapes, &mut response.responses.into_iter(), response.header);
+                    return Ok(response);
+                }
                 Err(AttemptError::Failed(status)) => return Err(status),
                 Err(AttemptError::Conflict) => {}
             }
@@ -169,6 +192,7 @@ fn evaluate(compare: &Compare, current: Option<KeyValue>) -> bool {
         CompareTarget::Mod => kv.mod_revision.cmp(&compare.mod_revision),
         CompareTarget::Value => kv.value[..].cmp(&compare.value),
         CompareTarget::Lease => kv.lease.cmp(&compare.lease),
+        CompareTarget::LockDelay => Ordering::Equal,
     };
     match compare.result() {
         CompareResult::Equal => ordering == Ordering::Equal,

@@ -1,44 +1,59 @@
-//! Flattens nested transactions without comparisons. Such a transaction always succeeds, so it is equivalent to the
-//! operations of its success branch.
+//! Walks and flattens nested transactions. Once its comparisons have been evaluated, a nested transaction is equivalent
+//! to the operations of one of its branches.
 
-use std::{mem, vec};
+use std::{iter, mem, slice, vec};
 
-use tonic::Status;
-
-use super::error;
-use crate::{
-    model::limits::TXN_OPERATIONS_MAX,
-    wire::etcd::{
-        RequestOp, ResponseHeader, ResponseOp, TxnResponse, request_op::Request as Operation,
-        response_op::Response as OpResponse,
-    },
+use crate::wire::etcd::{
+    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request as Operation,
+    response_op::Response as OpResponse,
 };
 
 /// The form of an operation before it was flattened.
 pub(super) enum Shape {
     Single,
-    Nested(Vec<Shape>),
+    Nested { succeeded: bool, shapes: Vec<Shape> },
 }
 
-/// Replaces each nested transaction in `branch` with its operations. Returns the branch's original nesting structure.
-pub(super) fn flatten(branch: &mut Vec<RequestOp>) -> Result<Vec<Shape>, Status> {
-    flatten_into(mem::take(branch), branch)
-}
-
-fn flatten_into(operations: Vec<RequestOp>, flat: &mut Vec<RequestOp>) -> Result<Vec<Shape>, Status> {
-    if operations.len() + flat.len() > TXN_OPERATIONS_MAX {
-        return Err(error::too_many_operations());
-    }
-    let shapes = operations.into_iter().map(|operation| match operation.request {
-        Some(Operation::RequestTxn(txn)) if txn.compare.is_empty() => {
-            flatten_into(txn.success, flat).map(Shape::Nested)
+/// Returns `request` first, and then all transactions that are nested in it.
+pub(super) fn transactions(request: &TxnRequest) -> impl Iterator<Item = &TxnRequest> {
+    let (mut first, mut pending) = (Some(request), Vec::new());
+    iter::from_fn(move || {
+        let txn = first.take().or_else(|| pending.pop())?;
+        for operation in txn.success.iter().chain(&txn.failure) {
+            if let Some(Operation::RequestTxn(nested)) = &operation.request {
+                pending.push(nested);
+            }
         }
-        Some(Operation::RequestTxn(_)) => Err(Status::unimplemented(
-            "a nested transaction must not have comparisons: move them to the outer one",
-        )),
+        Some(txn)
+    })
+}
+
+/// Returns the operations of both branches at all levels. An operation without a request is `None`.
+pub(super) fn operations(request: &TxnRequest) -> impl Iterator<Item = Option<&Operation>> {
+    let operations = transactions(request).flat_map(|txn| txn.success.iter().chain(&txn.failure));
+    operations.map(|operation| operation.request.as_ref())
+}
+
+/// Replaces each nested transaction in `branch` with the operations that it runs. `results` says which of those with
+/// comparisons succeed. Returns the branch's original nesting structure.
+pub(super) fn flatten(branch: &mut Vec<RequestOp>, results: &[bool]) -> Vec<Shape> {
+    flatten_into(mem::take(branch), &mut results.iter(), branch)
+}
+
+fn flatten_into(
+    operations: Vec<RequestOp>,
+    results: &mut slice::Iter<'_, bool>,
+    flat: &mut Vec<RequestOp>,
+) -> Vec<Shape> {
+    let shapes = operations.into_iter().map(|operation| match operation.request {
+        Some(Operation::RequestTxn(txn)) => {
+            let succeeded = txn.compare.is_empty() || results.next() == Some(&true);
+            let shapes = flatten_into(if succeeded { txn.success } else { txn.failure }, results, flat);
+            Shape::Nested { succeeded, shapes }
+        }
         request => {
             flat.push(RequestOp { request });
-            Ok(Shape::Single)
+            Shape::Single
         }
     });
     shapes.collect()
@@ -52,10 +67,10 @@ pub(super) fn nest(
 ) -> Vec<ResponseOp> {
     let responses = shapes.iter().filter_map(|shape| match shape {
         Shape::Single => flat.next(),
-        Shape::Nested(shapes) => Some(ResponseOp {
+        Shape::Nested { succeeded, shapes } => Some(ResponseOp {
             response: Some(OpResponse::ResponseTxn(TxnResponse {
                 header,
-                succeeded: true,
+                succeeded: *succeeded,
                 responses: nest(shapes, flat, header),
             })),
         }),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{AuthorizedCall, INLINE_KEYS_MAX, count_to_i64, error, has_few_instances};
+use super::{AuthorizedCall, INLINE_KEYS_MAX, additions::attributes_to_etcd, count_to_i64, error, has_few_instances};
 use crate::{
     model::{Instance, KeyRange, Revision, StoredKey},
     mount::{
@@ -145,6 +145,7 @@ impl AuthorizedCall {
 
     pub(super) fn compact_revision(&self) -> Revision {
         Revision(self.compact_revision.load(Ordering::Relaxed))
+            .max(self.node.hub().view().state.keys().compact_revision())
     }
 
     fn respond_to_range(
@@ -238,6 +239,7 @@ impl<'a> Row<'a> {
                 mod_revision: stored.mod_revision.as_i64(),
                 version: stored.version.try_into().unwrap_or(i64::MAX),
                 lease: stored.lease_id.map_or(0, lease_to_etcd),
+                attributes: stored.attributes.as_deref().map(attributes_to_etcd),
                 ..KeyValue::default()
             },
             Self::Mounted(_, _, record) => without_value("", record),

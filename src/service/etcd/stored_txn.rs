@@ -10,7 +10,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{
-    AuthorizedCall, INLINE_KEYS_MAX, error,
+    AuthorizedCall, INLINE_KEYS_MAX,
+    additions::{attributes_for_log, origin_for_log},
+    error,
+    nested::{Shape, flatten, nest, operations},
     range::{RESPONSE_MAX_BYTES, stored_key_value},
 };
 use crate::{
@@ -29,6 +32,7 @@ use crate::{
             response_op::Response as OpResponse,
         },
         internal::{self, Relation, compare::Target, key_write},
+        request::{Consistency, ReadOptions},
         txn::{has_duplicate_key, range_to_proto},
     },
 };
@@ -41,6 +45,23 @@ struct TxnOutcome {
     revision: Revision,
     succeeded: bool,
     deleted: Vec<u32>,
+    nested: Vec<bool>,
+}
+
+impl TxnOutcome {
+    /// Returns the operations that ran, and their nesting.
+    fn operations(&self, request: TxnRequest) -> (Vec<Operation>, Vec<Shape>) {
+        let mut branch = if self.succeeded {
+            request.success
+        } else {
+            request.failure
+        };
+        let shapes = flatten(&mut branch, &self.nested);
+        (
+            branch.into_iter().filter_map(|operation| operation.request).collect(),
+            shapes,
+        )
+    }
 }
 
 impl AuthorizedCall {
@@ -49,32 +70,33 @@ impl AuthorizedCall {
         mut request: TxnRequest,
         deadline: Instant,
     ) -> Result<TxnResponse, Status> {
-        self.check_read_revisions(&request, deadline).await?;
         let write = take_write(&mut request)?;
-        let outcome = match &write.request.command {
-            Command::Txn(txn) if txn.success.is_empty() && txn.failure.is_empty() => {
-                self.evaluate(txn.clone(), deadline).await?
-            }
-            _ => match self
-                .caller
-                .write(write, deadline)
-                .await
-                .map_err(|it| it.into_status(error::from_node))?
-            {
-                (revision, Outcome::Txn { succeeded, deleted }) => TxnOutcome {
+        let Command::Txn(txn) = &write.request.command else {
+            return Err(unexpected_outcome());
+        };
+        let outcome = if txn.is_read_only() {
+            self.evaluate(txn.clone(), consistency(&request), deadline).await?
+        } else {
+            self.check_read_revisions(&request, txn, deadline).await?;
+            let result = self.caller.write(write, deadline).await;
+            match result.map_err(|it| it.into_status(error::from_node))? {
+                (
+                    revision,
+                    Outcome::Txn {
+                        succeeded,
+                        deleted,
+                        nested,
+                    },
+                ) => TxnOutcome {
                     revision,
                     succeeded,
                     deleted,
+                    nested,
                 },
                 _ => return Err(unexpected_outcome()),
-            },
+            }
         };
-        let branch = if outcome.succeeded {
-            request.success
-        } else {
-            request.failure
-        };
-        let branch: Vec<_> = branch.into_iter().filter_map(|operation| operation.request).collect();
+        let (branch, shapes) = outcome.operations(request);
         let has_put = branch
             .iter()
             .any(|operation| matches!(operation, Operation::RequestPut(_)));
@@ -94,49 +116,55 @@ impl AuthorizedCall {
         Ok(TxnResponse {
             header: self.header(outcome.revision),
             succeeded: outcome.succeeded,
-            responses,
+            responses: nest(&shapes, &mut responses.into_iter(), self.header(outcome.revision)),
         })
     }
 
-    /// Fails if a read in the transaction requests a revision that this node can't serve. This check runs before the
-    /// write, because a later error would leave the client unsure whether the write was applied.
-    async fn check_read_revisions(&self, request: &TxnRequest, deadline: Instant) -> Result<(), Status> {
-        let failure = request.failure.iter().filter(|_| !request.compare.is_empty());
-        for operation in request.success.iter().chain(failure) {
-            let Some(Operation::RequestRange(read @ RangeRequest { revision: 1.., .. })) = &operation.request else {
-                continue;
-            };
-            let requested = Revision::from_i64(read.revision);
-            if requested > self.node.revision() {
-                self.linearizable_state(deadline).await?;
-            }
-            self.requested_revision(read, self.node.revision())?;
-            if self
-                .node
-                .hub()
-                .key_history()
-                .changes_from(KeyCursor::after(requested))
-                .is_err()
-            {
-                return Err(error::compacted());
-            }
+    /// Fails if a read that the transaction would run requests a revision that this node can't serve. This check runs
+    /// before the write, because a later error would leave the client unsure whether the write was applied.
+    async fn check_read_revisions(&self, request: &TxnRequest, txn: &Txn, deadline: Instant) -> Result<(), Status> {
+        if operations(request)
+            .flatten()
+            .all(|operation| self.check_read_revision(operation).is_ok())
+        {
+            return Ok(());
+        }
+        let outcome = Box::pin(self.evaluate(txn.clone(), Consistency::Linearizable, deadline)).await?;
+        let (branch, _) = outcome.operations(request.clone());
+        branch
+            .iter()
+            .try_for_each(|operation| self.check_read_revision(operation))
+    }
+
+    fn check_read_revision(&self, operation: &Operation) -> Result<(), Status> {
+        let Operation::RequestRange(read @ RangeRequest { revision: 1.., .. }) = operation else {
+            return Ok(());
+        };
+        self.requested_revision(read, self.node.revision())?;
+        if Revision::from_i64(read.revision) < self.node.hub().key_history().compacted_revision() {
+            return Err(error::compacted());
         }
         Ok(())
     }
 
-    /// Evaluates the comparisons of a read-only transaction. Such a transaction needs no log entry.
-    async fn evaluate(&self, txn: Txn, deadline: Instant) -> Result<TxnOutcome, Status> {
-        let state = self.linearizable_state(deadline).await?;
-        let revision = state.revision();
-        let is_small = txn.compares.iter().all(|compare| compare.range.is_single_key());
-        let result = self
-            .run_inline_or_scan(is_small, move || txn.evaluate(state.keys()))
-            .await?;
-        Ok(TxnOutcome {
-            revision,
-            succeeded: result.map_err(|rejection| error::from_rejection(&rejection))?,
-            deleted: Vec::new(),
-        })
+    /// Evaluates the comparisons of a transaction, without a log entry.
+    async fn evaluate(&self, txn: Txn, consistency: Consistency, deadline: Instant) -> Result<TxnOutcome, Status> {
+        let options = ReadOptions {
+            consistency,
+            min_revision: None,
+        };
+        let (state, _) = self.node.read(options, deadline).await.map_err(error::from_node)?;
+        let is_small = txn.all_compares().all(|compare| compare.range.is_single_key());
+        let evaluate = move || match txn.path(state.keys()) {
+            Ok(path) => Ok(TxnOutcome {
+                revision: state.revision(),
+                succeeded: path.succeeded,
+                deleted: Vec::new(),
+                nested: path.nested,
+            }),
+            Err(rejection) => Err(error::from_rejection(&rejection)),
+        };
+        self.run_inline_or_scan(is_small, evaluate).await?
     }
 
     /// Returns the responses of the branch that ran. Each read sees the writes that precede it in the branch.
@@ -214,16 +242,27 @@ impl AuthorizedCall {
     }
 }
 
+/// Returns the consistency of a read-only transaction. It may be stale if it consists of serializable reads.
+fn consistency(request: &TxnRequest) -> Consistency {
+    let mut operations = operations(request).peekable();
+    let is_serializable = |operation| {
+        matches!(
+            operation,
+            Some(&Operation::RequestRange(RangeRequest { serializable: true, .. }))
+        )
+    };
+    if operations.peek().is_some() && operations.all(is_serializable) {
+        Consistency::Stale { max_age: None }
+    } else {
+        Consistency::Linearizable
+    }
+}
+
 /// Moves the comparisons and writes out of `request`, and validates them. The fields needed to build the response stay
 /// in `request`.
 fn take_write(request: &mut TxnRequest) -> Result<Write, Status> {
-    let txn = internal::Txn {
-        compares: request.compare.drain(..).map(compare_to_proto).collect(),
-        success: take_branch(&mut request.success),
-        failure: take_branch(&mut request.failure),
-    };
     let no_id = || unreachable!("a transaction on stored keys never generates an instance id");
-    Write::new(WriteRequest::Txn(txn), no_id).map_err(|errors| {
+    Write::new(WriteRequest::Txn(take_txn(request)), no_id).map_err(|errors| {
         if has_duplicate_key(&errors) {
             return error::invalid("duplicate key given in txn request");
         }
@@ -231,22 +270,47 @@ fn take_write(request: &mut TxnRequest) -> Result<Write, Status> {
     })
 }
 
+fn take_txn(request: &mut TxnRequest) -> internal::Txn {
+    internal::Txn {
+        // Leave empty comparisons behind, because `flatten` must know which transactions had some.
+        compares: request
+            .compare
+            .iter_mut()
+            .map(mem::take)
+            .map(compare_to_proto)
+            .collect(),
+        success: take_branch(&mut request.success),
+        failure: take_branch(&mut request.failure),
+        min_revision: request.min_revision.cast_unsigned(),
+    }
+}
+
 fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
-    let writes = branch
-        .iter_mut()
-        .filter_map(|operation| match operation.request.as_mut()? {
-            Operation::RequestPut(put) => Some(key_write::Write::Put(internal::PutKey {
+    let mut writes = Vec::with_capacity(branch.len());
+    for operation in branch.iter_mut().filter_map(|operation| operation.request.as_mut()) {
+        let write = match operation {
+            Operation::RequestPut(put) => key_write::Write::Put(internal::PutKey {
                 key: mem::take(&mut put.key),
                 value: (!put.ignore_value).then(|| mem::take(&mut put.value)),
                 lease_id: (!put.ignore_lease).then(|| lease_id_for_log(put.lease)),
-            })),
-            Operation::RequestDeleteRange(delete) => {
-                let range = range_to_proto(mem::take(&mut delete.key), mem::take(&mut delete.range_end));
-                Some(key_write::Write::Delete(range))
+                attributes: put.attributes.take().map(attributes_for_log),
+                origin: put.origin.map(origin_for_log),
+            }),
+            Operation::RequestDeleteRange(delete) => key_write::Write::Delete(range_to_proto(
+                mem::take(&mut delete.key),
+                mem::take(&mut delete.range_end),
+            )),
+            // This transaction always succeeds. Inlined, it also works in format 1.
+            Operation::RequestTxn(nested) if nested.compare.is_empty() => {
+                writes.extend(take_branch(&mut nested.success));
+                continue;
             }
-            Operation::RequestRange(_) | Operation::RequestTxn(_) => None,
-        });
-    writes.map(|write| internal::KeyWrite { write: Some(write) }).collect()
+            Operation::RequestTxn(nested) => key_write::Write::Nested(take_txn(nested)),
+            Operation::RequestRange(_) => continue,
+        };
+        writes.push(internal::KeyWrite { write: Some(write) });
+    }
+    writes
 }
 
 fn lease_id_for_log(id: i64) -> u64 {
@@ -272,6 +336,7 @@ fn compare_to_proto(compare: Compare) -> internal::Compare {
         ),
         CompareTarget::Lease => (compare.lease, Target::LeaseId(lease_id_for_log(compare.lease))),
         CompareTarget::Value => (0, Target::Value(compare.value)),
+        CompareTarget::LockDelay => (0, Target::LockDelayed(false)),
     };
     // The log stores unsigned operands, so a negative operand was replaced with `OUT_OF_RANGE`. A negative operand is
     // less than every actual value, whereas `OUT_OF_RANGE` is greater, so swap < and > to preserve the result.

@@ -19,7 +19,7 @@ use crate::{
         Grant, Instance, InstanceSpec, KeyRange, LeaseMode, LeaseOwner, Pattern, Role, Scope, Selector, ServicePattern,
         StoredKey, Token, limits::TOKENS_MAX,
     },
-    registry::{Command, KeyWrite, State},
+    registry::{Command, KeyWrite, State, Txn},
     service::status::with_quota,
     wire::{ApiError, Reason},
 };
@@ -179,10 +179,7 @@ impl Limit {
             (Self::Leases, Command::GrantOwnedLease { lease_id, .. }) => {
                 lease_id.and_then(|id| state?.lease(id)).is_none().into()
             }
-            (Self::KeyBytes, Command::Txn(txn)) => {
-                let branch = |writes: &[KeyWrite]| writes.iter().map(|write| added_bytes(write, state)).sum::<usize>();
-                branch(&txn.success).max(branch(&txn.failure))
-            }
+            (Self::KeyBytes, Command::Txn(txn)) => added_by_txn(txn, state),
             _ => 0,
         }
     }
@@ -211,8 +208,17 @@ fn has_dedicated_lease(instance: &Instance, state: &State) -> bool {
     lease.is_some_and(|lease| lease.own)
 }
 
+fn added_by_txn(txn: &Txn, state: Option<&State>) -> usize {
+    let branch = |writes: &[KeyWrite]| writes.iter().map(|write| added_bytes(write, state)).sum::<usize>();
+    branch(&txn.success).max(branch(&txn.failure))
+}
+
 fn added_bytes(write: &KeyWrite, state: Option<&State>) -> usize {
-    let KeyWrite::Put(put) = write else { return 0 };
+    let put = match write {
+        KeyWrite::Put(put) => put,
+        KeyWrite::Delete(_) => return 0,
+        KeyWrite::Nested(txn) => return added_by_txn(txn, state),
+    };
     let value_bytes = put.value.as_ref().map_or(0, bytes::Bytes::len);
     match state.and_then(|state| state.keys().get(&put.key)) {
         Some(current) => value_bytes.saturating_sub(current.value.len()),

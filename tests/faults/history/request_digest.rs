@@ -44,6 +44,7 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::SetFormat(_)
         | Command::BatchDeregister(_)
         | Command::Txn(_)
+        | Command::Compact(_)
         | Command::Drain(_)
         | Command::Undrain(_)
         | Command::ChangeSettings(_) => 0,

@@ -222,6 +222,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::ChangeSettings(_)
         | Command::BatchDeregister(_)
         | Command::Txn(_)
+        | Command::Compact(_)
         | Command::ChangeAccess(_)
         | Command::GrantOwnedLease { .. }
         | Command::Drain(_)

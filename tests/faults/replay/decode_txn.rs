@@ -24,6 +24,7 @@ pub(super) fn txn_from_command(txn: &registry::Txn) -> Txn {
             registry::CompareTarget::ModRevision(revision) => CompareTarget::ModRevision(revision.as_i64()),
             registry::CompareTarget::Value(value) => CompareTarget::Value(text(value)),
             registry::CompareTarget::Lease(lease) => CompareTarget::Lease(lease_number(*lease)),
+            registry::CompareTarget::LockDelayed(_) => unreachable!("test clients use no lock delays"),
         },
     };
     let operation = |write: &KeyWrite| match write {
@@ -33,6 +34,7 @@ pub(super) fn txn_from_command(txn: &registry::Txn) -> Txn {
             lease: put.lease_id.map(lease_number),
         },
         KeyWrite::Delete(keys) => Operation::Delete(range(keys)),
+        KeyWrite::Nested(_) => unreachable!("test clients nest no comparisons"),
     };
     Txn {
         compares: txn.compares.iter().map(compare).collect(),

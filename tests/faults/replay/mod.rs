@@ -143,6 +143,8 @@ pub struct LogReplay {
     pub log_entries: usize,
     /// The first log index of each term, as (index, term) in ascending order.
     pub terms: Vec<(u64, u64)>,
+    /// The revision before the first event.
+    first_revision: i64,
     /// Indexed by revision: the first position at which the registry has reached that revision.
     first_positions: Vec<Position>,
     /// Notes about checks that couldn't be completed.
@@ -183,15 +185,14 @@ impl LogReplay {
             .hashes
             .iter()
             .find_map(|hash| ClusterId::parse(hash.cluster_id.as_ref()?));
-        let lease_id_offset = cluster_id.map_or(0, ClusterId::lease_id_offset);
-        replayer::replay_log(&log, lease_id_offset, &hash_indexes, options, &mut replay);
+        replayer::replay_log(&log, cluster_id, &hash_indexes, options, &mut replay);
         replay
     }
 
     /// Returns the last revision.
     #[must_use]
     pub fn last_revision(&self) -> i64 {
-        self.events.last().map_or(0, |event| event.revision)
+        self.events.last().map_or(self.first_revision, |event| event.revision)
     }
 
     /// Returns the last position.
@@ -219,7 +220,7 @@ impl LogReplay {
     #[must_use]
     pub fn revision_at(&self, position: Position) -> i64 {
         let before = position.checked_sub(1).and_then(|at| self.events.get(at));
-        before.map_or(0, |event| event.revision)
+        before.map_or(self.first_revision, |event| event.revision)
     }
 
     /// Returns the event at `position`, counting from 1.

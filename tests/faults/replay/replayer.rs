@@ -7,12 +7,12 @@ use std::{
 };
 
 use roster::{
-    model::LogIndex,
+    model::{ClusterId, LogIndex},
     registry::{
-        self, ApplyResult, Change, Command, CommandReply, Entry, InvalidFieldReason, Outcome, RegisterEffect, Registry,
-        Rejection, RenewalOutcome, Settings, State,
+        self, ApplyResult, Change, Command, CommandReply, Entry, Format, InvalidFieldReason, Outcome, RegisterEffect,
+        Registry, Rejection, RenewalOutcome, Settings, State,
     },
-    wire::snapshot::state_hash,
+    wire::{FORMAT, snapshot::state_hash},
 };
 
 use super::{
@@ -51,16 +51,26 @@ struct EntryProgress {
 /// Replays the log, computing the content hash at each of `hash_indexes`.
 pub(super) fn replay_log(
     log: &[&NodeLogEntry],
-    lease_id_offset: u64,
+    cluster_id: Option<ClusterId>,
     hash_indexes: &BTreeSet<u64>,
     options: ReplayOptions,
     replay: &mut LogReplay,
 ) {
     let mut naive = NaiveModel::new(Settings::default());
-    naive.next_id += lease_id_offset;
+    let mut state = State::default();
+    // Only real servers report a cluster id. They start from a snapshot, in the newest format.
+    if let Some(cluster_id) = cluster_id {
+        naive.next_id += cluster_id.lease_id_offset();
+        naive.set_format(FORMAT).expect("no setting limits the format");
+        state = state
+            .skip_lease_ids(cluster_id.lease_id_offset())
+            .starting_in(Format::of_this_version(FORMAT));
+        replay.first_revision = state.revision().as_i64();
+        replay.first_positions = (0..=replay.first_revision).map(|_| 0).collect();
+    }
     let mut replayer = Replayer {
         replay,
-        registry: Registry::from_state(State::default().skip_lease_ids(lease_id_offset)),
+        registry: Registry::from_state(state),
         naive: Some(naive),
         naive_steps_left: options.max_naive_steps,
         leases: LeaseModel::default(),
@@ -368,6 +378,7 @@ impl Replayer<'_> {
                 | Outcome::SettingsChanged(_)
                 | Outcome::AccessChanged { .. }
                 | Outcome::DrainChanged { .. }
+                | Outcome::Compacted { .. }
                 | Outcome::Txn { .. },
             ) => {}
         }

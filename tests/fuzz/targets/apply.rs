@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message as _;
 use roster::{
     model::{
-        Incarnation, InstanceKey, InstanceSpec, KeyRange, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status,
-        Ttl,
+        Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime, LockHolder,
+        RequestId, Revision, Status, Ttl,
     },
     registry::{
         ApplyResult, BatchRegister, Change, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard,
@@ -336,6 +336,16 @@ fn generate_branch(input: &mut FuzzInput<'_>) -> Vec<KeyWrite> {
             key: short_bytes(input).into(),
             value: input.with_probability(220).then(|| short_bytes(input).into()),
             lease_id: input.with_probability(220).then(|| key_lease(input)),
+            attributes: input.with_probability(100).then(|| KeyAttributes {
+                flags: input.next_below(2).into(),
+                lock_index: 0,
+                holder: Some(LockHolder {
+                    session: "s".into(),
+                    delay_ms: input.one_of(&[0, 1_500]),
+                    keeps_key: input.with_probability(128),
+                }),
+            }),
+            origin: None,
         }),
     });
     without_duplicate_keys(writes.collect())

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::{prelude::*, sample::select};
 use roster::{
     model::{
-        Incarnation, InstanceKey, InstanceSpec, KeyRange, LeaseId, LeaseMode, LeaseTime, RequestId, Revision, Status,
-        Ttl,
+        Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime, LockHolder,
+        RequestId, Revision, Status, Ttl,
     },
     registry::{
         BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Format, KeyWrite, PutKey,
@@ -130,7 +130,32 @@ fn any_deregister() -> impl Strategy<Value = Deregister> {
     })
 }
 
+fn any_attributes() -> impl Strategy<Value = KeyAttributes> {
+    let holder = (select(vec![0, 1_500]), any::<bool>()).prop_map(|(delay_ms, keeps_key)| LockHolder {
+        session: "s".into(),
+        delay_ms,
+        keeps_key,
+    });
+    (0..2_u64, 0..2_u64, prop::option::weighted(0.8, holder)).prop_map(|(flags, lock_index, holder)| KeyAttributes {
+        flags,
+        lock_index,
+        holder,
+    })
+}
+
+/// Generates a transaction whose branches may start with a nested one.
 fn any_txn() -> impl Strategy<Value = Txn> {
+    any_flat_txn().prop_recursive(2, 4, 2, |inner| {
+        (any_flat_txn(), inner, any::<bool>()).prop_map(|(mut txn, nested, on_success)| {
+            let branch = if on_success { &mut txn.success } else { &mut txn.failure };
+            branch.insert(0, KeyWrite::Nested(nested));
+            *branch = without_duplicate_keys(branch.clone());
+            txn
+        })
+    })
+}
+
+fn any_flat_txn() -> impl Strategy<Value = Txn> {
     use prop::{collection::vec, option, sample::select};
     let range = || ("[a-d]", "[\0a-e]?").prop_map(|(start, end)| KeyRange::new(start.as_bytes(), end.as_bytes()));
     let value = || "[xy]{0,2}".prop_map(String::into_bytes);
@@ -141,6 +166,7 @@ fn any_txn() -> impl Strategy<Value = Txn> {
         (0..9_u64).prop_map(|number| CompareTarget::ModRevision(Revision(number))),
         value().prop_map(CompareTarget::Value),
         lease().prop_map(CompareTarget::Lease),
+        any::<bool>().prop_map(CompareTarget::LockDelayed),
     ];
     let relation = select(vec![
         Relation::Equal,
@@ -154,12 +180,19 @@ fn any_txn() -> impl Strategy<Value = Txn> {
         target,
     });
     let branch = || {
-        let put = ("[a-d]", option::weighted(0.9, value()), option::weighted(0.9, lease()));
-        let put = put.prop_map(|(key, value, lease_id)| {
+        let put = (
+            "[a-d]",
+            option::weighted(0.9, value()),
+            option::weighted(0.9, lease()),
+            option::of(any_attributes()),
+        );
+        let put = put.prop_map(|(key, value, lease_id, attributes)| {
             KeyWrite::Put(PutKey {
                 key: key.as_bytes().into(),
                 value: value.map(Into::into),
                 lease_id,
+                attributes,
+                origin: None,
             })
         });
         vec(prop_oneof![3 => put, 1 => range().prop_map(KeyWrite::Delete)], 0..4).prop_map(without_duplicate_keys)
@@ -200,6 +233,7 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         3 => any_key().prop_map(Command::Drain),
         1 => any_key().prop_map(Command::Undrain),
         1 => format,
+        1 => (0..9_u64).prop_map(|number| Command::Compact(Revision(number))),
     ]
 }
 

@@ -8,8 +8,8 @@ use std::{
 
 use roster::{
     model::{
-        Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseTime, Marks, Namespace,
-        Revision, StoredKey, Ttl,
+        Incarnation, Instance, InstanceKey, InstanceSpec, KeyAttributes, LeaseId, LeaseInfo, LeaseMode, LeaseTime,
+        Marks, Namespace, Revision, StoredKey, Ttl,
         limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
     },
     registry::{
@@ -43,6 +43,9 @@ impl Lease {
 
 pub struct NaiveModel {
     revision: Revision,
+    compact_revision: Revision,
+    /// The end of each key's lock delay.
+    lock_delays: BTreeMap<Arc<[u8]>, LeaseTime>,
     clock: LeaseTime,
     pub next_id: u64,
     format: u32,
@@ -83,8 +86,9 @@ pub fn without_duplicate_keys(writes: Vec<KeyWrite>) -> Vec<KeyWrite> {
         (KeyWrite::Put(put), KeyWrite::Delete(range)) | (KeyWrite::Delete(range), KeyWrite::Put(put)) => {
             range.contains(&put.key)
         }
-        (KeyWrite::Delete(_), KeyWrite::Delete(_)) => false,
+        _ => false,
     };
+    let conflicts = |a: &KeyWrite, b: &KeyWrite| leaves(a).iter().any(|a| leaves(b).iter().any(|b| conflicts(a, b)));
     let mut kept = Vec::new();
     for write in writes {
         if !kept.iter().any(|earlier| conflicts(earlier, &write)) {
@@ -92,6 +96,13 @@ pub fn without_duplicate_keys(writes: Vec<KeyWrite>) -> Vec<KeyWrite> {
         }
     }
     kept
+}
+
+fn leaves(write: &KeyWrite) -> Vec<&KeyWrite> {
+    match write {
+        KeyWrite::Nested(txn) => txn.success.iter().chain(&txn.failure).flat_map(leaves).collect(),
+        _ => vec![write],
+    }
 }
 
 /// The lease to attach a record to: an existing lease, a new dedicated lease, or none.
@@ -117,6 +128,8 @@ impl NaiveModel {
     pub fn new(settings: Settings) -> Self {
         Self {
             revision: Revision(0),
+            compact_revision: Revision(0),
+            lock_delays: BTreeMap::new(),
             clock: LeaseTime(0),
             next_id: 1,
             format: 1,
@@ -168,6 +181,7 @@ impl NaiveModel {
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
         self.remembered_drains.retain(|_, until| until.0 >= clock);
+        self.lock_delays.retain(|_, until| until.0 >= clock);
         self.restore_renewed_instances();
         let (mut ended, mut removals, mut verdicts) = (0, 0, BTreeMap::new());
         while let Some(id) = self.next_expired_lease() {
@@ -358,11 +372,34 @@ impl NaiveModel {
                 wall_ms: self.wall_ms,
             });
         }
-        for (_, stored) in self.stored_keys.extract_if(.., |_, stored| stored.lease_id == Some(id)) {
+        let attached: Vec<_> = self
+            .stored_keys
+            .extract_if(.., |_, stored| stored.lease_id == Some(id))
+            .collect();
+        for (key, stored) in attached {
+            let mut attributes: KeyAttributes = *stored.attributes.clone().unwrap_or_default();
+            let (delay_ms, keeps_key) = attributes
+                .holder
+                .take()
+                .map_or((0, false), |it| (it.delay_ms, it.keeps_key));
+            if delay_ms > 0 {
+                let end = self.clock.0.saturating_add(u64::from(delay_ms) * 1_000_000);
+                self.lock_delays.insert(Arc::clone(&key), LeaseTime(end));
+            }
+            let after = keeps_key.then(|| {
+                Arc::new(StoredKey {
+                    lease_id: None,
+                    mod_revision: self.revision,
+                    version: stored.version + 1,
+                    attributes: attributes.into_stored(),
+                    ..StoredKey::clone(&stored)
+                })
+            });
+            self.stored_keys.extend(after.clone().map(|after| (key, after)));
             self.key_changes.push(KeyChange {
                 revision: self.revision,
                 before: Some(stored),
-                after: None,
+                after,
             });
         }
         Some(u32::try_from(keys.len()).unwrap())
@@ -437,6 +474,13 @@ impl NaiveModel {
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
+            Command::Compact(revision) => {
+                let before = self.compact_revision;
+                self.compact_revision = before.max(self.revision.min(*revision));
+                Ok(Outcome::Compacted {
+                    changed: self.compact_revision != before,
+                })
+            }
             Command::Drain(key) => self.set_drained(key, true),
             Command::Undrain(key) => self.set_drained(key, false),
         };
@@ -449,7 +493,7 @@ impl NaiveModel {
         }
     }
 
-    fn set_format(&mut self, format: u32) -> Result<Outcome, Rejection> {
+    pub fn set_format(&mut self, format: u32) -> Result<Outcome, Rejection> {
         if self.settings.format_max > 0 && format > self.settings.format_max {
             return Err(invalid_field("format"));
         }
@@ -607,6 +651,9 @@ impl NaiveModel {
     }
 
     fn allocate_lease_id(&mut self) -> LeaseId {
+        while self.leases.contains_key(&LeaseId(self.next_id)) {
+            self.next_id += 1;
+        }
         self.next_id += 1;
         LeaseId(self.next_id - 1)
     }
@@ -835,12 +882,15 @@ impl NaiveModel {
     /// Executes a transaction by applying its writes in order to a copy of the stored keys. Doesn't enforce the limit
     /// on the number of keys that a transaction may examine.
     fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let succeeded = txn.compares.iter().all(|compare| self.evaluate_compare(compare));
+        let mut nested = Vec::new();
+        let writes = self.writes_to_run(txn, &mut nested);
+        let succeeded = nested.remove(0);
         let (revision, mut keys) = (self.revision.next(), self.stored_keys.clone());
         let (mut changes, mut deleted) = (Vec::new(), Vec::new());
-        for write in if succeeded { &txn.success } else { &txn.failure } {
+        for write in writes {
             let put = match write {
                 KeyWrite::Put(put) => put,
+                KeyWrite::Nested(_) => unreachable!("nested transactions have been resolved"),
                 KeyWrite::Delete(range) => {
                     let removed: Vec<_> = keys.extract_if(.., |key, _| range.contains(key)).collect();
                     deleted.push(u32::try_from(removed.len()).unwrap());
@@ -860,6 +910,12 @@ impl NaiveModel {
             }
             let before = keys.get(&put.key).cloned();
             let (old_value, old_lease) = before.as_ref().map(|it| (it.value.clone(), it.lease_id)).unzip();
+            let old_attributes = before.as_ref().and_then(|it| it.attributes.as_deref().cloned());
+            let mut attributes = put.attributes.clone().or(old_attributes).unwrap_or_default();
+            let new_lease = put.lease_id.or(old_lease);
+            if new_lease == Some(None) || (put.attributes.is_none() && new_lease != old_lease) {
+                attributes.holder = None;
+            }
             let after = Arc::new(StoredKey {
                 key: Arc::clone(&put.key),
                 value: put.value.clone().or(old_value).ok_or_else(|| invalid_field("key"))?,
@@ -867,6 +923,7 @@ impl NaiveModel {
                 create_revision: before.as_ref().map_or(revision, |it| it.create_revision),
                 mod_revision: revision,
                 version: before.as_ref().map_or(0, |it| it.version) + 1,
+                attributes: attributes.into_stored(),
             });
             keys.insert(Arc::clone(&put.key), Arc::clone(&after));
             deleted.push(0);
@@ -875,7 +932,9 @@ impl NaiveModel {
         // The transaction's deletes don't free up space for its puts, so count the deleted keys towards the limits too.
         let mut undeleted = self.stored_keys.clone();
         undeleted.extend(keys.clone());
-        if total_bytes(&undeleted) as u64 > self.settings.max_total_key_bytes {
+        let delay_bytes: usize = self.lock_delays.keys().map(|key| key.len() + 256).sum();
+        let bytes = total_bytes(&undeleted);
+        if bytes > total_bytes(&self.stored_keys) && (bytes + delay_bytes) as u64 > self.settings.max_total_key_bytes {
             return Err(invalid_field("value"));
         }
         let limit = self.settings.max_instances_per_lease;
@@ -898,7 +957,22 @@ impl NaiveModel {
             before,
             after,
         }));
-        Ok(Outcome::Txn { succeeded, deleted })
+        Ok(Outcome::Txn {
+            succeeded,
+            deleted,
+            nested,
+        })
+    }
+
+    fn writes_to_run<'a>(&self, txn: &'a Txn, results: &mut Vec<bool>) -> Vec<&'a KeyWrite> {
+        let succeeded = txn.compares.iter().all(|compare| self.evaluate_compare(compare));
+        results.push(succeeded);
+        let branch = if succeeded { &txn.success } else { &txn.failure };
+        let writes = branch.iter().flat_map(|write| match write {
+            KeyWrite::Nested(nested) => self.writes_to_run(nested, results),
+            _ => vec![write],
+        });
+        writes.collect()
     }
 
     fn evaluate_compare(&self, compare: &Compare) -> bool {
@@ -927,6 +1001,7 @@ impl NaiveModel {
                 CompareTarget::ModRevision(revision) => stored.mod_revision.cmp(revision),
                 CompareTarget::Value(value) => stored.value.to_vec().cmp(value),
                 CompareTarget::Lease(id) => stored.lease_id.cmp(id),
+                CompareTarget::LockDelayed(it) => self.lock_delays.contains_key(&compare.range.start[..]).cmp(it),
             };
             match compare.relation {
                 Relation::Equal => ordering.is_eq(),
@@ -946,11 +1021,12 @@ impl NaiveModel {
             own: false,
         };
         if let Some(id) = lease_id {
-            if !(1 << 62..1 << 63).contains(&id.0) {
+            let lowest = if self.format < 2 { 1 << 62 } else { 1 };
+            if !(lowest..1 << 63).contains(&id.0) {
                 return Err(invalid_field("lease_id"));
             }
             if let Some(lease) = self.leases.get(&id) {
-                if lease.ttl != ttl {
+                if lease.ttl != ttl || lease.own {
                     let ttl = lease.ttl;
                     return Err(Rejection::LeaseExists { lease_id: id, ttl });
                 }

@@ -128,7 +128,7 @@ class Header(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., term: _Optional[int] = ..., revision: _Optional[int] = ..., stale: _Optional[bool] = ..., age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Instance(_message.Message):
-    __slots__ = ("key", "address", "ports", "weight", "region", "zone", "version", "tags", "metadata", "status", "incarnation", "lease_id", "ttl", "create_revision", "mod_revision", "registered_at", "updated_at", "drain", "kept")
+    __slots__ = ("key", "address", "ports", "weight", "region", "zone", "version", "tags", "metadata", "status", "incarnation", "annotations", "lease_id", "ttl", "create_revision", "mod_revision", "registered_at", "updated_at", "drain", "kept")
     class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STATUS_UNSPECIFIED: _ClassVar[Instance.Status]
@@ -148,6 +148,13 @@ class Instance(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class AnnotationsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     PORTS_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +166,7 @@ class Instance(_message.Message):
     METADATA_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    ANNOTATIONS_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -178,6 +186,7 @@ class Instance(_message.Message):
     metadata: _containers.ScalarMap[str, str]
     status: Instance.Status
     incarnation: int
+    annotations: _containers.ScalarMap[str, str]
     lease_id: int
     ttl: _duration_pb2.Duration
     create_revision: int
@@ -186,7 +195,7 @@ class Instance(_message.Message):
     updated_at: _timestamp_pb2.Timestamp
     drain: DrainOverride
     kept: bool
-    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., address: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ..., weight: _Optional[int] = ..., region: _Optional[str] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., status: _Optional[_Union[Instance.Status, str]] = ..., incarnation: _Optional[int] = ..., lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., registered_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., drain: _Optional[_Union[DrainOverride, _Mapping]] = ..., kept: _Optional[bool] = ...) -> None: ...
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., address: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ..., weight: _Optional[int] = ..., region: _Optional[str] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., status: _Optional[_Union[Instance.Status, str]] = ..., incarnation: _Optional[int] = ..., annotations: _Optional[_Mapping[str, str]] = ..., lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., registered_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., drain: _Optional[_Union[DrainOverride, _Mapping]] = ..., kept: _Optional[bool] = ...) -> None: ...
 
 class InstanceKey(_message.Message):
     __slots__ = ("namespace", "service", "id")

@@ -45,7 +45,7 @@ u64_newtype! {
 }
 u64_newtype! {
     /// A position in the registry's history. Each command that changes something increments the revision by one, and so
-    /// does each lease expiry. A new registry is at revision 0.
+    /// does each lease expiry. An empty registry is at revision 0, and a new cluster at revision 1.
     Revision
 }
 u64_newtype! {

@@ -73,6 +73,8 @@ pub struct InstanceSpec {
     /// drains.
     pub status: Status,
     pub incarnation: Incarnation,
+    /// Data that protocol adapters keep for their own clients, by protocol.
+    pub annotations: Metadata,
 }
 
 /// The parts of a record that its owner can't write (ADR 27).
@@ -135,6 +137,7 @@ impl InstanceSpec {
             metadata,
             status: _, // always encoded in two bytes, which are added below
             incarnation,
+            annotations,
         } = self;
         let KeyParts { namespace, service, id } = &**key;
         let ports = ports.iter().map(|port| {
@@ -152,6 +155,7 @@ impl InstanceSpec {
             + ports.sum::<usize>()
             + tags.iter().map(|tag| delimited_field_len(tag.len())).sum::<usize>()
             + metadata.iter().map(entry_len).sum::<usize>()
+            + annotations.iter().map(entry_len).sum::<usize>()
             + varint_field_len(u64::from(*weight))
             + 2
             + if incarnation.0 == 0 {

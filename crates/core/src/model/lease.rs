@@ -4,7 +4,7 @@ use std::{num::NonZeroU32, time::Duration};
 
 use super::{
     LeaseId,
-    limits::{TTL_MAX_MS, TTL_MIN_MS},
+    limits::{LONG_TTL_MAX_MS, TTL_MAX_MS, TTL_MIN_MS},
 };
 
 /// A point in lease time, in nanoseconds. Lease time is a replicated clock that only advances when log entries are
@@ -26,7 +26,7 @@ impl LeaseTime {
     }
 }
 
-/// A lease's time to live: 1 s to 24 h, in whole milliseconds.
+/// A lease's time to live: 1 s to 24 h, in whole milliseconds. etcd's API also grants longer ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ttl(NonZeroU32);
 
@@ -39,9 +39,16 @@ impl Ttl {
     pub const DEFAULT: Self = Self(NonZeroU32::new(super::limits::TTL_DEFAULT_MS).unwrap());
 
     pub fn from_ms(ms: u64) -> Result<Self, TtlError> {
-        let valid = u32::try_from(ms)
-            .ok()
-            .filter(|_| (TTL_MIN_MS..=TTL_MAX_MS).contains(&ms));
+        Self::up_to(TTL_MAX_MS, ms)
+    }
+
+    /// Like [`Self::from_ms`], but also accepts the TTLs that only etcd's API grants.
+    pub fn from_long_ms(ms: u64) -> Result<Self, TtlError> {
+        Self::up_to(LONG_TTL_MAX_MS, ms)
+    }
+
+    fn up_to(max_ms: u64, ms: u64) -> Result<Self, TtlError> {
+        let valid = u32::try_from(ms).ok().filter(|_| (TTL_MIN_MS..=max_ms).contains(&ms));
         valid.and_then(NonZeroU32::new).map(Self).ok_or(TtlError)
     }
 

@@ -24,6 +24,6 @@ pub use member::{ADMIN_SOCKET_FILE, Member, MemberRole, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName, TokenName};
 pub use roster_api::limits;
 pub use selector::{Match, MatchCost, MatchField, MatchOp, Scope, Selector};
-pub use stored_key::{KeyRange, StoredKey};
+pub use stored_key::{KeyAttributes, KeyRange, LockHolder, StoredKey};
 pub use text::{Metadata, Tags, Text};
 pub use token::{Grant, LeaseOwner, Pattern, Role, SecretHash, ServicePattern, Token};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{LeaseId, Revision};
+use super::{LeaseId, Revision, Text};
 
 /// The estimated memory overhead of a stored key, excluding its name and value. This constant is part of the log
 /// format, because the overhead counts towards `max_total_key_bytes`.
@@ -21,9 +21,47 @@ pub struct StoredKey {
     pub mod_revision: Revision,
     /// The number of puts since the key was created, including the first.
     pub version: u64,
+    /// `None` if all attributes have their defaults.
+    pub attributes: Option<Box<KeyAttributes>>,
+}
+
+/// The data that Consul's API stores beside a value (ADR 38).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyAttributes {
+    pub flags: u64,
+    /// The number of times that the key has been locked.
+    pub lock_index: u64,
+    /// Only a key with a lease has a holder.
+    pub holder: Option<LockHolder>,
+}
+
+/// The session that has locked a key. The session's lease is the key's lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockHolder {
+    pub session: Text,
+    /// The length of the key's lock delay, which starts when the lease ends.
+    pub delay_ms: u32,
+    /// If true, the end of the lease unlocks the key instead of deleting it.
+    pub keeps_key: bool,
+}
+
+impl KeyAttributes {
+    /// Returns the attributes in the form that a [`StoredKey`] has.
+    pub fn into_stored(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
+    }
+
+    #[must_use]
+    pub fn unlocked(&self) -> Self {
+        Self { holder: None, ..*self }
+    }
 }
 
 impl StoredKey {
+    pub fn holder(&self) -> Option<&LockHolder> {
+        self.attributes.as_ref()?.holder.as_ref()
+    }
+
     /// Returns the size that counts towards `max_total_key_bytes`.
     pub fn size_bytes(&self) -> u64 {
         Self::size_of(&self.key, self.value.len()) as u64

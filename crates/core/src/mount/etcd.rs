@@ -279,6 +279,7 @@ pub fn without_value(key: &str, record: &Instance) -> KeyValue {
         version: mod_revision - create_revision + 1,
         value: Bytes::new(),
         lease: record.lease_id().map_or(0, lease_to_etcd),
+        attributes: None,
     }
 }
 

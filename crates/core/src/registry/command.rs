@@ -57,6 +57,7 @@ impl Command {
             // These commands don't need a scoped request id: transactions have no request id, and the others require at
             // least cluster-wide write access.
             Self::Txn(_)
+            | Self::Compact(_)
             | Self::GrantLease { .. }
             | Self::SetFormat(_)
             | Self::ChangeSettings(_)
@@ -116,6 +117,8 @@ pub enum Command {
     Drain(InstanceKey),
     /// Ends a drain.
     Undrain(InstanceKey),
+    /// Hides the revisions before this one from etcd's API. Creates no revision.
+    Compact(Revision),
 }
 
 impl Command {
@@ -133,6 +136,7 @@ impl Command {
             | Self::ChangeAccess(_)
             | Self::Drain(_)
             | Self::Undrain(_)
+            | Self::Compact(_)
             | Self::SetFormat(_)
             | Self::ChangeSettings(_) => false,
         }
@@ -258,6 +262,12 @@ pub enum Outcome {
         succeeded: bool,
         /// The number of keys deleted by each write in the executed branch.
         deleted: Vec<u32>,
+        /// See [`TxnPath::nested`](super::TxnPath::nested).
+        nested: Vec<bool>,
+    },
+    Compacted {
+        /// False if the revision was already compacted.
+        changed: bool,
     },
     AccessChanged {
         changed: bool,

@@ -41,6 +41,7 @@ pub fn minimal_spec(key: InstanceKey) -> InstanceSpec {
         metadata: Metadata::default(),
         status: Status::Up,
         incarnation: Incarnation(0),
+        annotations: Default::default(),
     }
 }
 
@@ -63,6 +64,7 @@ pub fn spec(text: &str) -> InstanceSpec {
         metadata: Metadata::default(),
         status: Status::Up,
         incarnation: Incarnation(0),
+        annotations: Default::default(),
     }
 }
 

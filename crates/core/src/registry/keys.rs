@@ -4,6 +4,7 @@ use std::{ops::Bound, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
 
+use super::lock_delays::LockDelays;
 use crate::model::{KeyRange, LeaseId, Revision, StoredKey};
 
 /// A change to one stored key at one revision.
@@ -38,9 +39,16 @@ pub struct Keys {
     /// The keys attached to each lease. Leases without keys have no entry.
     by_lease: OrdMap<LeaseId, OrdSet<Arc<[u8]>>>,
     size_bytes: u64,
+    pub(super) lock_delays: LockDelays,
+    pub(super) compact_revision: Revision,
 }
 
 impl Keys {
+    /// Returns the revision of the last `Compact`. etcd's API doesn't serve earlier revisions.
+    pub fn compact_revision(&self) -> Revision {
+        self.compact_revision
+    }
+
     pub fn count(&self) -> usize {
         self.entries.len()
     }

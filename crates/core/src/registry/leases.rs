@@ -151,6 +151,10 @@ impl Leases {
     }
 
     pub(super) fn allocate_id(&mut self) -> LeaseId {
+        // etcd's clients may choose any id.
+        while self.keys.get(self.next_id).is_some() {
+            self.next_id.0 += 1;
+        }
         let id = self.next_id;
         self.next_id = LeaseId(id.0 + 1);
         id

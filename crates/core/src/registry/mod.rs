@@ -11,7 +11,8 @@
 //! - `apply` can't fail. A command may be rejected, in which case it has no effect.
 //! - Each command that changes something creates one revision. A no-op creates no revision and is invisible to
 //!   watchers.
-//! - Expiring or revoking a lease removes all of its instances and keys in one revision, in key order.
+//! - Expiring or revoking a lease removes all of its instances and keys in one revision, in key order. A locked
+//!   key may be unlocked instead.
 //! - Each instance's lease exists, and a dedicated lease (`own_lease`) has exactly one instance.
 //! - Each stored key's lease exists, and is a shared lease rather than a dedicated one.
 //! - If the expiry guard is keeping a lease alive past its deadline, the lease has no stored keys, and all of its
@@ -36,9 +37,11 @@ mod keys;
 mod lease_map;
 mod leases;
 mod limits;
+mod lock_delays;
 mod query;
 mod rejection;
 mod requests;
+mod required_format;
 mod settings;
 mod snapshot;
 mod sort_key;
@@ -60,7 +63,7 @@ pub use settings::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
-pub use txn::{Compare, CompareTarget, KeyWrite, PutKey, Relation, Txn};
+pub use txn::{Compare, CompareTarget, KeyOrigin, KeyWrite, PutKey, Relation, Txn, TxnPath};
 
 #[cfg(test)]
 mod tests {

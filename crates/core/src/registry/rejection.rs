@@ -95,6 +95,8 @@ pub enum InvalidFieldReason {
     TooManyKeysExamined,
     #[error("covers more keys than are allowed while the cluster is busy; try again")]
     EntryBusy,
+    #[error("must have a create_revision and a version that the key can have reached by revision {0}")]
+    ImpossibleOrigin(u64),
     #[error("already belongs to a token; revoke that token first, or use a different value")]
     TokenExists,
     #[error("would exceed the token limit; at most {TOKENS_MAX} are allowed")]

@@ -108,8 +108,16 @@ pub struct Format {
 }
 
 impl Format {
-    /// The format version that a new cluster starts with.
+    /// The format version of an empty registry.
     pub const FIRST: u32 = 1;
+    /// The format that adds what the programs of Consul and etcd need (ADR 38).
+    pub const SECOND: u32 = 2;
+
+    /// Returns a format as this version of Roster enables it.
+    pub fn of_this_version(number: u32) -> Self {
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        Self { number, version }
+    }
 }
 
 impl Default for Format {

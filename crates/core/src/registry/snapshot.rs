@@ -1,8 +1,10 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
-//! The order is canonical: the format (omitted for format 1), the counters and settings, access rules, leases by id,
-//! instances by key, tombstones by key, remembered drains by key, stored keys in ascending order, deduplication entries
-//! oldest first. Equal states have equal sequences, so nodes can compare their states by hash. Everything that can be
+//! The order is canonical: the format (omitted for format 1), the counters and settings, the compaction revision, lock
+//! delays by key, access rules, leases by id, instances by key, tombstones by key, remembered drains by key, stored keys
+//! in ascending order, deduplication entries oldest first.
+//!
+//! Equal states have equal sequences, so nodes can compare their states by hash. Everything that can be
 //! derived from the items is left out: summaries, the instances and keys of each lease, and the heap of deadlines.
 //!
 //! Snapshots are read from disk or received from other nodes, so they may be corrupt. Restoring validates the items and
@@ -60,6 +62,12 @@ pub enum SnapshotItem {
         next_lease_id: LeaseId,
         settings: Settings,
     },
+    /// The revision of the last `Compact`. Omitted if there was none.
+    CompactRevision(Revision),
+    LockDelay {
+        key: Arc<[u8]>,
+        until: LeaseTime,
+    },
     Access(AccessItem),
     Lease {
         lease_id: LeaseId,
@@ -115,10 +123,17 @@ impl State {
             incarnation: tombstone.incarnation,
             expires_at: tombstone.expires_at,
         };
+        let compact_revision = Some(self.keys.compact_revision).filter(|revision| revision.0 > 0);
+        let lock_delay = |(key, until): (&Arc<[u8]>, &LeaseTime)| SnapshotItem::LockDelay {
+            key: Arc::clone(key),
+            until: *until,
+        };
         Box::new(
             format
                 .into_iter()
                 .chain(iter::once(state))
+                .chain(compact_revision.map(SnapshotItem::CompactRevision))
+                .chain(self.keys.lock_delays.iter().map(lock_delay))
                 .chain(self.access_items().map(SnapshotItem::Access))
                 .chain(self.leases.iter_after(None).map(lease))
                 .chain(self.instances.values().cloned().map(SnapshotItem::Instance))
@@ -235,6 +250,8 @@ struct StateBuilder {
     last_drain_key: Option<InstanceKey>,
     last_stored_key: Option<Arc<[u8]>>,
     request_ids: Vec<u128>,
+    /// True once an item has been added that must follow the lock delays.
+    is_past_lock_delays: bool,
 }
 
 impl StateBuilder {
@@ -255,9 +272,12 @@ impl StateBuilder {
         );
         let in_order = self.last_drain_key.is_none() || !precedes_drains;
         ensure!(in_order, "contents are out of order: drains must follow tombstones");
+        self.is_past_lock_delays |= !matches!(item, SnapshotItem::CompactRevision(_) | SnapshotItem::LockDelay { .. });
         match item {
             SnapshotItem::Format(_) => bail!("the log format version must come before the snapshot header"),
             SnapshotItem::State { .. } => bail!("duplicate snapshot header"),
+            SnapshotItem::CompactRevision(revision) => self.add_compact_revision(revision),
+            SnapshotItem::LockDelay { key, until } => self.add_lock_delay(&key, until),
             SnapshotItem::Access(item) => self.add_access_item(item),
             SnapshotItem::Lease {
                 lease_id,
@@ -290,6 +310,25 @@ impl StateBuilder {
         }
     }
 
+    fn add_compact_revision(&mut self, revision: Revision) -> ValidationResult {
+        let keys = &mut self.state.keys;
+        let in_order =
+            !self.is_past_lock_delays && keys.compact_revision.0 == 0 && keys.lock_delays.next_end().is_none();
+        ensure!(in_order, "the compaction revision is out of order");
+        let in_range = (Revision(1)..=self.state.revision).contains(&revision);
+        ensure!(in_range, "invalid compaction revision {revision}");
+        keys.compact_revision = revision;
+        Ok(())
+    }
+
+    fn add_lock_delay(&mut self, key: &Arc<[u8]>, until: LeaseTime) -> ValidationResult {
+        let delays = &mut self.state.keys.lock_delays;
+        let in_order = !self.is_past_lock_delays && delays.iter().next_back().is_none_or(|(last, _)| last < key);
+        ensure!(in_order, "the lock delay of {} is out of order", key.escape_ascii());
+        delays.insert(key, until);
+        Ok(())
+    }
+
     fn add_access_item(&mut self, item: AccessItem) -> ValidationResult {
         let in_order =
             self.lease_ids.is_empty() && self.last_instance_key.is_none() && self.last_tombstone_key.is_none();
@@ -306,7 +345,7 @@ impl StateBuilder {
             && self.lease_ids.last().is_none_or(|last| *last < lease_id);
         ensure!(in_order, "lease {lease_id} is out of order");
         let assigned = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
-        let is_valid = assigned || (!own && lease_id.is_caller_chosen());
+        let is_valid = assigned || (!own && self.state.may_choose_lease_id(lease_id));
         ensure!(is_valid, "lease id {lease_id} was never allocated");
         let in_range = deadline <= self.state.clock.after(ttl.as_duration());
         ensure!(in_range, "lease {lease_id} expires more than one TTL in the future");
@@ -428,6 +467,8 @@ impl StateBuilder {
         let is_valid = [Revision(1), create_revision, revision, self.state.revision].is_sorted()
             && (1..=revision.0 - create_revision.0 + 1).contains(&stored.version);
         ensure!(is_valid, "stored key {key} has invalid revisions or an invalid version");
+        let is_valid = stored.holder().is_none() || stored.lease_id.is_some();
+        ensure!(is_valid, "stored key {key} has a holder, but no lease");
         if let Some(id) = stored.lease_id {
             let keys = self.find_lease(id).and_then(|lease| lease.keys.as_ref());
             let is_shared = keys.is_some_and(|keys| !keys.is_dedicated());

@@ -181,6 +181,23 @@ impl State {
         Err(Rejection::invalid_field("instance", reason))
     }
 
+    /// Upgrades an empty state to `format`, which takes a revision, as `SetFormat` does. Only for the initial state of a
+    /// cluster, before it is replicated.
+    #[must_use]
+    pub fn starting_in(mut self, format: Format) -> Self {
+        if format.number > self.format.number {
+            (self.format, self.revision) = (format, self.revision.next());
+        }
+        self
+    }
+
+    /// Returns the revision after which a history that starts with this state has all changes. The first revision of a
+    /// new cluster has none.
+    pub fn history_start(&self) -> Revision {
+        let is_new = self.revision == Revision(1) && self.instances.is_empty() && self.keys.count() == 0;
+        if is_new { Revision(0) } else { self.revision }
+    }
+
     /// Leaves the next `count` lease ids unused. Only for the initial state of a cluster, before it is replicated.
     #[must_use]
     pub fn skip_lease_ids(mut self, count: u64) -> Self {

@@ -2,12 +2,12 @@
 //!
 //! A transaction is fully validated before its first write, so a rejection is cheap and needs no rollback.
 
-use std::{cmp::Ordering, sync::Arc};
+use std::{cmp::Ordering, iter, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{InvalidFieldReason, Keys, Rejection, limits::EXAMINED_KEYS_MAX};
-use crate::model::{KeyRange, LeaseId, Revision, StoredKey};
+use crate::model::{KeyAttributes, KeyRange, LeaseId, Revision, StoredKey};
 
 /// The reduced limit on the number of keys that one transaction may examine. It applies once earlier transactions in
 /// the same log entry have examined a total of [`EXAMINED_KEYS_MAX`] keys.
@@ -24,6 +24,18 @@ pub struct Txn {
     pub success: Vec<KeyWrite>,
     /// The writes that run if any comparison fails.
     pub failure: Vec<KeyWrite>,
+    /// The registry's revision is first raised to this one. Nested transactions have none.
+    pub min_revision: Revision,
+}
+
+/// The branches that a transaction takes. As in etcd, all comparisons see the keys from before the first write.
+#[derive(Debug, Default)]
+pub struct TxnPath<'a> {
+    pub succeeded: bool,
+    /// For each nested transaction that runs, true if its comparisons hold. A transaction precedes those within it.
+    pub nested: Vec<bool>,
+    /// The puts and deletes that run, in order.
+    pub(super) writes: Vec<&'a KeyWrite>,
 }
 
 /// A condition that all keys of a range must meet. A range without keys is treated as one missing key: its version and
@@ -51,15 +63,18 @@ pub enum CompareTarget {
     ModRevision(Revision),
     Value(Vec<u8>),
     Lease(Option<LeaseId>),
+    /// Compares whether the start of the range is in its lock delay. That key needn't exist.
+    LockDelayed(bool),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyWrite {
     Put(PutKey),
     Delete(KeyRange),
+    Nested(Txn),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutKey {
     pub key: Arc<[u8]>,
     /// The new value, or `None` to keep the current one.
@@ -67,15 +82,54 @@ pub struct PutKey {
     /// The new lease. `Some(None)` detaches the key from its lease, and `None` keeps the current lease. A put doesn't
     /// renew the lease.
     pub lease_id: Option<Option<LeaseId>>,
+    /// The new attributes. With `None`, the key keeps its own, but loses its holder if its lease changes.
+    pub attributes: Option<KeyAttributes>,
+    pub origin: Option<KeyOrigin>,
+}
+
+/// Replaces the past of a key, so that imported locks keep their owners and their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyOrigin {
+    /// `None` stands for the revision of the put.
+    pub create_revision: Option<Revision>,
+    pub version: u64,
 }
 
 impl Txn {
-    pub(super) fn has_put(&self) -> bool {
-        let mut writes = self.success.iter().chain(&self.failure);
-        writes.any(|write| matches!(write, KeyWrite::Put(_)))
+    /// Returns this transaction and all that are nested in it, in no particular order.
+    fn with_nested(&self) -> impl Iterator<Item = &Self> {
+        let (mut first, mut pending) = (Some(self), Vec::new());
+        iter::from_fn(move || {
+            let txn = first.take().or_else(|| pending.pop())?;
+            for write in txn.success.iter().chain(&txn.failure) {
+                if let KeyWrite::Nested(nested) = write {
+                    pending.push(nested);
+                }
+            }
+            Some(txn)
+        })
     }
 
-    pub(super) fn branch(&self, succeeded: bool) -> &[KeyWrite] {
+    /// Returns the comparisons at all levels.
+    pub fn all_compares(&self) -> impl Iterator<Item = &Compare> {
+        self.with_nested().flat_map(|txn| &txn.compares)
+    }
+
+    /// Returns the writes of both branches at all levels. That includes each [`KeyWrite::Nested`] and its contents.
+    pub fn all_writes(&self) -> impl Iterator<Item = &KeyWrite> {
+        self.with_nested()
+            .flat_map(|txn| txn.success.iter().chain(&txn.failure))
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.min_revision.0 == 0 && self.all_writes().all(|write| matches!(write, KeyWrite::Nested(_)))
+    }
+
+    pub(super) fn has_put(&self) -> bool {
+        self.all_writes().any(|write| matches!(write, KeyWrite::Put(_)))
+    }
+
+    fn branch(&self, succeeded: bool) -> &[KeyWrite] {
         if succeeded { &self.success } else { &self.failure }
     }
 
@@ -84,22 +138,37 @@ impl Txn {
         self.evaluate_within(keys, &mut ScanLimit::new(0))
     }
 
+    /// Evaluates the comparisons of this transaction, and of the nested ones that would run.
+    pub fn path(&self, keys: &Keys) -> Result<TxnPath<'_>, Rejection> {
+        self.path_within(keys, &mut ScanLimit::new(0))
+    }
+
+    pub(super) fn path_within(&self, keys: &Keys, scan_limit: &mut ScanLimit) -> Result<TxnPath<'_>, Rejection> {
+        let mut path = TxnPath {
+            succeeded: self.evaluate_within(keys, scan_limit)?,
+            ..TxnPath::default()
+        };
+        for write in self.branch(path.succeeded) {
+            if let KeyWrite::Nested(nested) = write {
+                let inner = nested.path_within(keys, scan_limit)?;
+                path.nested.push(inner.succeeded);
+                path.nested.extend(inner.nested);
+                path.writes.extend(inner.writes);
+            } else {
+                path.writes.push(write);
+            }
+        }
+        Ok(path)
+    }
+
     /// Returns an upper bound on the number of keys that the transaction's range comparisons and range deletes scan.
     /// Stops counting once the count exceeds `limit`.
     pub fn estimate_examined_keys(&self, keys: &Keys, limit: usize) -> usize {
-        let deletes = self
-            .success
-            .iter()
-            .chain(&self.failure)
-            .filter_map(|write| match write {
-                KeyWrite::Delete(range) => Some((range, 0)),
-                KeyWrite::Put(_) => None,
-            });
-        let ranges = self
-            .compares
-            .iter()
-            .map(|it| (&it.range, it.value_len()))
-            .chain(deletes);
+        let deletes = self.all_writes().filter_map(|write| match write {
+            KeyWrite::Delete(range) => Some((range, 0)),
+            KeyWrite::Put(_) | KeyWrite::Nested(_) => None,
+        });
+        let ranges = self.all_compares().map(|it| (&it.range, it.value_len())).chain(deletes);
         let mut scan_limit = ScanLimit::new(0);
         for (range, value_len) in ranges.filter(|(range, _)| !range.is_single_key()) {
             for _ in keys.range(range) {
@@ -111,15 +180,15 @@ impl Txn {
         scan_limit.examined
     }
 
-    pub(super) fn evaluate_within(&self, keys: &Keys, scan_limit: &mut ScanLimit) -> Result<bool, Rejection> {
+    fn evaluate_within(&self, keys: &Keys, scan_limit: &mut ScanLimit) -> Result<bool, Rejection> {
         for compare in &self.compares {
             let mut found = keys.range(&compare.range).peekable();
-            if found.peek().is_none() && !compare.holds_for(None) {
+            if found.peek().is_none() && !compare.holds_for(None, keys) {
                 return Ok(false);
             }
             for stored in found {
                 scan_limit.examine(&compare.range, compare.value_len())?;
-                if !compare.holds_for(Some(stored)) {
+                if !compare.holds_for(Some(stored), keys) {
                     return Ok(false);
                 }
             }
@@ -129,12 +198,13 @@ impl Txn {
 }
 
 impl Compare {
-    fn holds_for(&self, stored: Option<&StoredKey>) -> bool {
+    fn holds_for(&self, stored: Option<&StoredKey>, keys: &Keys) -> bool {
         let ordering = match &self.target {
             CompareTarget::Version(other) => stored.map_or(0, |it| it.version).cmp(other),
             CompareTarget::CreateRevision(other) => stored.map_or(Revision(0), |it| it.create_revision).cmp(other),
             CompareTarget::ModRevision(other) => stored.map_or(Revision(0), |it| it.mod_revision).cmp(other),
             CompareTarget::Lease(other) => stored.and_then(|it| it.lease_id).cmp(other),
+            CompareTarget::LockDelayed(other) => keys.lock_delays.contains(&self.range.start).cmp(other),
             CompareTarget::Value(other) => match stored {
                 Some(stored) => stored.value[..].cmp(other),
                 None => return false,

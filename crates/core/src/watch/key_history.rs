@@ -58,8 +58,8 @@ impl KeyHistory {
     pub(super) fn starting_at(state: &State) -> Self {
         Self {
             keys: state.keys().clone(),
-            compacted_revision: state.revision(),
-            deletions: Deletions::starting_after(state.revision()),
+            compacted_revision: state.history_start(),
+            deletions: Deletions::starting_after(state.history_start()),
             ..Self::default()
         }
     }

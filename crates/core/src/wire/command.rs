@@ -41,28 +41,40 @@ pub struct Write {
 impl Write {
     /// Validates a client's request. Missing instance ids are derived from the `request_id`, so that retries register
     /// the same instance. Without a `request_id`, `random_id` generates the id.
-    pub fn new(mut message: WriteRequest, mut random_id: impl FnMut() -> InstanceId) -> Result<Self, FieldErrors> {
-        Validator::run(|validator| {
-            let id = message.take_request_id();
-            let id = validator.text(&Path::Root.field("request_id"), id, REQUEST_ID_MAX_BYTES);
-            let id = id.filter(|id| !id.is_empty()).map(|id| RequestId::from_text(&id));
-            for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_SIZE_MAX) {
-                if let Some(key) = instance.key.as_mut().filter(|key| key.id.is_empty()) {
-                    key.id = id.map_or_else(|| random_id().to_string(), |id| id.derive_instance_id(index));
-                }
-                // The other nodes apply the encoded addresses as they are.
-                normalize_address(&mut instance.address);
-                for port in &mut instance.ports {
-                    normalize_address(&mut port.address);
-                }
+    pub fn new(message: WriteRequest, random_id: impl FnMut() -> InstanceId) -> Result<Self, FieldErrors> {
+        Validator::run(|validator| Self::validate(validator, message, random_id))
+    }
+
+    /// Validates the grant of a lease for etcd's API, which allows more ids and longer TTLs than Roster's own.
+    pub fn etcd_grant(message: WriteRequest) -> Result<Self, FieldErrors> {
+        let no_id = || unreachable!("a grant never generates an instance id");
+        Validator::run_without_api_limits(|validator| Self::validate(validator, message, no_id))
+    }
+
+    fn validate(
+        validator: &mut Validator,
+        mut message: WriteRequest,
+        mut random_id: impl FnMut() -> InstanceId,
+    ) -> Option<Self> {
+        let id = message.take_request_id();
+        let id = validator.text(&Path::Root.field("request_id"), id, REQUEST_ID_MAX_BYTES);
+        let id = id.filter(|id| !id.is_empty()).map(|id| RequestId::from_text(&id));
+        for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_SIZE_MAX) {
+            if let Some(key) = instance.key.as_mut().filter(|key| key.id.is_empty()) {
+                key.id = id.map_or_else(|| random_id().to_string(), |id| id.derive_instance_id(index));
             }
-            let encoded = encode(&message);
-            let command = validator.command(message)?;
-            let id = id.map(|id| command.scoped_id(id));
-            let (encoded, checksum) = append_id(encoded, id);
-            let request = Box::new(Request { id, checksum, command });
-            Some(Self { request, encoded })
-        })
+            // The other nodes apply the encoded addresses as they are.
+            normalize_address(&mut instance.address);
+            for port in &mut instance.ports {
+                normalize_address(&mut port.address);
+            }
+        }
+        let encoded = encode(&message);
+        let command = validator.command(message)?;
+        let id = id.map(|id| command.scoped_id(id));
+        let (encoded, checksum) = append_id(encoded, id);
+        let request = Box::new(Request { id, checksum, command });
+        Some(Self { request, encoded })
     }
 
     /// Creates the write that upgrades the cluster's format.
@@ -133,7 +145,7 @@ impl WriteRequest {
             Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
             Self::Drain(request) => &mut request.request_id,
             Self::Undrain(request) => &mut request.request_id,
-            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Txn(_) => return String::new(),
+            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Txn(_) | Self::Compact(_) => return String::new(),
         })
     }
 
@@ -199,6 +211,7 @@ impl Validator {
             }
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
             WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
+            WriteRequest::Compact(revision) => Some(Command::Compact(Revision(revision))),
         }
     }
 
@@ -342,12 +355,12 @@ impl Validator {
         let path = Path::Root.field("lease_id");
         let lease_id = self.non_negative(&path, lease_id).filter(|id| *id > 0).map(LeaseId);
         let first = LeaseId::FIRST_CALLER_CHOSEN;
-        if lease_id.is_some_and(|id| id < first) {
+        if self.enforces_limits() && lease_id.is_some_and(|id| id < first) {
             let description = format!("must be at least 2^62 ({first}), or 0 to let the server choose an id");
             self.reject::<()>(&path, description);
         }
         let path = Path::Root.field("ttl");
-        let ttl = self.required(&path, ttl).and_then(|ttl| self.ttl(&path, ttl))?;
+        let ttl = self.required(&path, ttl).and_then(|ttl| self.shared_ttl(&path, ttl))?;
         Some((lease_id, ttl))
     }
 

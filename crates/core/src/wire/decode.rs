@@ -49,7 +49,7 @@ pub(super) fn invalid_field(field: &str, description: impl std::fmt::Display) ->
 }
 
 pub(super) fn decode_ttl(field: &str, ms: u64) -> Result<Ttl, DecodeError> {
-    Ttl::from_ms(ms).map_err(|error| invalid_field(field, error))
+    Ttl::from_long_ms(ms).map_err(|error| invalid_field(field, error))
 }
 
 pub(super) fn decode_key(field: &str, key: Option<v1::InstanceKey>) -> Result<InstanceKey, FieldErrors> {

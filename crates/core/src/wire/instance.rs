@@ -16,8 +16,8 @@ use super::{
     v1,
 };
 use crate::model::{
-    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Marks, Namespace, Port, Revision,
-    ServiceName, Status,
+    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Marks, Metadata, Namespace, Port,
+    Revision, ServiceName, Status,
     limits::{
         LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES, PORT_NAME_MAX_BYTES,
         PORTS_MAX, RECORD_MAX_BYTES, TAG_MAX_BYTES, TAGS_MAX, WEIGHT_DEFAULT, WEIGHT_MAX,
@@ -200,6 +200,15 @@ impl Validator {
         Some(metadata)
     }
 
+    /// Validates annotations. Only the size of the record limits their values.
+    fn annotations(&mut self, path: &Path<'_>, annotations: BTreeMap<String, String>) -> Option<Metadata> {
+        self.check_max_len(path, annotations.len(), METADATA_ENTRIES_MAX)?;
+        for key in annotations.keys() {
+            self.validate_metadata_key(path, key);
+        }
+        Some(annotations.into_iter().collect())
+    }
+
     /// Validates a metadata key. `path` is the path of the map or list that contains it.
     pub(super) fn validate_metadata_key(&mut self, path: &Path<'_>, key: &str) {
         self.enforce_limit(&path.entry(key), || metadata_key_violation(key));
@@ -219,6 +228,7 @@ impl Validator {
             metadata,
             status,
             incarnation,
+            annotations,
             drain,
             // Output-only fields, which are ignored in requests.
             kept: _,
@@ -247,6 +257,7 @@ impl Validator {
             (status, _) => status,
         };
         let incarnation = self.non_negative(&path.field("incarnation"), incarnation);
+        let annotations = self.annotations(&path.field("annotations"), annotations);
         let spec = InstanceSpec {
             key: key?,
             address: address?.into(),
@@ -259,6 +270,7 @@ impl Validator {
             metadata: metadata?.into_iter().collect(),
             status: status?.unwrap_or_default(),
             incarnation: Incarnation(incarnation?),
+            annotations: annotations?,
         };
         self.enforce_limit(path, || {
             let size = spec.encoded_bytes();
@@ -300,7 +312,7 @@ impl Validator {
         let lease_id = self.non_negative(&path.field("lease_id"), proto.lease_id);
         let ttl = match proto.ttl.take() {
             None => Some(None),
-            Some(ttl) => self.ttl(&path.field("ttl"), ttl).map(Some),
+            Some(ttl) => self.shared_ttl(&path.field("ttl"), ttl).map(Some),
         };
         let create_revision = self.non_negative(&path.field("create_revision"), proto.create_revision);
         let mod_revision = self.non_negative(&path.field("mod_revision"), proto.mod_revision);
@@ -363,6 +375,7 @@ impl FieldWriter<'_> {
             metadata,
             status: _,
             incarnation,
+            annotations,
         } = spec;
         self.write_message(1, |message| message.write_key(key));
         self.write_text(2, address);
@@ -376,14 +389,19 @@ impl FieldWriter<'_> {
         for tag in tags {
             self.write_bytes(8, tag.as_bytes());
         }
-        for (key, value) in metadata {
-            self.write_message(9, |entry| {
+        self.write_map(9, metadata);
+        self.write_enum_value(10, status_to_proto(status).into());
+        self.write_varint(11, incarnation.0);
+        self.write_map(12, annotations);
+    }
+
+    fn write_map(&mut self, tag: u32, map: &Metadata) {
+        for (key, value) in map {
+            self.write_message(tag, |entry| {
                 entry.write_text(1, key);
                 entry.write_text(2, value);
             });
         }
-        self.write_enum_value(10, status_to_proto(status).into());
-        self.write_varint(11, incarnation.0);
     }
 
     fn write_key(&mut self, key: &InstanceKey) {

@@ -105,11 +105,10 @@ mod generated {
 ///   settings;
 /// - the default of a field in a write, such as the TTL, because the log contains requests as they were sent.
 ///
-/// Don't use a new format until the cluster has upgraded to it. Format 1 is the only format today, so no call has to
-/// check the cluster's format yet. When a call needs a newer format, add the check to its handler in `service`: compare
-/// the required format with [`State::format`](crate::registry::State::format), and reject the call with
-/// [`Reason::FormatNotActive`] if the cluster's format is older. See ADR 16.
-pub const FORMAT: u32 = 1;
+/// Don't use a new format until the cluster has upgraded to it. Add each new feature to
+/// [`Command::required_format`](crate::registry::Command::required_format), so that its writes are rejected with
+/// [`Reason::FormatNotActive`] until then. See ADR 16.
+pub const FORMAT: u32 = 2;
 
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));

@@ -108,6 +108,7 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::KeyQuotaExceeded(limit) => (Problem::KeyQuotaExceeded, limit),
         InvalidFieldReason::TooManyKeysExamined => (Problem::TooManyKeysExamined, 0),
         InvalidFieldReason::EntryBusy => (Problem::EntryBusy, 0),
+        InvalidFieldReason::ImpossibleOrigin(revision) => (Problem::ImpossibleOrigin, revision),
         InvalidFieldReason::TooManyScopes(count) => (Problem::TooManyScopes, count),
         InvalidFieldReason::RecordQuotaExceeded(limit) => (Problem::RecordQuotaExceeded, limit),
     }
@@ -133,6 +134,7 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::KeyQuotaExceeded) => InvalidFieldReason::KeyQuotaExceeded(value),
         Ok(Problem::TooManyKeysExamined) => InvalidFieldReason::TooManyKeysExamined,
         Ok(Problem::EntryBusy) => InvalidFieldReason::EntryBusy,
+        Ok(Problem::ImpossibleOrigin) => InvalidFieldReason::ImpossibleOrigin(value),
         Ok(Problem::TooManyScopes) => InvalidFieldReason::TooManyScopes(value),
         Ok(Problem::RecordQuotaExceeded) => InvalidFieldReason::RecordQuotaExceeded(value),
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),

@@ -57,9 +57,15 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
         Ok(Outcome::FormatSet { format }) => Proto::Format(*format),
         Ok(Outcome::SettingsChanged(settings)) => Proto::Settings(settings_to_proto(settings)),
         Ok(Outcome::DrainChanged { changed }) => Proto::DrainChanged(*changed),
-        Ok(Outcome::Txn { succeeded, deleted }) => Proto::Txn(internal::TxnResult {
+        Ok(Outcome::Compacted { changed }) => Proto::Compacted(*changed),
+        Ok(Outcome::Txn {
+            succeeded,
+            deleted,
+            nested,
+        }) => Proto::Txn(internal::TxnResult {
             succeeded: *succeeded,
             deleted: deleted.clone(),
+            nested: nested.clone(),
         }),
         Ok(Outcome::AccessChanged { changed }) => Proto::AccessChanged(*changed),
         Err(rejection) => Proto::Rejection(rejection_to_proto(rejection)),
@@ -114,7 +120,16 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             ))
         }
         Proto::DrainChanged(changed) => Ok(Outcome::DrainChanged { changed }),
-        Proto::Txn(internal::TxnResult { succeeded, deleted }) => Ok(Outcome::Txn { succeeded, deleted }),
+        Proto::Txn(internal::TxnResult {
+            succeeded,
+            deleted,
+            nested,
+        }) => Ok(Outcome::Txn {
+            succeeded,
+            deleted,
+            nested,
+        }),
+        Proto::Compacted(changed) => Ok(Outcome::Compacted { changed }),
         Proto::AccessChanged(changed) => Ok(Outcome::AccessChanged { changed }),
         Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),
     };

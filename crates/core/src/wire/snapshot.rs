@@ -32,8 +32,8 @@ use crate::{
     registry::{AccessItem, Settings, SnapshotItem, State},
 };
 
-/// The maximum length of an item. It leaves headroom for later releases to raise the record size limit.
-pub const ITEM_MAX_BYTES: usize = 1 << 20;
+/// The maximum length of an item. The largest one is a stored key.
+pub const ITEM_MAX_BYTES: usize = 2 << 20;
 
 /// A `SnapshotItem` that holds a pre-encoded record, like the responses in [`raw`](super::raw). Unlike the generated
 /// type, it can be built without copying each of the record's strings.
@@ -115,6 +115,11 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             key: Some(key_to_proto(key)),
             until_ns: expires_at.0,
         }),
+        SnapshotItem::CompactRevision(revision) => Item::CompactRevision(revision.0),
+        SnapshotItem::LockDelay { key, until } => Item::LockDelay(internal::LockDelayItem {
+            key: key.to_vec(),
+            until_ns: until.0,
+        }),
         SnapshotItem::Key(stored) => Item::Key(stored_key_to_proto(stored)),
         SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
@@ -190,6 +195,11 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::Drain(internal::DrainItem { key, until_ns })) => SnapshotItem::Drain {
             key: decode_key("drain.key", key)?,
             expires_at: LeaseTime(until_ns),
+        },
+        Some(Item::CompactRevision(revision)) => SnapshotItem::CompactRevision(Revision(revision)),
+        Some(Item::LockDelay(internal::LockDelayItem { key, until_ns })) => SnapshotItem::LockDelay {
+            key: key.into(),
+            until: LeaseTime(until_ns),
         },
         Some(Item::Key(item)) => SnapshotItem::Key(stored_key_from_proto(item)),
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),

@@ -8,18 +8,28 @@ use super::field::{Path, Validator};
 use crate::model::{Ttl, TtlError};
 
 pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
+    whole_ms(duration).and_then(Ttl::from_ms)
+}
+
+fn whole_ms(duration: prost_types::Duration) -> Result<u64, TtlError> {
     let duration = duration_from_proto(duration).ok_or(TtlError)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err(TtlError);
     }
-    u64::try_from(duration.as_millis())
-        .map_err(|_| TtlError)
-        .and_then(Ttl::from_ms)
+    u64::try_from(duration.as_millis()).map_err(|_| TtlError)
 }
 
 impl Validator {
     pub(super) fn ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
         self.ok_or_reject(path, ttl_from_proto(duration))
+    }
+
+    /// Decodes the TTL of a shared lease, which may exceed the limit of Roster's own API.
+    pub(super) fn shared_ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
+        if self.enforces_limits() {
+            return self.ttl(path, duration);
+        }
+        self.ok_or_reject(path, whole_ms(duration).and_then(Ttl::from_long_ms))
     }
 
     /// Decodes an optional duration, which must not be negative. Returns `None` if the field is invalid, and

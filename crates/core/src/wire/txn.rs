@@ -3,19 +3,24 @@
 use std::sync::Arc;
 
 use super::{
-    field::{FieldErrors, Path, Validator},
+    field::{FieldErrors, Path, Validator, text_violation},
     internal::{self, compare::Target, key_write::Write},
 };
 use crate::{
     model::{
-        KeyRange, LeaseId, Revision, StoredKey,
-        limits::{KEY_MAX_BYTES, TXN_OPERATIONS_MAX, VALUE_MAX_BYTES},
+        KeyAttributes, KeyRange, LeaseId, LockHolder, Revision, StoredKey,
+        limits::{
+            KEY_MAX_BYTES, LOCK_DELAY_MAX_MS, TXN_DEPTH_MAX, TXN_ELEMENTS_MAX, TXN_OPERATIONS_MAX, VALUE_MAX_BYTES,
+        },
     },
-    registry::{Compare, CompareTarget, KeyWrite, PutKey, Relation, Txn},
+    registry::{Compare, CompareTarget, KeyOrigin, KeyWrite, PutKey, Relation, Txn},
 };
 
 /// The error description for a branch that puts a key twice, or puts and deletes it.
 const DUPLICATE_KEY: &str = "duplicate key: another write in this branch puts or deletes it";
+const SESSION_MAX_BYTES: usize = 64;
+/// The limit on `min_revision`. It leaves room for later revisions that clients can still hold in a double.
+const MIN_REVISION_MAX: u64 = 1 << 52;
 
 /// Returns true if a transaction was rejected because a branch writes a key twice.
 pub fn has_duplicate_key(errors: &FieldErrors) -> bool {
@@ -37,6 +42,7 @@ pub(super) fn stored_key_to_proto(stored: &StoredKey) -> internal::KeyItem {
         create_revision,
         mod_revision,
         version,
+        attributes,
     } = stored;
     internal::KeyItem {
         key: key.to_vec(),
@@ -45,6 +51,7 @@ pub(super) fn stored_key_to_proto(stored: &StoredKey) -> internal::KeyItem {
         create_revision: create_revision.0,
         mod_revision: mod_revision.0,
         version: *version,
+        attributes: attributes.as_deref().map(attributes_to_proto),
     }
 }
 
@@ -56,6 +63,7 @@ pub(super) fn stored_key_from_proto(item: internal::KeyItem) -> Arc<StoredKey> {
         create_revision,
         mod_revision,
         version,
+        attributes,
     } = item;
     Arc::new(StoredKey {
         key: key.into(),
@@ -64,7 +72,81 @@ pub(super) fn stored_key_from_proto(item: internal::KeyItem) -> Arc<StoredKey> {
         create_revision: Revision(create_revision),
         mod_revision: Revision(mod_revision),
         version,
+        attributes: attributes
+            .map(attributes_from_proto)
+            .and_then(KeyAttributes::into_stored),
     })
+}
+
+fn attributes_to_proto(attributes: &KeyAttributes) -> internal::KeyAttributes {
+    let holder = attributes.holder.as_ref().map(|holder| internal::LockHolder {
+        session: holder.session.to_string(),
+        delay_ms: holder.delay_ms,
+        keeps_key: holder.keeps_key,
+    });
+    internal::KeyAttributes {
+        flags: attributes.flags,
+        lock_index: attributes.lock_index,
+        holder,
+    }
+}
+
+fn attributes_from_proto(attributes: internal::KeyAttributes) -> KeyAttributes {
+    let holder = attributes.holder.map(|holder| LockHolder {
+        session: holder.session.into(),
+        delay_ms: holder.delay_ms,
+        keeps_key: holder.keeps_key,
+    });
+    KeyAttributes {
+        flags: attributes.flags,
+        lock_index: attributes.lock_index,
+        holder,
+    }
+}
+
+/// Returns the index of a write that puts a key which another write of the branch puts or deletes. The two branches of
+/// one nested transaction may write the same key.
+fn find_duplicate(branch: &[KeyWrite]) -> Option<usize> {
+    if branch.len() < 2 {
+        return None;
+    }
+    let (mut puts, mut deletes) = (Vec::new(), Vec::new());
+    for (index, write) in branch.iter().enumerate() {
+        let nested = match write {
+            KeyWrite::Nested(txn) => Some(txn.all_writes()),
+            KeyWrite::Put(_) | KeyWrite::Delete(_) => None,
+        };
+        for write in nested.into_iter().flatten().chain([write]) {
+            match write {
+                KeyWrite::Put(put) => puts.push((&*put.key, index)),
+                KeyWrite::Delete(range) => deletes.push((range, index)),
+                KeyWrite::Nested(_) => {}
+            }
+        }
+    }
+    puts.sort_unstable();
+    puts.dedup();
+    if let Some(pair) = puts.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+        return Some(pair[0].1);
+    }
+    deletes.into_iter().find_map(|(range, delete_index)| {
+        let from_start = &puts[puts.partition_point(|(key, _)| *key < range.start.as_slice())..];
+        let covered = &from_start[..from_start.partition_point(|(key, _)| range.contains(key))];
+        covered
+            .iter()
+            .map(|(_, index)| *index)
+            .find(|index| *index != delete_index)
+    })
+}
+
+fn holder_violation(holder: &internal::LockHolder, lease_id: Option<u64>) -> Option<String> {
+    if lease_id == Some(0) {
+        Some("needs a lease".into())
+    } else if holder.delay_ms > LOCK_DELAY_MAX_MS {
+        Some(format!("must have a delay of at most {LOCK_DELAY_MAX_MS} ms"))
+    } else {
+        text_violation(&holder.session, SESSION_MAX_BYTES)
+    }
 }
 
 fn optional_lease(id: u64) -> Option<LeaseId> {
@@ -73,23 +155,31 @@ fn optional_lease(id: u64) -> Option<LeaseId> {
 
 impl Validator {
     pub(super) fn txn(&mut self, txn: internal::Txn) -> Option<Txn> {
+        self.txn_at(&Path::Root, txn, 0)
+    }
+
+    fn txn_at(&mut self, path: &Path<'_>, txn: internal::Txn, depth: usize) -> Option<Txn> {
         let internal::Txn {
             compares,
             success,
             failure,
+            min_revision,
         } = txn;
-        let compares = self.list(
-            &Path::Root.field("compare"),
-            compares,
-            TXN_OPERATIONS_MAX,
-            Self::compare,
-        );
-        let success = self.branch(&Path::Root.field("success"), success);
-        let failure = self.branch(&Path::Root.field("failure"), failure);
+        if depth > TXN_DEPTH_MAX {
+            return self.reject(path, format_args!("is nested more than {TXN_DEPTH_MAX} levels deep"));
+        }
+        let max = if depth == 0 { MIN_REVISION_MAX } else { 0 };
+        if min_revision > max {
+            return self.reject(&path.field("min_revision"), format_args!("must be between 0 and {max}"));
+        }
+        let compares = self.list(&path.field("compare"), compares, TXN_OPERATIONS_MAX, Self::compare);
+        let success = self.branch(&path.field("success"), success, depth);
+        let failure = self.branch(&path.field("failure"), failure, depth);
         Some(Txn {
             compares: compares?,
             success: success?,
             failure: failure?,
+            min_revision: Revision(min_revision),
         })
     }
 
@@ -107,6 +197,7 @@ impl Validator {
             Target::ModRevision(revision) => CompareTarget::ModRevision(Revision(revision)),
             Target::Value(value) => CompareTarget::Value(self.bytes(&path.field("value"), value, VALUE_MAX_BYTES)?),
             Target::LeaseId(id) => CompareTarget::Lease(optional_lease(id)),
+            Target::LockDelayed(is_delayed) => CompareTarget::LockDelayed(is_delayed),
         };
         let range = self.required(&path.field("key"), compare.range)?;
         Some(Compare {
@@ -116,36 +207,48 @@ impl Validator {
         })
     }
 
-    fn branch(&mut self, path: &Path<'_>, writes: Vec<internal::KeyWrite>) -> Option<Vec<KeyWrite>> {
-        let writes = self.list(path, writes, TXN_OPERATIONS_MAX, Self::key_write)?;
-        let count_writes_to = |key: &[u8]| {
-            let affects_key = |write: &&KeyWrite| match write {
-                KeyWrite::Put(put) => *put.key == *key,
-                KeyWrite::Delete(range) => range.contains(key),
-            };
-            writes.iter().filter(affects_key).count()
-        };
-        let is_duplicate = |write: &KeyWrite| matches!(write, KeyWrite::Put(put) if count_writes_to(&put.key) > 1);
-        match writes.iter().position(is_duplicate) {
+    fn branch(&mut self, path: &Path<'_>, writes: Vec<internal::KeyWrite>, depth: usize) -> Option<Vec<KeyWrite>> {
+        let key_write = |validator: &mut Self, path: &Path<'_>, write| validator.key_write(path, write, depth);
+        let writes = self.list(path, writes, TXN_ELEMENTS_MAX, key_write)?;
+        match find_duplicate(&writes) {
             Some(index) => self.reject(&path.item(index), DUPLICATE_KEY),
             None => Some(writes),
         }
     }
 
-    fn key_write(&mut self, path: &Path<'_>, write: internal::KeyWrite) -> Option<KeyWrite> {
-        let internal::PutKey { key, value, lease_id } = match self.required(path, write.write)? {
-            Write::Put(put) => put,
-            Write::Delete(range) => return self.key_range(path, range).map(KeyWrite::Delete),
-        };
+    fn key_write(&mut self, path: &Path<'_>, write: internal::KeyWrite, depth: usize) -> Option<KeyWrite> {
+        match self.required(path, write.write)? {
+            Write::Put(put) => self.put_key(path, put).map(KeyWrite::Put),
+            Write::Delete(range) => self.key_range(path, range).map(KeyWrite::Delete),
+            Write::Nested(txn) => self.txn_at(path, txn, depth + 1).map(KeyWrite::Nested),
+        }
+    }
+
+    fn put_key(&mut self, path: &Path<'_>, put: internal::PutKey) -> Option<PutKey> {
+        let internal::PutKey {
+            key,
+            value,
+            lease_id,
+            attributes,
+            origin,
+        } = put;
         let value = match value {
             Some(value) => Some(self.bytes(&path.field("value"), value, VALUE_MAX_BYTES)?.into()),
             None => None,
         };
-        Some(KeyWrite::Put(PutKey {
+        if let Some(holder) = attributes.as_ref().and_then(|attributes| attributes.holder.as_ref()) {
+            self.enforce_limit(&path.field("attributes.holder"), || holder_violation(holder, lease_id))?;
+        }
+        Some(PutKey {
             key: self.bytes(&path.field("key"), key, KEY_MAX_BYTES)?.into(),
             value,
             lease_id: lease_id.map(optional_lease),
-        }))
+            attributes: attributes.map(attributes_from_proto),
+            origin: origin.map(|origin| KeyOrigin {
+                create_revision: (origin.create_revision > 0).then_some(Revision(origin.create_revision)),
+                version: origin.version,
+            }),
+        })
     }
 
     fn key_range(&mut self, path: &Path<'_>, range: internal::KeyRange) -> Option<KeyRange> {

@@ -11,6 +11,8 @@
 //! the contents of the log or the behaviour of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1`
 //! writes the files of a new version. Never change the files of a released version.
 
+mod second_format;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
@@ -49,7 +51,7 @@ use crate::{
 };
 
 /// Fields that no node writes to its log or snapshots.
-const UNUSED_FIELDS: [&str; 12] = [
+const UNUSED_FIELDS: [&str; 10] = [
     // The next two fields are only set in backups.
     "roster.internal.v1.SnapshotMeta.cluster_id",
     "roster.internal.v1.SnapshotMeta.version",
@@ -62,9 +64,6 @@ const UNUSED_FIELDS: [&str; 12] = [
     "roster.internal.v1.Registered.outcome",
     "roster.internal.v1.Updated.instance",
     "roster.internal.v1.Updated.changed",
-    // Unused until a second format exists.
-    "roster.internal.v1.SnapshotItem.format",
-    "roster.internal.v1.SetFormat.version",
 ];
 
 /// The golden files of one release.
@@ -425,6 +424,8 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (86, vec![register("h", 0, lease)]),
         (110, vec![]),
         (120, access_changes()),
+        (121, second_format::writes()),
+        (123, vec![]),
     ]
 }
 
@@ -512,7 +513,7 @@ fn collect_declared_fields(message: &MessageDescriptor, declared: &mut BTreeSet<
 #[test]
 fn golden_logs_replay_to_same_states() {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden");
-    let current_dir = golden.join(concat!("v", env!("CARGO_PKG_VERSION")));
+    let current_dir = golden.join(format!("v{}-format{FORMAT}", env!("CARGO_PKG_VERSION")));
     let actual = GoldenFiles::generate();
     if env::var("UPDATE_GOLDEN").is_ok() {
         actual.save(&current_dir);

@@ -6,9 +6,19 @@ use super::Applier;
 use crate::{
     model::{LeaseId, LeaseInfo, Ttl},
     registry::{
-        InvalidFieldReason, Outcome, Rejection, RemoveReason, leases::LeaseInstances, limits::REMOVALS_PER_ENTRY,
+        Format, InvalidFieldReason, Outcome, Rejection, RemoveReason, State, leases::LeaseInstances,
+        limits::REMOVALS_PER_ENTRY,
     },
 };
+
+impl State {
+    /// Returns true if a shared lease can be created with this id. Since format 2, that includes the range from which
+    /// ids are assigned, because the leases that are imported from etcd may have any id.
+    pub(in crate::registry) fn may_choose_lease_id(&self, id: LeaseId) -> bool {
+        let is_assignable = (LeaseId(1)..LeaseId::FIRST_CALLER_CHOSEN).contains(&id);
+        id.is_caller_chosen() || (is_assignable && self.format.number >= Format::SECOND)
+    }
+}
 
 impl Applier<'_> {
     pub(super) fn expire_leases(&mut self) {
@@ -30,14 +40,14 @@ impl Applier<'_> {
     }
 
     pub(super) fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
-        if lease_id.is_some_and(|id| !id.is_caller_chosen()) {
+        if lease_id.is_some_and(|id| !self.state.may_choose_lease_id(id)) {
             return Err(Rejection::invalid_field(
                 "lease_id",
                 InvalidFieldReason::LeaseIdReserved,
             ));
         }
         let lease_id = match lease_id.and_then(|id| self.state.lease(id)) {
-            Some(lease) if lease.ttl == ttl => {
+            Some(lease) if lease.ttl == ttl && !lease.own => {
                 self.renew_with_ttl(lease.lease_id, ttl);
                 lease.lease_id
             }
@@ -90,7 +100,7 @@ impl Applier<'_> {
         for key in instances.to_vec() {
             self.remove(&key, reason, None);
         }
-        self.delete_keys_of_lease(id);
+        self.release_keys_of_lease(id);
         self.state.remove_lease_owner(id);
         Some(instances.len())
     }

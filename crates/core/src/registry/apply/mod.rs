@@ -56,6 +56,7 @@ impl Registry {
         let renewals = state.leases.renew(&entry.renewals, state.clock);
         state.tombstones.drop_expired(state.clock);
         state.drains.drop_expired(state.clock);
+        state.keys.lock_delays.drop_expired(state.clock);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
         state.requests.evict(&mut self.dedup_index, clock, limit);
         let mut applier = Applier {
@@ -97,10 +98,15 @@ impl Registry {
         let state = &self.state;
         let lease = self.expiry_heap.earliest(&state.leases).map(|(deadline, _)| deadline);
         let restoration = (!state.leases_to_unmark.is_empty()).then_some(state.clock);
-        [lease, restoration, state.drains.next_expiry()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            lease,
+            restoration,
+            state.drains.next_expiry(),
+            state.keys.lock_delays.next_end(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }
 
@@ -138,6 +144,7 @@ impl Applier<'_> {
             Command::SetFormat(format) => self.set_format(format),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
+            Command::Compact(revision) => Ok(self.compact(*revision)),
             Command::ChangeAccess(change) => self.change_access(change),
             Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
             Command::Drain(key) => self.drain(key),

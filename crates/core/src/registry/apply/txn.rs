@@ -1,25 +1,34 @@
 //! Applies transactions to the stored keys (ADR 24).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::Applier;
 use crate::{
-    model::{LeaseId, Revision, StoredKey},
+    model::{KeyAttributes, LeaseId, Revision, StoredKey},
     registry::{
         InvalidFieldReason, KeyChange, Outcome, Rejection, State,
-        txn::{KeyWrite, PutKey, ScanLimit, Txn},
+        txn::{KeyWrite, PutKey, ScanLimit, Txn, TxnPath},
     },
 };
 
 impl Applier<'_> {
     /// Runs a transaction. Its changes share one revision, and are in the order of its writes.
     pub(super) fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let (revision, mut scan_limit) = (self.next_revision(), ScanLimit::new(self.examined_keys));
+        let base = self.state.revision.max(txn.min_revision);
+        let (revision, mut scan_limit) = (base.next(), ScanLimit::new(self.examined_keys));
         let plan = self.state.plan_txn(txn, revision, &mut scan_limit);
         self.examined_keys += scan_limit.examined;
-        let (succeeded, puts) = plan?;
+        let (
+            TxnPath {
+                succeeded,
+                nested,
+                writes,
+            },
+            puts,
+        ) = plan?;
+        self.state.revision = base;
         let (mut puts, mut deleted, first_change) = (puts.into_iter(), Vec::new(), self.key_changes.len());
-        for write in txn.branch(succeeded) {
+        for write in writes {
             let KeyWrite::Delete(range) = write else {
                 self.change_keys(puts.next());
                 deleted.push(0);
@@ -37,15 +46,36 @@ impl Applier<'_> {
         if self.key_changes.len() > first_change {
             self.state.revision = revision;
         }
-        Ok(Outcome::Txn { succeeded, deleted })
+        Ok(Outcome::Txn {
+            succeeded,
+            deleted,
+            nested,
+        })
     }
 
-    /// Deletes the keys attached to a lease. The deletions are part of the current revision.
-    pub(super) fn delete_keys_of_lease(&mut self, id: LeaseId) {
-        if self.state.keys.count_of_lease(id) > 0 {
-            let deletion = |stored| KeyChange::deletion(self.state.revision, stored);
-            let deletions: Vec<_> = self.state.keys.of_lease(id).map(deletion).collect();
-            self.change_keys(deletions);
+    pub(super) fn compact(&mut self, revision: Revision) -> Outcome {
+        let revision = revision.min(self.state.revision);
+        let changed = revision > self.state.keys.compact_revision;
+        if changed {
+            self.state.keys.compact_revision = revision;
+        }
+        Outcome::Compacted { changed }
+    }
+
+    /// Deletes or unlocks the keys attached to a lease, and starts their lock delays. The changes are part of the
+    /// current revision.
+    pub(super) fn release_keys_of_lease(&mut self, id: LeaseId) {
+        let keys: Vec<_> = self.state.keys.of_lease(id).cloned().collect();
+        for stored in keys {
+            let mut change = KeyChange::deletion(self.state.revision, &stored);
+            if let Some(holder) = stored.holder() {
+                if holder.delay_ms > 0 {
+                    let end = self.state.clock.after(Duration::from_millis(holder.delay_ms.into()));
+                    self.state.keys.lock_delays.insert(&stored.key, end);
+                }
+                change.after = holder.keeps_key.then(|| unlocked(&stored, change.revision));
+            }
+            self.change_keys([change]);
         }
     }
 
@@ -58,24 +88,25 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Validates a transaction without applying it. Returns whether its comparisons hold, and the changes that its puts
+    /// Validates a transaction without applying it. Returns the branches that it takes, and the changes that its puts
     /// would make.
-    fn plan_txn(
+    fn plan_txn<'a>(
         &self,
-        txn: &Txn,
+        txn: &'a Txn,
         revision: Revision,
         scan_limit: &mut ScanLimit,
-    ) -> Result<(bool, Vec<KeyChange>), Rejection> {
-        let succeeded = txn.evaluate_within(&self.keys, scan_limit)?;
+    ) -> Result<(TxnPath<'a>, Vec<KeyChange>), Rejection> {
+        let path = txn.path_within(&self.keys, scan_limit)?;
         let mut puts = Vec::new();
-        for write in txn.branch(succeeded) {
+        for write in &path.writes {
             match write {
                 KeyWrite::Put(put) => puts.push(self.plan_put(put, revision)?),
                 KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| scan_limit.examine(range, 0))?,
+                KeyWrite::Nested(_) => unreachable!("a path has only puts and deletes"),
             }
         }
         self.check_key_limits(&puts)?;
-        Ok((succeeded, puts))
+        Ok((path, puts))
     }
 
     fn plan_put(&self, put: &PutKey, revision: Revision) -> Result<KeyChange, Rejection> {
@@ -92,13 +123,25 @@ impl State {
             Some(value) => value.clone(),
             None => existing()?.value.clone(),
         };
+        let (create_revision, version) = match (put.origin, before) {
+            (Some(origin), _) => (origin.create_revision.unwrap_or(revision), origin.version),
+            (None, Some(before)) => (before.create_revision, before.version + 1),
+            (None, None) => (revision, 1),
+        };
+        if !(1..=revision.next().0.saturating_sub(create_revision.0)).contains(&version) {
+            return Err(Rejection::invalid_field(
+                "origin",
+                InvalidFieldReason::ImpossibleOrigin(revision.0),
+            ));
+        }
         let after = StoredKey {
             key: Arc::clone(before.map_or(&put.key, |before| &before.key)),
             value,
             lease_id,
-            create_revision: before.map_or(revision, |before| before.create_revision),
+            create_revision,
             mod_revision: revision,
-            version: before.map_or(1, |before| before.version + 1),
+            version,
+            attributes: attributes_after(put, before.map(Arc::as_ref), lease_id).and_then(KeyAttributes::into_stored),
         };
         Ok(KeyChange {
             revision,
@@ -128,11 +171,33 @@ impl State {
             }
         }
         let limit = self.settings.max_total_key_bytes;
-        if size_bytes > limit {
+        if size_bytes > self.keys.size_bytes() && size_bytes + self.keys.lock_delays.size_bytes() > limit {
             let reason = InvalidFieldReason::KeyQuotaExceeded(limit);
             return Err(Rejection::invalid_field("value", reason));
         }
         let mut added = added.into_iter();
         added.try_for_each(|(id, count)| self.check_lease_capacity(id, count.try_into().unwrap_or(0)))
     }
+}
+
+fn attributes_after(put: &PutKey, before: Option<&StoredKey>, lease_id: Option<LeaseId>) -> Option<KeyAttributes> {
+    let (attributes, is_held) = match &put.attributes {
+        Some(attributes) => (attributes, lease_id.is_some()),
+        None => (before?.attributes.as_deref()?, lease_id == before?.lease_id),
+    };
+    Some(if is_held {
+        attributes.clone()
+    } else {
+        attributes.unlocked()
+    })
+}
+
+fn unlocked(stored: &StoredKey, revision: Revision) -> Arc<StoredKey> {
+    Arc::new(StoredKey {
+        lease_id: None,
+        mod_revision: revision,
+        version: stored.version + 1,
+        attributes: stored.attributes.as_ref().and_then(|it| it.unlocked().into_stored()),
+        ..stored.clone()
+    })
 }

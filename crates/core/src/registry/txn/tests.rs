@@ -1,9 +1,12 @@
 //! Tests for transactions. `tests/registry/properties.rs` also checks random transactions against a reference model.
 
 use super::*;
-use crate::registry::{
-    Command, Outcome, REMOVALS_PER_ENTRY, SettingsChange,
-    fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec},
+use crate::{
+    model::{LeaseTime, LockHolder},
+    registry::{
+        Command, Format, Outcome, REMOVALS_PER_ENTRY, SettingsChange,
+        fixture::{RegistryHarness, dedicated_lease, key, shared_lease, spec, ttl},
+    },
 };
 
 fn put(key: &str, value: &str, lease_id: Option<LeaseId>) -> KeyWrite {
@@ -191,4 +194,102 @@ fn transaction_examines_a_limited_number_of_keys() {
     assert!(replies[1].result.is_ok(), "a busy entry still has room for single keys");
     harness.run(delete_all(100)).unwrap();
     assert!(names(&harness).is_empty());
+}
+
+fn lock(key: &str, lease_id: LeaseId, keeps_key: bool) -> Command {
+    let holder = LockHolder {
+        session: "session".into(),
+        delay_ms: 2_000,
+        keeps_key,
+    };
+    Command::Txn(Txn {
+        compares: vec![Compare {
+            range: range(key, ""),
+            relation: Relation::Equal,
+            target: CompareTarget::LockDelayed(false),
+        }],
+        success: vec![KeyWrite::Put(PutKey {
+            key: key.as_bytes().into(),
+            value: Some("holder".into()),
+            lease_id: Some(Some(lease_id)),
+            attributes: Some(KeyAttributes {
+                flags: 42,
+                lock_index: 1,
+                holder: Some(holder),
+            }),
+            origin: None,
+        })],
+        ..Txn::default()
+    })
+}
+
+#[test]
+fn end_of_a_lease_unlocks_and_delays() {
+    let mut harness = RegistryHarness::default();
+    let (first, second) = (harness.grant(5), harness.grant(60));
+    harness.run(lock("kept", first, true)).unwrap();
+    harness.run(lock("deleted", first, false)).unwrap();
+    harness.advance_to(5_001);
+    assert_eq!(names(&harness), ["kept"]);
+    let kept = harness.registry.state().keys().get(b"kept").unwrap();
+    assert_eq!(
+        (kept.lease_id, kept.holder(), kept.mod_revision),
+        (None, None, harness.revision())
+    );
+    assert_eq!(kept.attributes.as_ref().unwrap().flags, 42);
+    assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(7_001_000_000)));
+    for (now_ms, is_free) in [(7_001, false), (7_002, true)] {
+        harness.advance_to(now_ms);
+        for key in ["kept", "deleted"] {
+            let result = harness.run(lock(key, second, true));
+            assert!(matches!(result, Ok(Outcome::Txn { succeeded, .. }) if succeeded == is_free));
+        }
+    }
+}
+
+#[test]
+fn import_keeps_the_origin_and_raises_the_revision() {
+    let mut harness = RegistryHarness::default();
+    let import = |create_revision, version| {
+        Command::Txn(Txn {
+            success: vec![KeyWrite::Put(PutKey {
+                key: b"a"[..].into(),
+                value: Some("".into()),
+                lease_id: Some(None),
+                attributes: None,
+                origin: Some(KeyOrigin {
+                    create_revision: Some(Revision(create_revision)),
+                    version,
+                }),
+            })],
+            min_revision: Revision(100),
+            ..Txn::default()
+        })
+    };
+    for (create_revision, version) in [(102, 1), (100, 3), (5, 0), (u64::MAX, 1)] {
+        let result = harness.run(import(create_revision, version));
+        assert_eq!(reason(result), InvalidFieldReason::ImpossibleOrigin(101));
+        assert_eq!(harness.revision(), Revision(0));
+    }
+    harness.run(import(40, 7)).unwrap();
+    let stored = harness.registry.state().keys().get(b"a").unwrap();
+    assert_eq!(
+        (stored.create_revision.0, stored.mod_revision.0, stored.version),
+        (40, 101, 7)
+    );
+}
+
+#[test]
+fn assigned_lease_ids_skip_imported_ones() {
+    let mut harness = RegistryHarness::default();
+    let import = Command::GrantLease {
+        lease_id: Some(LeaseId(2)),
+        ttl: ttl(5),
+    };
+    assert_eq!(reason(harness.run(import.clone())), InvalidFieldReason::LeaseIdReserved);
+    harness
+        .run(Command::SetFormat(Format::of_this_version(Format::SECOND)))
+        .unwrap();
+    harness.run(import).unwrap();
+    assert_eq!([harness.grant(5), harness.grant(5)], [LeaseId(1), LeaseId(3)]);
 }

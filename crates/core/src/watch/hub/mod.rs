@@ -140,7 +140,7 @@ impl Hub {
     /// Initializes the instance and key histories to start at the revision of a restored snapshot. Must be called
     /// before anything is published.
     pub fn start_history_at(&self, state: &State) {
-        self.lock().history.compact_all(state.revision());
+        self.lock().history.compact_all(state.history_start());
         self.key_history.store(Arc::new(KeyHistory::starting_at(state)));
     }
 
@@ -196,7 +196,7 @@ impl Hub {
         let start = inner.history.end;
         inner.history.append(diff.into_iter());
         inner.index_changes(start, Some(&previous), &self.limits);
-        inner.history.compact_all(state.revision());
+        inner.history.compact_all(state.history_start());
         // Wake all groups, even those that the diff doesn't affect. The diff omits intermediate changes, so a watch
         // without coalescing must be reset.
         inner.replacements += 1;

@@ -1,0 +1,57 @@
+//! Converts Roster's additions to etcd's messages, which the agent and `roster import` use (ADR 38).
+
+use crate::{
+    model::KeyAttributes,
+    wire::{
+        etcd::{self, TxnRequest, compare::CompareTarget, request_op::Request as Operation},
+        internal,
+    },
+};
+
+pub(super) fn attributes_to_etcd(attributes: &KeyAttributes) -> etcd::KeyAttributes {
+    let holder = attributes.holder.as_ref().map(|holder| etcd::LockHolder {
+        session: holder.session.to_string(),
+        delay_ms: holder.delay_ms,
+        keeps_key: holder.keeps_key,
+    });
+    etcd::KeyAttributes {
+        flags: attributes.flags,
+        lock_index: attributes.lock_index,
+        holder,
+    }
+}
+
+pub(super) fn attributes_for_log(attributes: etcd::KeyAttributes) -> internal::KeyAttributes {
+    let holder = attributes.holder.map(|holder| internal::LockHolder {
+        session: holder.session,
+        delay_ms: holder.delay_ms,
+        keeps_key: holder.keeps_key,
+    });
+    internal::KeyAttributes {
+        flags: attributes.flags,
+        lock_index: attributes.lock_index,
+        holder,
+    }
+}
+
+/// Negative numbers become so large that the state machine rejects them.
+pub(super) fn origin_for_log(origin: etcd::KeyOrigin) -> internal::KeyOrigin {
+    internal::KeyOrigin {
+        create_revision: origin.create_revision.cast_unsigned(),
+        version: origin.version.cast_unsigned(),
+    }
+}
+
+/// Returns true if a flattened transaction uses an addition.
+pub(super) fn has_addition(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    request.min_revision != 0
+        || request
+            .compare
+            .iter()
+            .any(|compare| compare.target() == CompareTarget::LockDelay)
+        || operations.any(|operation| match &operation.request {
+            Some(Operation::RequestPut(put)) => put.attributes.is_some() || put.origin.is_some(),
+            _ => false,
+        })
+}
