@@ -1,4 +1,4 @@
-//! `roster cert`: creates a CA and certificates for nodes.
+//! `roster cert`: creates CAs, and certificates for nodes and clients.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -9,11 +9,11 @@ use serde_json::json;
 
 use super::{failure::Failure, output::Output, values::parse_nonzero_duration};
 use crate::{
-    model::NodeName,
-    transport::{Authority, CA_FILE, NODE_VALIDITY, TlsError},
+    model::{NodeName, TokenName},
+    transport::{Authority, CA_FILE, CLIENT_CA_FILE, NODE_VALIDITY, TlsError},
 };
 
-/// Creates TLS certificates for nodes
+/// Creates TLS certificates for nodes and clients
 ///
 /// Creates a CA in DIR if none exists. Then, for each node, writes a directory DIR/NAME to pass to `roster server
 /// --tls`. Clients need DIR/ca.crt. Don't copy DIR/ca.key to the nodes: anyone who has it can issue node certificates.
@@ -24,15 +24,19 @@ use crate::{
 #[command(after_help = "\
 Examples:
   roster cert certs n1=registry-1.internal n2=registry-2.internal n3=registry-3.internal
-  roster cert certs n4=registry-4.internal,roster.internal,10.0.0.4")]
+  roster cert certs n4=registry-4.internal,roster.internal,10.0.0.4
+  roster cert certs --client kube-apiserver")]
 pub(super) struct CertArgs {
     /// Directory for the CA and the certificates
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Node name, and the host names and IP addresses that clients connect to; localhost is always included
-    #[arg(value_name = "NAME[=HOST,…]", required = true, value_parser = parse_node)]
+    #[arg(value_name = "NAME[=HOST,…]", required_unless_present = "clients", value_parser = parse_node)]
     nodes: Vec<(NodeName, Vec<String>)>,
-    /// Time until the nodes' certificates expire, at most 10 years [default: 365d]
+    /// Create a client certificate that stands for the token with this name, from the separate CA DIR/client-ca.crt
+    #[arg(long = "client", value_name = "NAME", value_delimiter = ',')]
+    clients: Vec<TokenName>,
+    /// Time until the certificates expire, at most 10 years [default: 365d]
     #[arg(long, value_name = "DURATION", value_parser = parse_validity)]
     valid_for: Option<Duration>,
 }
@@ -45,6 +49,34 @@ impl From<TlsError> for Failure {
 
 impl CertArgs {
     pub(super) fn run(self, output: &mut Output) -> Result<(), Failure> {
+        if !self.nodes.is_empty() {
+            self.issue_for_nodes(output)?;
+        }
+        if !self.clients.is_empty() {
+            self.issue_for_clients(output)?;
+        }
+        Ok(())
+    }
+
+    fn issue_for_clients(&self, output: &mut Output) -> Result<(), Failure> {
+        let authority = Authority::open_for_clients(&self.directory)?;
+        let ca = self.directory.join(CLIENT_CA_FILE);
+        if authority.is_new {
+            output.print_note(&format!("created a client CA; nodes need --client-ca {}", ca.display()));
+        }
+        for name in &self.clients {
+            let directory = authority.issue_client(name, self.valid_for.unwrap_or(NODE_VALIDITY))?;
+            let directory = directory.to_string_lossy();
+            output.print_line(&if output.is_json() {
+                json!({ "client": name.as_str(), "directory": directory, "ca": ca.to_string_lossy() }).to_string()
+            } else {
+                format!("{name}: --cert {directory}/tls.crt --key {directory}/tls.key")
+            })?;
+        }
+        Ok(())
+    }
+
+    fn issue_for_nodes(&self, output: &mut Output) -> Result<(), Failure> {
         let authority = Authority::open(&self.directory)?;
         let ca = self.directory.join(CA_FILE);
         if authority.is_new {

@@ -21,7 +21,7 @@ use crate::{
     },
     mount::{MountConfig, Mounts},
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
-    transport::TlsConfig,
+    transport::{Tls, TlsConfig, TlsError},
     wire::{config_file, text::parse_duration},
 };
 
@@ -80,6 +80,9 @@ pub struct Settings {
     /// Directory with a separate tls.crt and tls.key for the client port
     #[arg(long, env = "ROSTER_CLIENT_TLS", value_name = "DIR")]
     pub client_tls: Option<PathBuf>,
+    /// Accept client certificates from the CAs in this file; each stands for the token with its common name
+    #[arg(long, env = "ROSTER_CLIENT_CA", value_name = "FILE")]
+    pub client_ca: Option<PathBuf>,
     /// Also allow plain text on both ports while migrating a running cluster to TLS; keep --insecure set until done
     #[arg(long, env = "ROSTER_TLS_OPTIONAL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
@@ -182,6 +185,8 @@ pub struct Config {
     /// The backup that a new cluster starts from.
     pub restore: Option<PathBuf>,
     pub tls: Option<TlsConfig>,
+    /// The file with the CAs of client certificates.
+    pub client_ca: Option<PathBuf>,
     /// True if the node may listen on addresses other than loopback.
     pub allows_remote: bool,
     pub allowed_hosts: AllowedHosts,
@@ -222,6 +227,7 @@ impl Settings {
             restore: self.restore.or(fallback.restore),
             tls: self.tls.or(fallback.tls),
             client_tls: self.client_tls.or(fallback.client_tls),
+            client_ca: self.client_ca.or(fallback.client_ca),
             tls_optional: self.tls_optional.or(fallback.tls_optional),
             insecure: self.insecure.or(fallback.insecure),
             allowed_host: self.allowed_host.or(fallback.allowed_host),
@@ -288,6 +294,7 @@ impl Settings {
             bootstrap_delay,
             restore: self.restore.clone(),
             tls,
+            client_ca: self.client_ca.clone(),
             allows_remote,
             connections_per_address: self.connections_per_address.map(NonZeroUsize::get),
             allowed_hosts: AllowedHosts::parse(self.allowed_host.iter().flatten())
@@ -355,6 +362,7 @@ impl Settings {
                 is_optional,
             })),
             None if self.client_tls.is_some() => invalid("client-tls", "requires --tls"),
+            None if self.client_ca.is_some() => invalid("client-ca", "requires --tls"),
             None if is_optional => invalid("tls-optional", "requires --tls"),
             None => Ok(None),
         }
@@ -387,6 +395,12 @@ impl Settings {
 }
 
 impl Config {
+    /// Reads the certificates, if the node uses TLS. Blocks on disk I/O.
+    pub(crate) fn load_tls(&self) -> Result<Option<Tls>, TlsError> {
+        let load = |tls| Tls::load_with_client_ca(tls, self.client_ca.as_deref());
+        self.tls.as_ref().map(load).transpose()
+    }
+
     /// Returns true if this node can only join a running cluster, and takes no part in forming a new one.
     pub(crate) fn is_join_only(&self) -> bool {
         !self.join.is_empty() && self.initial_cluster.iter().all(|(name, _)| *name != self.name)

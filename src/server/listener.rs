@@ -13,6 +13,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use roster_api::transport::ByteStream;
+use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Status, body::Body};
@@ -27,7 +28,9 @@ use crate::{
     quota::{AddressQuota, Quota},
     service::{self, EvictionQueue, Origin, PacedInput, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
     throttle::Throttle,
-    transport::{Acceptor, Connection, FrameLimits, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, Tls},
+    transport::{
+        Acceptor, AuthorityRepair, Connection, FrameLimits, Handshake, PLAIN_TEXT_REFUSED, Port, ReadFilter as _, Tls,
+    },
 };
 
 /// The maximum number of client connections. The file descriptor limit may lower it.
@@ -44,6 +47,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const TCP_USER_TIMEOUT_MS: u32 = 300_000;
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between two log messages about rejected connections.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -117,12 +121,10 @@ pub(super) async fn serve(
     service: ClientPort,
     stop: CancellationToken,
 ) {
-    // HTTP/1 has no pings, so let the kernel close connections whose clients have stopped reading. Accepted sockets
-    // inherit this option from the listener.
-    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&listener, TCP_USER_TIMEOUT_MS) {
-        tracing::warn!(%error, "cannot set TCP_USER_TIMEOUT on the client port");
+    if let Err(error) = detect_dead_clients(&listener) {
+        tracing::warn!(%error, "cannot set TCP timeouts on the client port");
     }
-    let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls);
+    let mut acceptor = Acceptor::new(listener, Port::Client, connections.clone(), tls.clone());
     let tasks = TaskTracker::new();
     let [rejection_log, eviction_log] = [REJECTION_LOG_INTERVAL; 2].map(Throttle::new);
     let mut unprotected = EvictionQueue::default();
@@ -153,9 +155,10 @@ pub(super) async fn serve(
             unprotected.push(&client);
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
             let (service, stop) = (service.clone(), stop.child_token());
+            let tls = tls.clone();
             tasks.spawn(async move {
                 tokio::select! {
-                    _ = Sliced::new(Arc::clone(&client), serve_client(connection, &client, &service, stop)) => {}
+                    _ = Sliced::new(Arc::clone(&client), serve_client(connection, &client, &service, tls, stop)) => {}
                     () = client.evicted() => {}
                 }
                 drop(permit);
@@ -173,10 +176,19 @@ pub(super) async fn serve(
     tasks.wait().await;
 }
 
+/// Lets the kernel close the connections of clients that have vanished or stopped reading, because HTTP/1 has no pings.
+/// Accepted sockets inherit these options from the listener.
+fn detect_dead_clients(listener: &TcpListener) -> rustix::io::Result<()> {
+    sockopt::set_tcp_user_timeout(listener, TCP_USER_TIMEOUT_MS)?;
+    sockopt::set_tcp_keepidle(listener, TCP_KEEPALIVE_IDLE)?;
+    sockopt::set_socket_keepalive(listener, true)
+}
+
 async fn serve_client(
     mut connection: Connection,
     client: &Arc<service::Connection>,
     service: &ClientPort,
+    tls: Option<Tls>,
     stop: CancellationToken,
 ) {
     let pacing = PacedInput::new(Arc::clone(client));
@@ -185,7 +197,17 @@ async fn serve_client(
             if let Some(delay) = service.api().connection_delay(connection.address) {
                 tokio::time::sleep(delay).await;
             }
-            serve_api(connection, Arc::clone(client), service, stop).await;
+            let Some((certificate, tls)) = connection.take_client_certificate().zip(tls) else {
+                return serve_api(connection, Arc::clone(client), service, stop).await;
+            };
+            client.set_certificate_name(&certificate.name);
+            tokio::select! {
+                biased;
+                () = tls.wait_until_client_is_invalid(certificate) => {
+                    tracing::debug!("closing a client connection: its certificate is no longer valid");
+                }
+                () = serve_api(connection, Arc::clone(client), service, stop) => {}
+            }
         }
         Some(Ok(Handshake::TlsRequired)) => {
             let refuse = service_fn(|request| std::future::ready(Ok(refuse_plain_text(&request))));
@@ -248,6 +270,7 @@ where
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
+    let connection = AuthorityRepair::default().wrap(connection);
     let connection = TokioIo::new(FrameLimits::default().wrap(connection));
     let connection = builder.serve_connection(connection, TowerToHyperService::new(service));
     tokio::pin!(connection);

@@ -35,7 +35,6 @@ use crate::{
     service,
     storage::DataDir,
     telemetry,
-    transport::Tls,
 };
 
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
@@ -92,7 +91,7 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
             config.check_initial_cluster()?;
             config.restore.as_deref().map(Backup::read).transpose()?;
         }
-        config.tls.as_ref().map(Tls::load).transpose()?;
+        config.load_tls()?;
         return Ok(());
     }
     let log_json = settings.log_json.unwrap_or(false);

@@ -121,7 +121,7 @@ impl RunningNode {
         if DataDir::is_removed(&config.data_dir) {
             return Err(ServerError::Removed);
         }
-        let tls = config.tls.as_ref().map(Tls::load).transpose()?;
+        let tls = config.load_tls()?;
         let (listeners, addresses) = bind(config).await?;
         let storage = NodeStorage::open(config).await?;
         let (data_dir, has_log) = (storage.data_dir.clone(), storage.has_log);

@@ -51,7 +51,7 @@ impl Inner {
         match &self.identity {
             Identity::Token(token) => token.name.as_str(),
             Identity::Trusted | Identity::Anonymous(_) => "(none)",
-            Identity::UnknownToken => "(unknown)",
+            Identity::UnknownToken | Identity::UnknownCertificate => "(unknown)",
         }
     }
 }

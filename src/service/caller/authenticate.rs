@@ -1,4 +1,5 @@
-//! Looks up a call's token in the replicated state, and detects when the token is revoked.
+//! Looks up a call's token in the replicated state, and detects when the token is revoked. A call without a token
+//! uses the one that its connection's client certificate names.
 //!
 //! A node with stale state could reject a new token or accept a revoked one. The node therefore catches up before it
 //! rejects an unknown token. If the node is far behind, it also catches up before it accepts a write. A token is
@@ -22,7 +23,7 @@ use crate::{
         call_kind::Method,
         limits::connection::{Connection, Origin},
     },
-    wire::{ApiError, Reason, request::ReadOptions},
+    wire::{ApiError, Reason, request::ReadOptions, text::truncate},
 };
 
 /// The metadata key in which etcd's clients send their token.
@@ -63,6 +64,10 @@ impl Caller {
         let credential = Credential::find(&head.headers, rules);
         let identity = match (connection.origin, credential) {
             (Origin::AdminSocket | Origin::Node, _) => Identity::Trusted,
+            (Origin::Client(_), None) if let Some(name) = connection.certificate_name() => {
+                let token = rules.tokens().find(|token| token.name.as_str() == name).cloned();
+                token.map_or(Identity::UnknownCertificate, Identity::Token)
+            }
             (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),
             (Origin::Client(_), Some(Credential { hash, .. })) => {
                 let token = rules.token(&hash).cloned();
@@ -86,7 +91,10 @@ impl Caller {
 
     /// Returns false if the caller's token is unknown, or if the cluster requires a token and the caller has none.
     pub(in crate::service) fn is_known(&self) -> bool {
-        !matches!(self.0.identity, Identity::Anonymous(None) | Identity::UnknownToken)
+        !matches!(
+            self.0.identity,
+            Identity::Anonymous(None) | Identity::UnknownToken | Identity::UnknownCertificate
+        )
     }
 
     /// Returns true if this node's copy of the access rules is recent enough that the node may send requests to its
@@ -115,7 +123,7 @@ impl Caller {
         let must_catch_up = match self.0.identity {
             _ if !node.is_loaded() && method.reads_registry => true,
             Identity::Trusted => false,
-            Identity::UnknownToken => true,
+            Identity::UnknownToken | Identity::UnknownCertificate => true,
             Identity::Anonymous(_) | Identity::Token(_) => method.kind.is_write() && !self.has_recent_rules(),
         };
         if !must_catch_up {
@@ -133,6 +141,10 @@ impl Caller {
             }
             Identity::Anonymous(None) => "this cluster requires a token",
             Identity::UnknownToken => "the token is unknown, or has been revoked",
+            Identity::UnknownCertificate => {
+                let name = truncate(self.0.connection.certificate_name().unwrap_or_default());
+                &format!("the client certificate stands for the token {name:?}, which is unknown or has been revoked")
+            }
             Identity::Trusted | Identity::Anonymous(_) | Identity::Token(_) => {
                 return self.authorize_any(Role::Read).map(drop);
             }
@@ -164,7 +176,7 @@ impl Caller {
             Identity::Token(token) => rules
                 .token(&token.secret_hash)
                 .is_some_and(|it| Arc::ptr_eq(it, token) || it.grants == token.grants),
-            Identity::UnknownToken => false,
+            Identity::UnknownToken | Identity::UnknownCertificate => false,
         }
     }
 

@@ -59,6 +59,8 @@ enum Identity {
     Anonymous(Option<Role>),
     Token(Arc<Token>),
     UnknownToken,
+    /// A caller without a token, whose certificate has a name that no token has.
+    UnknownCertificate,
 }
 
 /// The authorization and audit state of a call, including the highest role that it has been authorized for so far.
@@ -112,7 +114,7 @@ impl Caller {
     pub(super) fn token(&self) -> Option<&Token> {
         match &self.0.identity {
             Identity::Token(token) => Some(token),
-            Identity::Trusted | Identity::Anonymous(_) | Identity::UnknownToken => None,
+            Identity::Trusted | Identity::Anonymous(_) | Identity::UnknownToken | Identity::UnknownCertificate => None,
         }
     }
 
@@ -121,7 +123,7 @@ impl Caller {
             Identity::Trusted => Grant::for_everything(Role::Admin),
             Identity::Anonymous(Some(role)) => Grant::for_everything(*role),
             Identity::Token(token) => &token.grants,
-            Identity::Anonymous(None) | Identity::UnknownToken => &[],
+            Identity::Anonymous(None) | Identity::UnknownToken | Identity::UnknownCertificate => &[],
         }
     }
 

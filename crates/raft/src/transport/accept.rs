@@ -28,7 +28,7 @@ use tokio::{
 use tonic::transport::server::Connected;
 
 use super::{
-    ReadFilter, Tls,
+    ClientCertificate, ReadFilter, Tls,
     config::Port,
     handshake::{self, Accepted, Handshake},
 };
@@ -167,6 +167,11 @@ impl Connection {
         let accepted = self.accepted()?;
         accepted.filter_socket(filter);
         Ok(accepted.handshake)
+    }
+
+    /// Returns the client's verified certificate. Must be called after [`Self::finish_handshake`] has succeeded.
+    pub fn take_client_certificate(&mut self) -> Option<ClientCertificate> {
+        self.accepted().ok()?.take_client_certificate()
     }
 
     fn poll_accepted(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&mut Accepted>> {

@@ -22,8 +22,11 @@ pub(super) struct CertValidityFilter {
 }
 
 impl CertValidityFilter {
-    /// Creates the filter for a connection whose peer presented the certificate chain `chain`.
-    pub(super) fn new(tls: Tls, chain: Vec<CertificateDer<'static>>) -> Self {
+    /// Creates the filter for a connection whose peer presented the certificate chain `chain`. Fails if that
+    /// belongs to a client.
+    pub(super) fn new(tls: Tls, chain: Vec<CertificateDer<'static>>) -> io::Result<Self> {
+        tls.check_not_client(&chain)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         let invalidated = async move {
             let error = tls.wait_until_invalid(&chain).await;
             tracing::info!(
@@ -32,9 +35,9 @@ impl CertValidityFilter {
                 "closing a peer connection: its certificate is no longer valid"
             );
         };
-        Self {
+        Ok(Self {
             invalidated: future::maybe_done(invalidated.boxed()),
-        }
+        })
     }
 }
 

@@ -1,36 +1,20 @@
 //! Reads certificates and keys, and builds TLS configurations from them.
 //!
 //! Nodes use mutual TLS 1.3. Each side verifies that the other's certificate is signed by a CA in `ca.crt`, but skips
-//! hostname verification, because addresses change. Clients use TLS 1.2 or 1.3, and don't present certificates.
+//! hostname verification, because addresses change. Clients use TLS 1.2 or 1.3, and need no certificates.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::SystemTime,
-};
+use std::{path::Path, sync::Arc, time::SystemTime};
 
-use roster_api::{
-    input::text_file,
-    tls::{ALPN_HTTP2, parse_certificates, parse_roots, provider},
-};
+use roster_api::tls::{ALPN_HTTP2, parse_certificates, provider};
 use rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,
-    client::{
-        Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor,
-    },
-    crypto::WebPkiSupportedAlgorithms,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
-    server::{
-        ParsedCertificate, WebPkiClientVerifier,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    ClientConfig, ServerConfig,
+    client::Resumption,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::{CertifiedKey, SingleCertAndKey},
     version::TLS13,
 };
 
-use super::TlsError;
+use super::{TlsError, client_ca::ClientCa, pem_file::PemFile, verifier::ChainVerifier};
 
 /// The file names in a certificate directory, as in a Kubernetes secret.
 #[doc(hidden)]
@@ -38,26 +22,7 @@ pub const CA_FILE: &str = "ca.crt";
 pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
 pub(super) const KEY_FILE: &str = "tls.key";
 
-/// The maximum number of intermediate certificates in a chain. Building a path to the CA takes exponential time: half a
-/// minute for a crafted chain of 89 certificates.
-const INTERMEDIATES_MAX: usize = 4;
-
 const EXPECT_TLS_VERSIONS: &str = "the provider supports TLS 1.2 and 1.3";
-
-/// A file and its contents. It doesn't implement `Debug`, because it may hold a private key.
-#[derive(PartialEq)]
-struct PemFile {
-    path: PathBuf,
-    pem: Vec<u8>,
-}
-
-impl PemFile {
-    fn read(directory: &Path, name: &str) -> Result<Self, TlsError> {
-        let path = directory.join(name);
-        let pem = text_file::read_bytes(&path).map_err(TlsError::at(&path))?;
-        Ok(Self { path, pem })
-    }
-}
 
 #[derive(PartialEq)]
 pub(super) struct KeyPairFiles {
@@ -68,8 +33,8 @@ pub(super) struct KeyPairFiles {
 impl KeyPairFiles {
     pub(super) fn read(directory: &Path) -> Result<Self, TlsError> {
         Ok(Self {
-            certificate: PemFile::read(directory, CERTIFICATE_FILE)?,
-            key: PemFile::read(directory, KEY_FILE)?,
+            certificate: PemFile::read(directory.join(CERTIFICATE_FILE))?,
+            key: PemFile::read(directory.join(KEY_FILE))?,
         })
     }
 
@@ -110,33 +75,39 @@ fn check_validity(chain: &[CertificateDer<'_>]) -> Result<SystemTime, String> {
 #[derive(PartialEq)]
 pub(super) struct PeerFiles {
     node: KeyPairFiles,
-    ca: PemFile,
+    pub(super) ca: PemFile,
 }
 
 impl PeerFiles {
     pub(super) fn read(directory: &Path) -> Result<Self, TlsError> {
         Ok(Self {
             node: KeyPairFiles::read(directory)?,
-            ca: PemFile::read(directory, CA_FILE)?,
+            ca: PemFile::read(directory.join(CA_FILE))?,
         })
     }
 }
 
 pub(super) struct ClientPortCredentials {
     pub(super) files: KeyPairFiles,
+    pub(super) client_ca: Option<Arc<ClientCa>>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) expires_at: SystemTime,
 }
 
 impl ClientPortCredentials {
-    pub(super) fn new(files: KeyPairFiles) -> Result<Self, TlsError> {
+    pub(super) fn new(files: KeyPairFiles, client_ca: Option<Arc<ClientCa>>) -> Result<Self, TlsError> {
         let (pair, expires_at) = files.parse()?;
         let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let builder = builder.expect(EXPECT_TLS_VERSIONS).with_no_client_auth();
+        let builder = builder.expect(EXPECT_TLS_VERSIONS);
+        let builder = match &client_ca {
+            Some(ca) => builder.with_client_cert_verifier(ca.verifier.clone()),
+            None => builder.with_no_client_auth(),
+        };
         let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
         server.alpn_protocols = vec![ALPN_HTTP2.into(), b"http/1.1".into()];
         Ok(Self {
             files,
+            client_ca,
             server: Arc::new(server),
             expires_at,
         })
@@ -146,7 +117,7 @@ impl ClientPortCredentials {
 /// The TLS configurations for inbound and outbound peer connections.
 pub(super) struct PeerCredentials {
     pub(super) files: PeerFiles,
-    pub(super) verifier: Arc<NodeVerifier>,
+    pub(super) verifier: Arc<ChainVerifier>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) dialer: Arc<ClientConfig>,
     pub(super) expires_at: SystemTime,
@@ -154,7 +125,7 @@ pub(super) struct PeerCredentials {
 
 impl PeerCredentials {
     pub(super) fn new(files: PeerFiles) -> Result<Self, TlsError> {
-        let verifier = Arc::new(NodeVerifier::new(&files.ca)?);
+        let verifier = Arc::new(ChainVerifier::new(&files.ca)?);
         let (pair, expires_at) = files.node.parse()?;
         let result = verifier.verify(&pair.cert).map_err(|error| {
             format!(
@@ -187,144 +158,5 @@ impl PeerCredentials {
             dialer: Arc::new(dialer),
             expires_at,
         })
-    }
-}
-
-/// Verifies node certificates against the trusted CAs, without hostname verification.
-#[derive(Debug)]
-pub(super) struct NodeVerifier {
-    roots: Arc<RootCertStore>,
-    as_client: Arc<dyn ClientCertVerifier>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl NodeVerifier {
-    fn new(ca: &PemFile) -> Result<Self, TlsError> {
-        let roots = Arc::new(parse_roots(&ca.pem).map_err(TlsError::at(&ca.path))?);
-        let as_client = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
-        Ok(Self {
-            roots,
-            as_client: as_client.map_err(TlsError::at(&ca.path))?,
-            algorithms: provider().signature_verification_algorithms,
-        })
-    }
-
-    /// Checks that a node can use `chain` both to accept and to open connections.
-    pub(super) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
-        let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let now = UnixTime::now();
-        self.verify_client_cert(leaf, intermediates, now)?;
-        self.verify_as_server(leaf, intermediates, now)
-    }
-
-    fn verify_as_server(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), rustls::Error> {
-        check_length(intermediates)?;
-        let leaf = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, self.algorithms.all)
-    }
-}
-
-fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
-    if intermediates.len() > INTERMEDIATES_MAX {
-        let problem = format!("the chain has more than {INTERMEDIATES_MAX} intermediate certificates");
-        return Err(rustls::Error::General(problem));
-    }
-    Ok(())
-}
-
-impl ClientCertVerifier for NodeVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.as_client.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        check_length(intermediates)?;
-        self.as_client.verify_client_cert(leaf, intermediates, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.as_client.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.as_client.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
-}
-
-impl ServerCertVerifier for NodeVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        self.verify_as_server(leaf, intermediates, now)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.as_client.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.as_client.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_chains_are_rejected_in_both_directions() {
-        let certificate = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap().cert;
-        let (path, pem) = (CA_FILE.into(), certificate.pem().into());
-        let verifier = NodeVerifier::new(&PemFile { path, pem }).unwrap();
-        let (leaf, now) = (certificate.der(), UnixTime::now());
-        for (count, is_valid) in [(INTERMEDIATES_MAX, true), (INTERMEDIATES_MAX + 1, false)] {
-            let intermediates = vec![leaf.clone(); count];
-            assert_eq!(verifier.verify_client_cert(leaf, &intermediates, now).is_ok(), is_valid);
-            assert_eq!(verifier.verify_as_server(leaf, &intermediates, now).is_ok(), is_valid);
-        }
     }
 }

@@ -17,7 +17,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::ReadFilter;
+use super::{
+    ReadFilter,
+    frame_scanner::{FramePart, FrameScanner, HEADERS_TYPE},
+};
 
 /// The maximum number of SETTINGS frames per [`PERIOD`]. gRPC libraries send up to ten per second while they tune their
 /// flow-control windows, and a node that has stalled reads several seconds' worth of frames at once.
@@ -27,9 +30,6 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// them.
 const TRAILERS_MAX: u32 = 8;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS_TYPE: u8 = 1;
 const SETTINGS_TYPE: u8 = 4;
 
 /// Fails all reads once the client has sent too many SETTINGS frames or trailers. HTTP/1 passes through unchanged.
@@ -45,7 +45,7 @@ pub struct FrameLimits {
 impl Default for FrameLimits {
     fn default() -> Self {
         Self {
-            frames: FrameScanner::Preface { received: 0 },
+            frames: FrameScanner::default(),
             period_start: Instant::now(),
             settings_in_period: 0,
             last_stream: 0,
@@ -55,14 +55,21 @@ impl Default for FrameLimits {
 }
 
 impl FrameLimits {
-    fn inspect(&mut self, data: &[u8]) -> io::Result<()> {
+    fn inspect(&mut self, mut data: &[u8]) -> io::Result<()> {
         let mut settings = 0;
-        self.frames.scan(data, |kind, stream| match kind {
-            SETTINGS_TYPE => settings += 1,
-            HEADERS_TYPE if stream > self.last_stream => self.last_stream = stream,
-            HEADERS_TYPE => self.trailers = self.trailers.saturating_add(1),
-            _ => {}
-        });
+        while !data.is_empty() {
+            let (length, part) = self.frames.next_part(data);
+            data = &data[length..];
+            let FramePart::Header { kind, stream, .. } = part else {
+                continue;
+            };
+            match kind {
+                SETTINGS_TYPE => settings += 1,
+                HEADERS_TYPE if stream > self.last_stream => self.last_stream = stream,
+                HEADERS_TYPE => self.trailers = self.trailers.saturating_add(1),
+                _ => {}
+            }
+        }
         if self.trailers > TRAILERS_MAX {
             return Err(io::Error::other("too many requests with trailers"));
         }
@@ -74,67 +81,6 @@ impl FrameLimits {
             return Err(io::Error::other("too many SETTINGS frames"));
         }
         Ok(())
-    }
-}
-
-/// An incremental parser for HTTP/2 frame headers. A frame may be split across any number of reads.
-enum FrameScanner {
-    Preface {
-        received: usize,
-    },
-    Header {
-        bytes: [u8; FRAME_HEADER_BYTES],
-        received: usize,
-    },
-    Payload {
-        remaining: usize,
-    },
-    OtherProtocol,
-}
-
-impl FrameScanner {
-    const FRAME_START: Self = Self::Header {
-        bytes: [0; FRAME_HEADER_BYTES],
-        received: 0,
-    };
-
-    /// Consumes the next bytes of the connection. Calls `on_frame` with the frame type and the stream id whenever a
-    /// frame header is complete.
-    fn scan(&mut self, mut data: &[u8], mut on_frame: impl FnMut(u8, u32)) {
-        while !data.is_empty() {
-            let mut take = |max: usize| data.split_off(..max.min(data.len())).unwrap_or_default();
-            match self {
-                Self::Preface { received } => {
-                    let rest = &PREFACE[*received..];
-                    let part = take(rest.len());
-                    *received += part.len();
-                    if !rest.starts_with(part) {
-                        *self = Self::OtherProtocol;
-                    } else if *received == PREFACE.len() {
-                        *self = Self::FRAME_START;
-                    }
-                }
-                Self::Header { bytes, received } => {
-                    let part = take(FRAME_HEADER_BYTES - *received);
-                    bytes[*received..][..part.len()].copy_from_slice(part);
-                    *received += part.len();
-                    if *received == FRAME_HEADER_BYTES {
-                        let [high, middle, low, kind, _flags, stream @ ..] = *bytes;
-                        // The highest bit is reserved.
-                        on_frame(kind, u32::from_be_bytes(stream) & (u32::MAX >> 1));
-                        let remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
-                        *self = Self::Payload { remaining };
-                    }
-                }
-                Self::Payload { remaining } => {
-                    *remaining -= take(*remaining).len();
-                    if *remaining == 0 {
-                        *self = Self::FRAME_START;
-                    }
-                }
-                Self::OtherProtocol => break,
-            }
-        }
     }
 }
 
@@ -156,6 +102,7 @@ impl ReadFilter for FrameLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::frame_scanner::PREFACE;
 
     const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, SETTINGS_TYPE, 0, 0, 0, 0, 0];
 

@@ -22,7 +22,7 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Port, ReadFilter, Tls, cert_validity::CertValidityFilter};
+use super::{ClientCertificate, Port, ReadFilter, Tls, cert_validity::CertValidityFilter};
 use crate::{budget::Share, throttle::Throttle};
 
 #[doc(hidden)]
@@ -57,14 +57,21 @@ pub enum Handshake {
 enum Stream {
     /// A plaintext socket, or a connection on the peer port with or without TLS.
     Opaque(Box<dyn ByteStream>),
-    ClientTls(Box<TlsStream<Box<dyn ByteStream>>>),
+    ClientTls(Box<TlsStream<Box<dyn ByteStream>>>, Option<ClientCertificate>),
 }
 
 impl Accepted {
     pub(super) fn stream(&mut self) -> &mut dyn ByteStream {
         match &mut self.stream {
             Stream::Opaque(stream) => stream.as_mut(),
-            Stream::ClientTls(stream) => stream.as_mut(),
+            Stream::ClientTls(stream, _) => stream.as_mut(),
+        }
+    }
+
+    pub(super) fn take_client_certificate(&mut self) -> Option<ClientCertificate> {
+        match &mut self.stream {
+            Stream::Opaque(_) => None,
+            Stream::ClientTls(_, certificate) => certificate.take(),
         }
     }
 
@@ -72,7 +79,7 @@ impl Accepted {
     pub(super) fn filter_socket(&mut self, filter: impl ReadFilter + Send + 'static) {
         let socket = match &mut self.stream {
             Stream::Opaque(socket) => socket,
-            Stream::ClientTls(stream) => stream.get_mut().0,
+            Stream::ClientTls(stream, _) => stream.get_mut().0,
         };
         let unfiltered = std::mem::replace(socket, Box::new(tokio::io::empty()));
         *socket = Box::new(filter.wrap(unfiltered));
@@ -118,6 +125,8 @@ pub(super) async fn accept(
 
 async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls) -> io::Result<Stream> {
     let socket: Box<dyn ByteStream> = Box::new(stream);
+    // Read the CA first. If it is replaced in between, the certificate is then verified again.
+    let client_ca = tls.client_ca();
     let accept = TlsAcceptor::from(tls.server_config(port)).accept(socket);
     // An aborted task keeps its socket open until the runtime drops the task. Move the permit into the task, so that
     // the socket counts towards the connection limit until then.
@@ -129,10 +138,14 @@ async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls)
     let stream = timeout(HANDSHAKE_TIMEOUT, accept).await??;
     let stream = stream.map_err(explain_handshake_error)?;
     Ok(match port {
-        Port::Client => Stream::ClientTls(Box::new(stream)),
+        Port::Client => {
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            let certificate = client_ca.and_then(|ca| ClientCertificate::new(chain, ca));
+            Stream::ClientTls(Box::new(stream), certificate)
+        }
         Port::Peer => {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            Stream::Opaque(Box::new(CertValidityFilter::new(tls, chain).wrap(stream)))
+            Stream::Opaque(Box::new(CertValidityFilter::new(tls, chain)?.wrap(stream)))
         }
     })
 }
@@ -208,7 +221,7 @@ async fn start_tls(stream: TcpStream, uri: &Uri, tls: Tls) -> io::Result<Box<dyn
     // request was sent, and retry with a backoff.
     stream.fill_buf().await.map_err(explain_handshake_error)?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    Ok(Box::new(CertValidityFilter::new(tls, chain).wrap(stream)))
+    Ok(Box::new(CertValidityFilter::new(tls, chain)?.wrap(stream)))
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
-//! Creates a CA, and certificates for nodes.
+//! Creates CAs, and certificates for nodes and clients.
 //!
 //! ```text
 //! DIR/ca.crt, DIR/ca.key                                   the CA; its key must not be copied to the nodes
 //! DIR/NAME/tls.crt, DIR/NAME/tls.key, DIR/NAME/ca.crt      the directory for one node's `--tls`
+//! DIR/client-ca.crt, DIR/client-ca.key                     the CA for clients
+//! DIR/clients/NAME/tls.crt, DIR/clients/NAME/tls.key       the files for one client
 //! ```
 
 use std::{
@@ -25,9 +27,16 @@ use super::{
     TlsError,
     credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE},
 };
-use crate::{files, model::NodeName};
+use crate::{
+    files,
+    model::{NodeName, TokenName},
+};
 
 const CA_KEY_FILE: &str = "ca.key";
+#[doc(hidden)]
+pub const CLIENT_CA_FILE: &str = "client-ca.crt";
+const CLIENT_CA_KEY_FILE: &str = "client-ca.key";
+const CLIENTS_DIR: &str = "clients";
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3_650);
 /// The default validity of a node's certificate.
@@ -52,7 +61,16 @@ pub struct Authority {
 impl Authority {
     /// Opens the CA in `directory`, or creates one if there is none.
     pub fn open(directory: &Path) -> Result<Self, TlsError> {
-        let (certificate_path, key_path) = (directory.join(CA_FILE), directory.join(CA_KEY_FILE));
+        Self::open_files(directory, CA_FILE, CA_KEY_FILE)
+    }
+
+    /// Like [`Self::open`], for the CA that signs the certificates of clients.
+    pub fn open_for_clients(directory: &Path) -> Result<Self, TlsError> {
+        Self::open_files(directory, CLIENT_CA_FILE, CLIENT_CA_KEY_FILE)
+    }
+
+    fn open_files(directory: &Path, certificate_file: &str, key_file: &str) -> Result<Self, TlsError> {
+        let (certificate_path, key_path) = (directory.join(certificate_file), directory.join(key_file));
         let is_new = !certificate_path.exists() && !key_path.exists();
         if is_new {
             let (certificate, key) = new_ca().map_err(TlsError::at(&certificate_path))?;
@@ -69,7 +87,7 @@ impl Authority {
                 .is_ok_and(|(_, certificate)| certificate.public_key().raw == key.subject_public_key_info())
         };
         let certificate = certificates.iter().find(|certificate| has_key(certificate));
-        let certificate = certificate.ok_or(format!("the key doesn't match {CA_FILE}"));
+        let certificate = certificate.ok_or(format!("the key doesn't match {certificate_file}"));
         let issuer = Issuer::from_ca_cert_der(certificate.map_err(TlsError::at(&key_path))?, key);
         Ok(Self {
             directory: directory.to_owned(),
@@ -88,24 +106,46 @@ impl Authority {
             [] => read_hosts(&directory.join(CERTIFICATE_FILE)).unwrap_or_default(),
             hosts => hosts.to_vec(),
         };
-        let (certificate, key) = self.sign(name, &hosts, validity).map_err(TlsError::at(&directory))?;
+        let (certificate, key) = self
+            .sign_node(name, &hosts, validity)
+            .map_err(TlsError::at(&directory))?;
         write_file(&directory.join(CA_FILE), &self.certificate_pem, PUBLIC_MODE)?;
         write_file(&directory.join(KEY_FILE), &key, files::PRIVATE_MODE)?;
         write_file(&directory.join(CERTIFICATE_FILE), &certificate, PUBLIC_MODE)?;
         Ok(directory)
     }
 
-    /// Returns a new certificate and its key, in PEM format.
-    fn sign(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<(String, String), rcgen::Error> {
+    /// Issues a certificate that stands for the token `name`, and returns the directory with it and its key.
+    pub fn issue_client(&self, name: &TokenName, validity: Duration) -> Result<PathBuf, TlsError> {
+        let directory = self.directory.join(CLIENTS_DIR).join(name.as_str());
+        let result = new_params(name.as_str(), Vec::new(), validity).and_then(|params| self.sign(params));
+        let (certificate, key) = result.map_err(TlsError::at(&directory))?;
+        write_file(&directory.join(KEY_FILE), &key, files::PRIVATE_MODE)?;
+        write_file(&directory.join(CERTIFICATE_FILE), &certificate, PUBLIC_MODE)?;
+        Ok(directory)
+    }
+
+    fn sign_node(
+        &self,
+        name: &NodeName,
+        hosts: &[String],
+        validity: Duration,
+    ) -> Result<(String, String), rcgen::Error> {
         let local_hosts = LOCAL_HOSTS.map(String::from).into_iter();
         let hosts = hosts
             .iter()
             .cloned()
             .chain(local_hosts.filter(|host| !hosts.contains(host)));
         let mut params = new_params(name.as_str(), hosts.collect(), validity)?;
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        self.sign(params)
+    }
+
+    /// Returns a new certificate that allows client authentication, and its key, in PEM format.
+    fn sign(&self, mut params: CertificateParams) -> Result<(String, String), rcgen::Error> {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate()?;
         Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))

@@ -5,31 +5,42 @@
 //! | `accept` | accepts connections, and enforces the connection limit and the timeout for the first request |
 //! | `handshake` | distinguishes TLS from plaintext, and performs inbound and outbound handshakes |
 //! | `config`, `tls` | a node's certificates, which are reloaded at runtime |
-//! | `credentials` | reads certificates and keys, and builds TLS configurations |
+//! | `pem_file`, `credentials` | reads certificates and keys, and builds TLS configurations |
+//! | `verifier`, `client_ca` | verifies certificates; the separate CA for those of clients |
 //! | `filtered` | streams whose reads pass through a filter, such as `cert_validity` or `frame_limits` |
 //! | `cert_validity` | closes connections between nodes whose certificates are no longer valid |
 //! | `frame_limits` | closes client connections that flood a node with SETTINGS frames or trailers |
-//! | `issue` | creates a CA and certificates for nodes |
+//! | `authority_repair` | replaces the invalid `:authority` that some etcd clients send |
+//! | `frame_scanner` | finds the HTTP/2 frames for those two filters |
+//! | `issue` | creates CAs, and certificates for nodes and clients |
 //!
 //! ADR 22 gives the rationale.
 
 mod accept;
+mod authority_repair;
 mod cert_validity;
+mod client_ca;
 mod config;
 mod credentials;
 mod filtered;
 mod frame_limits;
+mod frame_scanner;
 mod handshake;
 mod issue;
+mod pem_file;
 mod tls;
+mod verifier;
 
 pub use accept::{Acceptor, Connection};
+pub use authority_repair::AuthorityRepair;
+pub use client_ca::ClientCertificate;
 pub use config::{Port, TlsConfig};
 pub use credentials::CA_FILE;
 pub use filtered::ReadFilter;
 pub use frame_limits::FrameLimits;
 pub(crate) use handshake::peer_connector;
 pub use handshake::{Handshake, PLAIN_TEXT_REFUSED};
-pub use issue::{Authority, NODE_VALIDITY};
+pub use issue::{Authority, CLIENT_CA_FILE, NODE_VALIDITY};
+pub use pem_file::TlsError;
 pub use roster_api::transport::{ByteStream, Connector};
-pub use tls::{Tls, TlsError};
+pub use tls::Tls;

@@ -1,8 +1,7 @@
 //! Holds a node's certificates, and reloads them when their files change.
 
 use std::{
-    fmt::Display,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -13,8 +12,10 @@ use rustls::{ClientConfig, ServerConfig, pki_types::CertificateDer};
 use tokio::sync::watch;
 
 use super::{
-    Port, TlsConfig,
+    Port, TlsConfig, TlsError,
+    client_ca::{ClientCa, ClientCertificate},
     credentials::{ClientPortCredentials, KeyPairFiles, PeerCredentials, PeerFiles},
+    pem_file::PemFile,
 };
 use crate::{blocking, throttle::Throttle};
 
@@ -26,23 +27,6 @@ const RELOAD_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The period before a certificate expires during which the node logs warnings.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3_600);
 const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
-
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {reason}", path.display())]
-pub struct TlsError {
-    path: PathBuf,
-    reason: String,
-}
-
-impl TlsError {
-    /// Returns a function that attributes an error to a file.
-    pub(super) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
-        move |error| Self {
-            path: path.to_owned(),
-            reason: error.to_string(),
-        }
-    }
-}
 
 /// A node's current certificates. Clones share their state.
 #[derive(Clone)]
@@ -60,8 +44,17 @@ struct Inner {
 impl Tls {
     /// Reads and verifies the certificates. Blocks on disk I/O.
     pub fn load(config: &TlsConfig) -> Result<Self, TlsError> {
+        Self::load_with_client_ca(config, None)
+    }
+
+    /// Like [`Self::load`]. Clients may present certificates from the CAs in the file `client_ca`.
+    pub fn load_with_client_ca(config: &TlsConfig, client_ca: Option<&Path>) -> Result<Self, TlsError> {
         let peer = PeerCredentials::new(PeerFiles::read(&config.directory)?)?;
-        let client_port = ClientPortCredentials::new(KeyPairFiles::read(&config.client_directory)?)?;
+        let client_ca = match client_ca {
+            Some(path) => Some(Arc::new(ClientCa::new(PemFile::read(path.into())?, &peer.files.ca)?)),
+            None => None,
+        };
+        let client_port = ClientPortCredentials::new(KeyPairFiles::read(&config.client_directory)?, client_ca)?;
         Ok(Self(Arc::new(Inner {
             config: config.clone(),
             peer: ArcSwap::from_pointee(peer),
@@ -83,6 +76,29 @@ impl Tls {
         match port {
             Port::Client => Arc::clone(&self.0.client_port.load().server),
             Port::Peer => Arc::clone(&self.0.peer.load().server),
+        }
+    }
+
+    pub(super) fn client_ca(&self) -> Option<Arc<ClientCa>> {
+        self.0.client_port.load().client_ca.clone()
+    }
+
+    /// Fails if a peer's certificate is that of a client. The files don't show it if the client CA descends from the
+    /// nodes' CA through another intermediate.
+    pub(super) fn check_not_client(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        if self.client_ca().is_some_and(|ca| ca.accepts(chain)) {
+            return Err(rustls::Error::General("the certificate is from the client CA".into()));
+        }
+        Ok(())
+    }
+
+    /// Waits until a client's certificate has expired, or its CA is no longer trusted. That may be at once, because a
+    /// resumed session skips the verification.
+    #[doc(hidden)]
+    pub async fn wait_until_client_is_invalid(&self, mut certificate: ClientCertificate) {
+        let mut checks = self.0.verifications.subscribe();
+        while self.client_ca().is_some_and(|ca| certificate.is_valid_under(&ca)) {
+            checks.changed().await.expect("`self` owns the sender");
         }
     }
 
@@ -110,7 +126,8 @@ impl Tls {
         let mut checks = self.0.verifications.subscribe();
         loop {
             checks.changed().await.expect("`self` owns the sender");
-            if let Err(error) = self.0.peer.load().verifier.verify(chain) {
+            let result = self.0.peer.load().verifier.verify(chain);
+            if let Err(error) = result.and_then(|()| self.check_not_client(chain)) {
                 return error;
             }
         }
@@ -183,6 +200,9 @@ impl Tls {
         let peer = PeerFiles::read(&config.directory).and_then(|files| {
             let has_changed = files != self.0.peer.load().files;
             if has_changed {
+                if let Some(client_ca) = self.client_ca() {
+                    client_ca.check_separate_from(&files.ca)?;
+                }
                 self.0.peer.store(Arc::new(PeerCredentials::new(files)?));
             }
             Ok(has_changed)
@@ -190,13 +210,26 @@ impl Tls {
         if peer.is_err() && config.client_directory == config.directory {
             return [peer, Ok(false)];
         }
-        let client_port = KeyPairFiles::read(&config.client_directory).and_then(|files| {
-            let has_changed = files != self.0.client_port.load().files;
-            if has_changed {
-                self.0.client_port.store(Arc::new(ClientPortCredentials::new(files)?));
+        [peer, self.reload_client_port()]
+    }
+
+    fn reload_client_port(&self) -> Result<bool, TlsError> {
+        let current = self.0.client_port.load();
+        let files = KeyPairFiles::read(&self.0.config.client_directory)?;
+        let mut has_changed = files != current.files;
+        let mut client_ca = current.client_ca.clone();
+        if let Some(ca) = &mut client_ca {
+            let file = PemFile::read(ca.file.path.clone())?;
+            if file != ca.file {
+                *ca = Arc::new(ClientCa::new(file, &self.0.peer.load().files.ca)?);
+                has_changed = true;
             }
-            Ok(has_changed)
-        });
-        [peer, client_port]
+        }
+        if has_changed {
+            self.0
+                .client_port
+                .store(Arc::new(ClientPortCredentials::new(files, client_ca)?));
+        }
+        Ok(has_changed)
     }
 }

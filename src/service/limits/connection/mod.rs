@@ -111,6 +111,8 @@ pub struct Connection {
     pub(in crate::service) origin: Origin,
     pub(super) waiting_calls: WaitingCalls,
     pub(in crate::service) public_streams: Budget<Holder>,
+    /// The common name in the client's verified certificate.
+    certificate_name: OnceLock<String>,
     /// The identity of the first caller that authenticated on this connection.
     first_caller: OnceLock<FirstCaller>,
     /// The connection limit of the port that accepted this connection.
@@ -150,6 +152,7 @@ impl Connection {
             origin,
             waiting_calls: WaitingCalls::default(),
             public_streams: Budget::new(PUBLIC_STREAMS_PER_CONNECTION_MAX),
+            certificate_name: OnceLock::new(),
             first_caller: OnceLock::new(),
             limit,
             share: OnceLock::new(),
@@ -170,6 +173,15 @@ impl Connection {
             connections.push(Arc::downgrade(&connection));
         }
         connection
+    }
+
+    pub(crate) fn set_certificate_name(&self, name: &str) {
+        self.certificate_name.get_or_init(|| name.to_owned());
+    }
+
+    /// Returns the name of the token that the client's certificate stands for.
+    pub(crate) fn certificate_name(&self) -> Option<&str> {
+        self.certificate_name.get().map(String::as_str)
     }
 
     /// Returns true once a call on this connection has presented a valid token, or has been allowed to use the registry
