@@ -3,6 +3,9 @@
 //! A page can't read responses from another origin, because Roster sends no CORS headers. The only write that a page
 //! can send without a preflight is a POST of a form or of plain text, so Roster requires each POST to be JSON or
 //! Protobuf. The remaining attack is DNS rebinding, which [`AllowedHosts`] prevents.
+//!
+//! etcd's clients send JSON with any content type, so etcd's gateway only requires it from browsers. They add `Origin`
+//! to each POST, and a page can't remove it.
 
 use http::{StatusCode, header::AUTHORIZATION, request::Parts};
 
@@ -22,7 +25,8 @@ use crate::{
 /// token, but its call then fails authentication.
 pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: &Api) -> Result<()> {
     let host = requested_host(head).map_err(|reason| Error::invalid("Host", reason))?;
-    let has_token = head.headers.get(AUTHORIZATION).is_some_and(looks_like_roster_token);
+    let has_token = head.headers.get(AUTHORIZATION).is_some_and(looks_like_roster_token)
+        || api.connection().certificate_name().is_some();
     let Some(host) = host.filter(|host| !has_token && !allowed_hosts.contains(host)) else {
         return Ok(());
     };
@@ -39,6 +43,13 @@ pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: 
     let message =
         format!("host {host:?} is not allowed: use an IP address, or start the node with --allowed-host {host}");
     Err(Error::rejected(ApiError::new(Reason::NotAllowed, message)))
+}
+
+pub(super) fn require_json_from_browsers(head: &Parts) -> Result<()> {
+    let is_browser = ["origin", "referer", "sec-fetch-site"]
+        .into_iter()
+        .any(|name| head.headers.contains_key(name));
+    if is_browser { require_json(head) } else { Ok(()) }
 }
 
 pub(super) fn require_json(head: &Parts) -> Result<()> {

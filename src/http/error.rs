@@ -66,6 +66,14 @@ impl Error {
         matches!(self.status.code(), Code::Unauthenticated | Code::PermissionDenied)
     }
 
+    pub(super) fn status(&self) -> &Status {
+        &self.status
+    }
+
+    pub(super) fn http_status(&self) -> StatusCode {
+        self.http_status
+    }
+
     pub(super) fn into_status(self) -> Status {
         self.status
     }
@@ -113,7 +121,7 @@ impl Error {
         self.with_body(body)
     }
 
-    fn with_body(self, body: Vec<u8>) -> Response {
+    pub(super) fn with_body(self, body: Vec<u8>) -> Response {
         let mut response = json_response(body);
         *response.status_mut() = self.http_status;
         if let Some(delay) = self.detail().and_then(|detail| detail.retry_after) {
@@ -144,7 +152,6 @@ fn http_status(code: Code) -> StatusCode {
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        // No handler returns these codes.
         Code::Ok | Code::Cancelled | Code::Unknown | Code::Internal | Code::DataLoss => {
             StatusCode::INTERNAL_SERVER_ERROR
         }

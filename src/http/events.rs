@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     fair_queue::for_client,
+    quota::Quota,
     wire::{
         ApiError, Reason,
         json::Json,
@@ -32,7 +33,7 @@ use crate::{
 pub(super) const MEDIA_TYPE: &str = "text/event-stream";
 const RESUME_HEADER: &str = "Last-Event-ID";
 /// The header that keeps nginx from buffering a response.
-const PROXY_BUFFERING_HEADER: HeaderName = HeaderName::from_static("x-accel-buffering");
+pub(super) const PROXY_BUFFERING_HEADER: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 pub(super) async fn watch_instances(call: Call) -> Result<Response> {
     // Prefer the header: a reconnecting browser sends its latest position there, but reuses the original URL.
@@ -69,12 +70,17 @@ fn parse_position(text: &str) -> Result<v1::Position, String> {
     }
 }
 
-async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
-    let permit = call.event_streams.try_acquire().ok_or_else(|| {
-        let limit = call.event_streams.limit();
+/// Counts a stream towards the node's limit until the result is dropped.
+pub(super) fn acquire_stream_permit(streams: &Quota) -> Result<impl Send + use<>> {
+    streams.try_acquire().ok_or_else(|| {
+        let limit = streams.limit();
         let message = format!("this node has reached its limit of {limit} event streams; try another node");
-        ApiError::new(Reason::TooManyWatches, message).into_status()
-    })?;
+        ApiError::new(Reason::TooManyWatches, message).into_status().into()
+    })
+}
+
+async fn respond(call: &Call, request: &impl Message) -> Result<Response> {
+    let permit = acquire_stream_permit(&call.event_streams)?;
     let messages = grpc::open_stream(&call.api, call.action.rpc, slice::from_ref(request)).await?;
     let permit = (permit, call.api.reserve_event_stream(call.event_streams.limit())?);
     let descriptor = grpc::method(call.action.rpc).output();

@@ -32,7 +32,9 @@ use crate::{
 const INLINE_CONVERSION_MAX_BYTES: usize = 16 << 10;
 /// The estimated worst-case ratio between the per-byte cost of parsing a JSON request and the per-byte cost of
 /// converting a response to JSON.
-const PARSING_COST_FACTOR: usize = 16;
+pub(super) const PARSING_COST_FACTOR: usize = 16;
+/// The maximum size of a message that arrives in several frames, as a large revision of an etcd watch does (ADR 30).
+const SPLIT_MESSAGE_MAX_BYTES: usize = 16 << 20;
 
 /// Looks up a gRPC method by name, such as `Registry/List`.
 pub(super) fn find_method(name: &str) -> Option<MethodDescriptor> {
@@ -62,13 +64,30 @@ pub(super) async fn call<R: Message + Default>(api: &Api, name: &str, request: &
 
 /// Makes a call with a streaming response, and returns its encoded messages.
 pub(super) async fn open_stream(api: &Api, name: &str, requests: &[impl Message]) -> Result<Messages> {
-    let requests = Vec::from_iter(requests.iter().map(|request| Ok(request.encode_to_vec().into())));
+    let requests = requests.iter().map(|request| request.encode_to_vec().into()).collect();
+    open_encoded_stream(api, name, HeaderMap::new(), requests).await
+}
+
+/// Like [`open_stream`], with metadata and encoded requests.
+pub(super) async fn open_encoded_stream(
+    api: &Api,
+    name: &str,
+    metadata: HeaderMap,
+    requests: Vec<Bytes>,
+) -> Result<Messages> {
+    // The service keeps a buffer for its requests for as long as it reads them.
+    let charge = api.connection().charge(requests.iter().map(Bytes::len).sum());
+    let requests = requests.into_iter().map(move |request| {
+        let _charge = &charge;
+        Ok(request)
+    });
     let mut request = http::Request::new(Body::new(EncodeBody::new_client(
         BytesCodec,
         stream::iter(requests),
         None,
         None,
     )));
+    *request.headers_mut() = metadata;
     *request.uri_mut() = path(name).into();
     let Ok(response) = api.clone().oneshot(request).await;
     check_status(response.headers())?;
@@ -90,24 +109,43 @@ pub(super) struct Messages {
 
 impl Messages {
     pub(super) async fn message(&mut self) -> Result<Option<Bytes>, Status> {
+        if !self.fill_frame().await? {
+            return Ok(None);
+        }
+        let (_is_compressed, length) = (self.frame.get_u8(), self.frame.get_u32() as usize);
+        if length <= self.frame.len() {
+            return Ok(Some(self.frame.split_to(length)));
+        }
+        if length > SPLIT_MESSAGE_MAX_BYTES {
+            return Err(Status::resource_exhausted(format!(
+                "the events of one revision exceed {SPLIT_MESSAGE_MAX_BYTES} bytes: set `fragment`, or use gRPC"
+            )));
+        }
+        let mut parts = Vec::new();
+        let mut missing = length;
+        while missing > 0 {
+            if !self.fill_frame().await? {
+                return Err(Status::unavailable("the stream ended within a message"));
+            }
+            let part = self.frame.split_to(missing.min(self.frame.len()));
+            missing -= part.len();
+            parts.push(part);
+        }
+        Ok(Some(self.connection.charge_bytes(parts.concat().into())))
+    }
+
+    /// Waits until there is unread data. Returns false at the end of the stream.
+    async fn fill_frame(&mut self) -> Result<bool, Status> {
         while self.frame.is_empty() {
             let Some(frame) = self.body.frame().await.transpose()? else {
-                return Ok(None);
+                return Ok(false);
             };
             match frame.into_data() {
                 Ok(data) => self.frame = self.connection.charge_bytes(data),
                 Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
             }
         }
-        let (_is_compressed, length) = (self.frame.get_u8(), self.frame.get_u32());
-        // Only an etcd watch on multiple keys can split a message across frames (ADR 30), and no HTTP route opens such
-        // a watch.
-        if length as usize > self.frame.len() {
-            return Err(Status::resource_exhausted(
-                "message is too large for the HTTP API; use gRPC",
-            ));
-        }
-        Ok(Some(self.frame.split_to(length as usize)))
+        Ok(true)
     }
 }
 
@@ -136,13 +174,17 @@ pub(super) async fn from_json(descriptor: MessageDescriptor, json: Bytes) -> Res
     }
     let conversion = convert(json.len() * PARSING_COST_FACTOR, move || {
         let value = json_body::parse(&json).map_err(|error| Error::invalid("body", error))?;
-        let message = json_input::parse_message(descriptor, value).map_err(|error| {
-            let field = if error.path.is_empty() { "body" } else { &error.path };
-            Error::invalid(truncate(field), truncate(&error.description))
-        })?;
-        Ok(message.encode_to_vec().into())
+        encode_json(descriptor, value)
     });
     conversion.await?
+}
+
+pub(super) fn encode_json(descriptor: MessageDescriptor, value: serde_json::Value) -> Result<Bytes> {
+    let message = json_input::parse_message(descriptor, value).map_err(|error| {
+        let field = if error.path.is_empty() { "body" } else { &error.path };
+        Error::invalid(truncate(field), truncate(&error.description))
+    })?;
+    Ok(message.encode_to_vec().into())
 }
 
 /// Converts an encoded response to a line of JSON.

@@ -10,6 +10,7 @@
 //! | `reads`, `writes`, `drains`, `events`, `prometheus` | the handlers of the REST endpoints |
 //! | `keys` | the handlers of the REST endpoints for keys and locks, on top of etcd's API |
 //! | `connect` | unary calls at their gRPC paths, in the Connect protocol |
+//! | `gateway` | etcd's JSON gateway under `/v3/` |
 //! | `body`, `json_body` | request bodies, their limits and their compression; their JSON syntax |
 //! | `body_lease` | the lease fields of an instance in a request body |
 //! | `grpc` | in-process gRPC calls, and conversions to and from JSON |
@@ -26,6 +27,7 @@ mod connect;
 mod drains;
 mod error;
 mod events;
+mod gateway;
 mod grpc;
 mod json;
 mod json_body;
@@ -55,7 +57,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version, header};
+use http::{HeaderValue, Method, Request, Uri, Version, header};
 use http_body::Body as _;
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
@@ -75,11 +77,7 @@ use crate::{
 };
 
 /// The health check and metrics paths. They are exempt from the host name check, because they expose no records.
-const MONITORING_PATHS: [&str; 3] = ["/livez", "/readyz", "/metrics"];
-
-/// The maximum size of a request body that may be read before the caller is authenticated. A compressed body is never
-/// read before authentication, regardless of its size.
-const UNAUTHENTICATED_BODY_MAX_BYTES: u64 = 1 << 10;
+const MONITORING_PATHS: [&str; 5] = ["/livez", "/readyz", "/metrics", "/health", "/version"];
 
 /// Serves all requests on the client port. Clones share their state.
 #[derive(Clone)]
@@ -92,7 +90,7 @@ pub struct ClientPort {
 }
 
 impl ClientPort {
-    /// Creates the service. `monitoring` serves `/livez`, `/readyz` and `/metrics`.
+    /// Creates the service. `monitoring` serves `/livez`, `/readyz`, `/metrics`, and etcd's `/health` and `/version`.
     pub fn new(
         api: Api,
         monitoring: Router,
@@ -147,12 +145,13 @@ impl ClientPort {
 
     async fn route(self, request: Request<Body>) -> Result<Response> {
         let (head, body) = request.into_parts();
-        browser::check_host(&head, &self.allowed_hosts, &self.api).await?;
-        // Authenticate the caller before spending memory and time on a large body.
-        if !body.is_end_stream() && !declares_small_body(&head.headers) {
-            let result = grpc::call_encoded(&self.api, "Auth/GetCaller", Bytes::new(), None).await;
-            result.err().filter(Error::is_denial).map_or(Ok(()), Err)?;
+        if gateway::is_gateway_path(head.uri.path()) {
+            let response = gateway::serve(self.api, &self.allowed_hosts, &self.event_streams, head, body);
+            // The box keeps the futures of the other requests small.
+            return Ok(Box::pin(response).await);
         }
+        browser::check_host(&head, &self.allowed_hosts, &self.api).await?;
+        body::authenticate_before_large_body(&self.api, &head, body.is_end_stream()).await?;
         let is_get = [Method::GET, Method::HEAD].contains(&head.method);
         match head.uri.path() {
             path if path.starts_with(connect::PATH_PREFIX) => connect::serve(self.api, head, body).await,
@@ -203,13 +202,4 @@ fn without_trailing_slash(uri: &Uri) -> Option<Uri> {
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(format!("{path}{query}").parse().ok()?);
     Uri::from_parts(parts).ok()
-}
-
-/// Returns true if the headers declare a body of at most [`UNAUTHENTICATED_BODY_MAX_BYTES`], with no `Content-Encoding`
-/// or `Transfer-Encoding`. Hyper enforces the declared `Content-Length`.
-fn declares_small_body(headers: &HeaderMap) -> bool {
-    let is_encoded = headers.contains_key(header::CONTENT_ENCODING) || headers.contains_key(header::TRANSFER_ENCODING);
-    let length = headers.get(header::CONTENT_LENGTH);
-    let bytes = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    !is_encoded && bytes.is_some_and(|bytes| bytes <= UNAUTHENTICATED_BODY_MAX_BYTES)
 }

@@ -251,6 +251,11 @@ pub(super) fn index() -> String {
     text += &line("GET", "/v1/openapi.json", "The OpenAPI specification");
     text += &line("POST", "/roster.v1.SERVICE/METHOD", "Any unary gRPC call, as JSON");
     text += &line(
+        "POST",
+        "/v3/SERVICE/METHOD",
+        "etcd's JSON gateway, such as /v3/kv/range",
+    );
+    text += &line(
         "GET",
         "/livez, /readyz, /metrics",
         "Liveness, readiness and metrics of this node",

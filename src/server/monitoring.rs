@@ -1,4 +1,5 @@
-//! Serves `/livez`, `/readyz` and `/metrics` on the client port, and keeps the gRPC health service up to date.
+//! Serves `/livez`, `/readyz` and `/metrics` on the client port, and keeps the gRPC health service up to date. Also
+//! serves etcd's `/health` and `/version`.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -12,13 +13,14 @@ use axum::{
     response::{IntoResponse, Result},
     routing::get,
 };
+use serde_json::json;
 use tokio::{sync::watch, time::Instant};
 
 use super::metrics::{self, Sources};
 use crate::{
     blocking::SerialQueue,
     node::Node,
-    service::{Api, Readiness},
+    service::{Api, ETCD_CLUSTER_VERSION, ETCD_VERSION, Readiness},
     wire::request::ReadOptions,
 };
 
@@ -33,6 +35,7 @@ const NOT_JOINED_RESPONSE: (StatusCode, &str) = (
 );
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const JSON_HEADERS: [(&str, &str); 1] = [("content-type", "application/json")];
 
 type HttpState = State<(Arc<OnceLock<Node>>, Api, Sources)>;
 
@@ -43,6 +46,8 @@ pub(super) fn router(node: Arc<OnceLock<Node>>, api: Api, sources: Sources) -> R
         .route("/livez", get("ok\n"))
         .route("/readyz", get(handle_readyz))
         .route("/metrics", get(handle_metrics))
+        .route("/health", get(handle_etcd_health))
+        .route("/version", get(handle_etcd_version))
         .with_state((node, api, sources))
 }
 
@@ -73,6 +78,33 @@ fn has_voter_flag(query: &str) -> Result<bool, (StatusCode, &'static str)> {
             "expected ?voter, ?voter=true or ?voter=false\n",
         )),
     }
+}
+
+/// Handles etcd's `/health`, which is like `/readyz`. With `?serializable=true`, the node needs no quorum.
+async fn handle_etcd_health(State((node, ..)): HttpState, RawQuery(query): RawQuery) -> impl IntoResponse {
+    let is_serializable = query.unwrap_or_default().split('&').any(|it| it == "serializable=true");
+    let problem = match node.get() {
+        Some(node) if is_serializable && node.is_loaded() => None,
+        Some(node) if node.leader_id().is_some() => {
+            let result = node.read(ReadOptions::default(), Instant::now() + READYZ_TIMEOUT).await;
+            result.err().map(|error| format!("RANGE ERROR:{error}"))
+        }
+        _ => Some("RAFT NO LEADER".to_owned()),
+    };
+    let (status, body) = match problem {
+        None => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
+        Some(reason) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            json!({ "health": "false", "reason": reason }),
+        ),
+    };
+    (status, JSON_HEADERS, body.to_string())
+}
+
+async fn handle_etcd_version() -> impl IntoResponse {
+    // Scripts match this text, so the fields keep etcd's order.
+    let body = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{ETCD_CLUSTER_VERSION}"}}"#);
+    (JSON_HEADERS, body)
 }
 
 async fn handle_metrics(State((node, api, sources)): HttpState) -> Result<impl IntoResponse> {

@@ -28,7 +28,7 @@ use tracing::Instrument as _;
 
 use super::{
     call::{PUBLIC_REQUEST_MAX_BYTES, bearer_token},
-    call_kind::{Access, Lane, service_name},
+    call_kind::{Access, BLOCKING_PATHS, Lane, service_name},
     caller::Caller,
     etcd::{self, EtcdApi},
     incoming_call::{ETCD_KV_SERVICE, IncomingCall, add_error_details},
@@ -36,6 +36,7 @@ use super::{
         connection::{Connection, Origin},
         shares::Share,
     },
+    shared::stream_body::wait_for_first_frame,
     status,
     v1::{auth::AuthService, cluster::ClusterService, leases::LeasesService, registry::RegistryService},
     xds::{Failover, XdsService},
@@ -258,13 +259,18 @@ where
         let span = tracing::debug_span!("call", path = request.uri().path());
         let call = self.shared.requests.start(request.uri().path());
         let xds_api = (service_name(request.uri().path()) == XDS_SERVICE).then(|| self.clone());
+        let is_blocking = BLOCKING_PATHS.contains(&request.uri().path());
         let response = self.clone().serve(request).map(|result| {
             if let (Some(api), Err(status)) = (xds_api, &result) {
                 api.shared.xds_failover.on_error(&api.connection, status);
             }
             Ok(result.unwrap_or_else(Status::into_http))
         });
-        Box::pin(call.measure(response).instrument(span))
+        let response = Box::pin(call.measure(response).instrument(span));
+        if is_blocking {
+            return Box::pin(response.and_then(|response| wait_for_first_frame(response).map(Ok)));
+        }
+        response
     }
 }
 
@@ -294,7 +300,13 @@ impl Api {
 
         let (caller, lane) = call.identify(&services.node, &head);
         call.admit(lane, &head).await?;
+        if call.method.is_etcd() {
+            etcd::require_leader::check_new_call(&services.node, &head.headers)?;
+        }
         let caller = call.authenticate(caller, &head).await?;
+        if call.method.is_unsupported_etcd() {
+            return Err(etcd::unsupported_call(head.uri.path()));
+        }
         let stream = call.reserve_stream(&caller)?;
         let request = Request::from_parts(head, call.limit_body(body, lane));
         let response = call

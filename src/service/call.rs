@@ -112,7 +112,7 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
 }
 
 /// Returns the token in an `Authorization` header, or `None` if the scheme isn't Bearer.
-pub(super) fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
+pub(crate) fn bearer_token(value: &HeaderValue) -> Option<&[u8]> {
     let (scheme, token) = value.as_bytes().split_at_checked("Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
 }

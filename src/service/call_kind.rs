@@ -5,8 +5,12 @@ use self::{
     Shape::{Bidirectional, ResponseStream, Unary},
 };
 
-/// The common prefix of the paths of etcd's methods.
-const ETCD_PREFIX: &str = "/etcdserverpb.";
+/// The prefixes of the paths of etcd's methods.
+const ETCD_PREFIXES: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
+/// The path that stands for each method of etcd that Roster doesn't serve.
+const UNSUPPORTED_ETCD_PATH: &str = ETCD_PREFIXES[0];
+/// The unary methods that wait for other clients, for any length of time.
+pub(super) const BLOCKING_PATHS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 #[rustfmt::skip] // a table is easiest to read with one row per line
 const METHODS: &[Method] = &[
@@ -64,6 +68,13 @@ const METHODS: &[Method] = &[
     method("/etcdserverpb.Maintenance/Status", Status, Unary),
     method("/etcdserverpb.Maintenance/Hash", Status, Unary),
     method("/etcdserverpb.Auth/Authenticate", Change, Unary).with(Access::Login),
+    method("/v3lockpb.Lock/Lock", Registration, Unary),
+    method("/v3lockpb.Lock/Unlock", Change, Unary),
+    method("/v3electionpb.Election/Campaign", Registration, Unary),
+    method("/v3electionpb.Election/Proclaim", Registration, Unary),
+    method("/v3electionpb.Election/Leader", Read, Unary),
+    method("/v3electionpb.Election/Observe", Read, ResponseStream),
+    method("/v3electionpb.Election/Resign", Change, Unary),
     method("/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources", Read, Bidirectional),
     method("/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources", Change, Bidirectional),
     public("/grpc.health.v1.Health/Check", Unary),
@@ -136,8 +147,8 @@ impl Method {
     fn unknown(path: &str) -> &'static Self {
         let service = service_name(path);
         let is_guarded = |method: &Self| method.access == Access::Token && service_name(method.path) == service;
-        if !service.is_empty() && path.starts_with(ETCD_PREFIX) {
-            const { &method(ETCD_PREFIX, Change, Unary) }
+        if !service.is_empty() && is_etcd_path(path) {
+            const { &method(UNSUPPORTED_ETCD_PATH, Change, Unary) }
         } else if service.contains('.') && METHODS.iter().any(is_guarded) {
             const { &method("", Change, Unary) }
         } else {
@@ -146,12 +157,20 @@ impl Method {
     }
 
     pub(super) fn is_etcd(&self) -> bool {
-        self.path.starts_with(ETCD_PREFIX)
+        is_etcd_path(self.path)
+    }
+
+    pub(super) fn is_unsupported_etcd(&self) -> bool {
+        self.path == UNSUPPORTED_ETCD_PATH
     }
 
     pub(super) fn has_request_stream(&self) -> bool {
         self.shape == Bidirectional
     }
+}
+
+fn is_etcd_path(path: &str) -> bool {
+    ETCD_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// Returns the service in a path of the form `/service/method`, or `""` if the path has another form.
@@ -249,6 +268,7 @@ mod tests {
         for (descriptors, is_public) in [
             (DESCRIPTOR_SET, false),
             (ADAPTER_DESCRIPTOR_SET, false),
+            (crate::service::ETCD_DESCRIPTOR_SET, false),
             (tonic_health::pb::FILE_DESCRIPTOR_SET, true),
             (v1::FILE_DESCRIPTOR_SET, true),
             (v1alpha::FILE_DESCRIPTOR_SET, true),
@@ -284,8 +304,8 @@ mod tests {
             names.join(" ")
         };
         let changes = "Authenticate ChangeSettings Compact CreateToken DeleteRange DeltaAggregatedResources Deregister \
-                       Drain LeaseRevoke ListTokens PromoteMembers RemoveMember RevokeLease RevokeToken SaveSnapshot \
-                       SetAnonymousAccess TransferLeadership Undrain Update";
+                       Drain LeaseRevoke ListTokens PromoteMembers RemoveMember Resign RevokeLease RevokeToken \
+                       SaveSnapshot SetAnonymousAccess TransferLeadership Undrain Unlock Update";
         assert_eq!(names(|method| method.kind == Change), changes);
         assert_eq!(names(|method| method.access == Access::Login), "Authenticate");
     }

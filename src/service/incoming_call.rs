@@ -147,7 +147,7 @@ impl<'a> IncomingCall<'a> {
         stream_body::replace_body(&mut response);
         // etcd's clients expect etcd's errors, without Roster's details.
         Ok(if self.method.is_etcd() {
-            response
+            etcd::convert_decoding_error(response)
         } else {
             add_error_details(response)
         })

@@ -38,7 +38,6 @@ mod status;
 mod v1;
 mod xds;
 
-pub(crate) use self::limits::{paced_input::PacedInput, request_body::READ_TIMEOUT};
 pub use self::{
     api::{Api, Readiness, looks_like_roster_token},
     limits::{
@@ -49,4 +48,12 @@ pub use self::{
         },
         shares::Share,
     },
+};
+pub(crate) use self::{
+    call::bearer_token,
+    etcd::{
+        CLUSTER_VERSION as ETCD_CLUSTER_VERSION, DESCRIPTOR_SET as ETCD_DESCRIPTOR_SET, VERSION as ETCD_VERSION,
+        unsupported_call as unsupported_etcd_call,
+    },
+    limits::{paced_input::PacedInput, request_body::READ_TIMEOUT},
 };

@@ -3,7 +3,7 @@
 //! A change may be sent to thousands of watchers. Building an [`Event`] for each watcher would cost more than sending
 //! the event, so changes to stored keys are encoded directly.
 
-use prost::encoding::message;
+use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 
 use crate::{
     model::StoredKey,
@@ -33,6 +33,29 @@ impl EncodedEvents {
 
     pub(super) fn count(&self) -> usize {
         self.count
+    }
+
+    /// Splits the events into parts of at most `max_bytes`. A larger event is a part of its own.
+    pub(super) fn split(self, max_bytes: usize) -> Vec<Self> {
+        if self.bytes.len() <= max_bytes {
+            return vec![self];
+        }
+        let mut parts = Vec::new();
+        let mut part = Self::default();
+        let mut rest = self.as_bytes();
+        while !rest.is_empty() {
+            let start = rest;
+            let (tag, wire_type) = decode_key(&mut rest).expect("the events are valid");
+            skip_field(wire_type, tag, &mut rest, DecodeContext::default()).expect("the events are valid");
+            let event = &start[..start.len() - rest.len()];
+            if part.count > 0 && part.bytes.len() + event.len() > max_bytes {
+                parts.push(std::mem::take(&mut part));
+            }
+            part.bytes.extend_from_slice(event);
+            part.count += 1;
+        }
+        parts.push(part);
+        parts
     }
 
     pub(super) fn push(&mut self, event: &Event) {

@@ -8,6 +8,17 @@ use crate::{
     wire::{ApiError, etcd_errors},
 };
 
+/// Converts tonic's error for an oversized message, which only its text identifies. Leaves other errors unchanged.
+pub(super) fn from_decoder(status: Status) -> Status {
+    match status
+        .message()
+        .strip_prefix("Error, decoded message length too large: ")
+    {
+        Some(sizes) => Status::resource_exhausted(format!("grpc: received message larger than max ({sizes})")),
+        None => status,
+    }
+}
+
 pub(super) fn from_node(error: NodeError) -> Status {
     match error {
         NodeError::NoLeader | NodeError::NoQuorum { .. } => no_leader(),

@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use roster_api::time::duration_to_proto;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{AuthorizedCall, EtcdApi, error, range::RESPONSE_MAX_BYTES};
+use super::{AuthorizedCall, EtcdApi, error, range::RESPONSE_MAX_BYTES, require_leader};
 use crate::{
     model::{
         Role,
@@ -16,7 +16,6 @@ use crate::{
         Adapter,
         etcd::{lease_from_etcd, lease_to_etcd},
     },
-    node::NodeError,
     registry::{Format, Outcome, RenewalOutcome},
     service::{
         call::{RpcResult, deadline},
@@ -129,11 +128,12 @@ impl Lease for EtcdApi {
         requests: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         let call = self.authorize_any(&requests, Role::Write)?;
-        let stop = call.node.stopping();
+        let requires_leader = require_leader::is_requested(requests.metadata().as_ref());
         Ok(respond(
             call.caller.clone(),
             spawn_stream(call.caller.clone(), RENEWALS_IN_FLIGHT_MAX, |tx| async move {
                 let renewals = requests.into_inner().map(|request| {
+                    let request = request.map_err(error::from_decoder);
                     let charge = charge_renewal(&call.caller, 1);
                     async { call.renew(request?.id).await.map(|response| (response, charge)) }
                 });
@@ -145,8 +145,7 @@ impl Lease for EtcdApi {
                     }
                     Ok(())
                 };
-                let result = stop.run_until_cancelled(serve).await;
-                result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
+                require_leader::run_stream(&call.node, requires_leader, serve).await
             }),
         ))
     }

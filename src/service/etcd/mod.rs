@@ -1,8 +1,9 @@
 //! Implements the etcd v3 API for stored keys and for the keys in the node's mounts.
 //!
-//! See `docs/use/keys.md` and `docs/use/mounts.md` for the user guides.
+//! See `docs/use/etcd.md`, `docs/use/keys.md` and `docs/use/mounts.md` for the user guides.
 
 mod additions;
+mod concurrency;
 mod encoded_events;
 mod error;
 mod events;
@@ -14,17 +15,22 @@ mod mounted_write;
 mod nested;
 mod quiet_range;
 mod range;
+pub(super) mod require_leader;
 mod stored_txn;
+mod unsupported;
 mod watch;
+mod watcher;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use axum::{Router, routing::any};
+use axum::Router;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, service::Routes};
+use tonic::{Code, Request, Response, Status, body::Body, service::Routes};
 
+use self::concurrency::{ElectionServer, LockServer};
+pub(crate) use self::unsupported::unsupported_call;
 use super::{
-    call::{PUBLIC_REQUEST_MAX_BYTES, RpcResult},
+    call::{PUBLIC_REQUEST_MAX_BYTES, RpcResult, deadline},
     caller::{CallError, Caller, Denied},
     shared::writes::validate_write,
 };
@@ -50,8 +56,13 @@ use crate::{
     },
 };
 
-/// The etcd version that nodes report. Some clients refuse to work with old versions.
-const VERSION: &str = "3.5.0";
+/// The etcd version that nodes report. From this version on, Kubernetes relies on the response to a progress request
+/// coming after all events up to its revision.
+pub(crate) const VERSION: &str = "3.5.13";
+/// The version of an etcd cluster whose members run [`VERSION`].
+pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
+/// The descriptor set of all services in this module.
+pub(crate) const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd/descriptors.bin"));
 /// The maximum number of instances to process inline. Requests that cover more instances are processed off the async
 /// threads.
 const INLINE_INSTANCES_MAX: usize = 32;
@@ -82,11 +93,18 @@ pub(super) fn services() -> (KvServer<EtcdApi>, Router) {
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(ClusterServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(LockServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
+        .add_service(ElectionServer::new(api.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES))
         .add_service(AuthServer::new(api).max_decoding_message_size(PUBLIC_REQUEST_MAX_BYTES));
-    let advice = "etcd's snapshots are not supported: use `roster snapshot save`, which includes the keys";
-    let snapshot = any(async move || Status::unimplemented(advice).into_http::<axum::body::Body>());
-    let router = routes.prepare().into_axum_router();
-    (kv, router.route("/etcdserverpb.Maintenance/Snapshot", snapshot))
+    (kv, routes.prepare().into_axum_router())
+}
+
+/// Gives the response to an oversized request etcd's error.
+pub(super) fn convert_decoding_error(response: http::Response<Body>) -> http::Response<Body> {
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() == Code::OutOfRange => error::from_decoder(status).into_http(),
+        _ => response,
+    }
 }
 
 /// Returns the error for a call that wasn't admitted.
@@ -184,6 +202,9 @@ fn count_to_i64(count: usize) -> i64 {
 impl Cluster for EtcdApi {
     async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
         let call = self.authorize_any(&request, Role::Read)?;
+        if request.get_ref().linearizable {
+            call.linearizable_state(deadline(request.metadata())).await?;
+        }
         let scheme = if call.node.peers().uses_tls() { "https" } else { "http" };
         let members = call.node.raft().members().into_iter().map(|member| Member {
             id: member.node_id.0,
@@ -205,7 +226,9 @@ impl Maintenance for EtcdApi {
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         let call = self.authorize_any(&request, Role::Read)?;
         if request.get_ref().action != 0 {
-            return Err(Status::unimplemented("alarms can only be listed"));
+            return Err(Status::unimplemented(
+                "alarms can only be listed: Roster's own clear by themselves; see `roster cluster status`",
+            ));
         }
         let header = call.header(call.node.revision());
         Ok(Response::new(AlarmResponse { header }))
@@ -225,10 +248,12 @@ impl Maintenance for EtcdApi {
         let call = self.authorize_any(&request, Role::Read)?;
         let (status, members) = (call.node.status(), call.node.raft().members());
         let leader = status.leader.map(|leader| leader.node_id.0);
+        let db_size = call.node.state().keys().size_bytes().cast_signed();
         Ok(Response::new(StatusResponse {
             header: call.header(call.node.revision()),
             version: VERSION.into(),
-            db_size: call.node.state().keys().size_bytes().cast_signed(),
+            db_size,
+            db_size_in_use: db_size,
             leader: leader.unwrap_or(0),
             raft_index: status.log_index.0,
             raft_term: call.node.term().0,

@@ -25,6 +25,10 @@ use crate::{
 };
 
 pub(super) const RESPONSE_MAX_BYTES: usize = 16 << 20;
+/// The size at which a range with a limit ends early. It leaves room for the rest of a transaction's response.
+const PAGE_MAX_BYTES: usize = RESPONSE_MAX_BYTES - (64 << 10);
+/// The most bytes that precede a key in a response: its field number and its length.
+const KEY_FRAMING_MAX_BYTES: usize = 5;
 
 type MountedEntries<'a> = BTreeMap<String, (&'a Mount, PathRecords)>;
 
@@ -171,7 +175,7 @@ impl AuthorizedCall {
     }
 }
 
-fn has_few_keys(state: &State, range: &KeyRange) -> bool {
+pub(super) fn has_few_keys(state: &State, range: &KeyRange) -> bool {
     range.is_single_key() || state.keys().range(range).nth(INLINE_KEYS_MAX).is_none()
 }
 
@@ -273,6 +277,11 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
                 request.max_create_revision,
             )
     });
+    let is_descending = request.sort_order() == SortOrder::Descend;
+    if is_descending && request.sort_target() != SortTarget::Key {
+        // The sorts are stable, so reversing before and after them leaves ties in key order.
+        rows.reverse();
+    }
     match request.sort_target() {
         SortTarget::Key => {}
         SortTarget::Version => rows.sort_by_cached_key(|row| row.metadata().version),
@@ -280,7 +289,7 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
         SortTarget::Mod => rows.sort_by_cached_key(|row| row.metadata().mod_revision),
         SortTarget::Value => rows = sort_by_value(rows)?,
     }
-    if request.sort_order() == SortOrder::Descend {
+    if is_descending {
         rows.reverse();
     }
     let limit = limit(request);
@@ -288,6 +297,9 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
     for row in rows.iter().take(limit) {
         let kv = row.to_key_value(!request.keys_only);
         bytes += kv.encoded_len();
+        if request.limit > 0 && bytes + kvs.len() * KEY_FRAMING_MAX_BYTES > PAGE_MAX_BYTES {
+            break;
+        }
         if bytes > RESPONSE_MAX_BYTES {
             return Err(error::response_too_large(RESPONSE_MAX_BYTES));
         }
@@ -295,8 +307,8 @@ pub(super) fn build_response(request: &RangeRequest, mut rows: Vec<Row<'_>>) -> 
     }
     Ok(RangeResponse {
         header: None,
+        more: rows.len() > kvs.len(),
         kvs,
-        more: rows.len() > limit,
         count,
     })
 }

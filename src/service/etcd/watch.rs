@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
 
-use futures_util::future::select_all;
 use tokio::{
     task::{consume_budget, yield_now},
     time::{Instant, interval_at, sleep},
@@ -19,12 +18,11 @@ use super::{
     error,
     events::{BatchError, EventFilter, RevisionRange},
     large_revision::{LargeRevision, Measurement},
+    require_leader,
+    watcher::{Watcher, next_mount_change},
 };
 use crate::{
-    model::{
-        KeyRange, Revision, Role,
-        limits::{KEY_MAX_BYTES, WATCHES_PER_STREAM_MAX},
-    },
+    model::{KeyRange, Revision, Role, limits::KEY_MAX_BYTES},
     node::NodeError,
     service::{
         call::RpcResult,
@@ -32,10 +30,10 @@ use crate::{
         shared::{
             stream::{Sender, spawn_stream},
             stream_body::{PlaceholderStream, append_start, respond_with},
-            watches::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, ensure_recent, is_busy},
+            watches::{MIN_BATCH_WINDOW, STREAM_BUFFER_LEN, batching_window, is_busy},
         },
     },
-    watch::{self, Delivery},
+    watch,
     wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch},
 };
 
@@ -45,9 +43,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between progress notifications for watches that set `progress_notify`. The value matches etcd's
 /// default.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
-/// If the node has had no contact with a quorum for this long, it closes the streams that require a leader.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of watches per stream. etcd's clients put all their watches on one.
+const WATCHES_PER_STREAM_MAX: usize = 10_000;
+/// The maximum size of the events in a fragment, unless it has only one.
+const FRAGMENT_MAX_BYTES: usize = 1 << 20;
 /// The response size above which a stream yields to other tasks after sending the response.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
 /// The watch id for responses that aren't associated with a specific watch.
@@ -58,10 +57,7 @@ impl Watch for EtcdApi {
     type WatchStream = PlaceholderStream<WatchResponse>;
 
     async fn watch(&self, requests: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
-        let requires_leader = requests
-            .metadata()
-            .get("hasleader")
-            .is_some_and(|value| value == "true");
+        let requires_leader = require_leader::is_requested(requests.metadata().as_ref());
         let call = self.authorize_any(&requests, Role::Read)?;
         let (caller, stop) = (call.caller.clone(), call.node.stopping());
         let responses = spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
@@ -80,61 +76,6 @@ impl Watch for EtcdApi {
             result.unwrap_or_else(|| Err(error::from_node(NodeError::ShuttingDown)))
         });
         Ok(respond_with(caller, responses, QueuedResponse::encode))
-    }
-}
-
-struct Watcher {
-    filter: Arc<EventFilter>,
-    wants_progress: bool,
-    /// An internal watch that reports changes to the instances in the key range. It also counts towards the node's
-    /// watch limit.
-    instance_watch: watch::Watch,
-    _share: Share,
-    /// The revision up to which all events have been sent to the client.
-    position: Revision,
-    /// The exclusive lower bound of the revision range in which `instance_watch` has reported instance changes.
-    signalled_after: Revision,
-    /// The revision of the latest instance change that `instance_watch` has reported.
-    signalled_until: Revision,
-}
-
-impl Watcher {
-    /// Extends the revision range between `signalled_after` and `signalled_until` so that it covers the changes in
-    /// `delivery`.
-    fn record_delivery(&mut self, delivery: &Delivery) {
-        let (after, until) = match delivery {
-            Delivery::Changes { changes, revision } => {
-                let first = changes.first().map_or(0, |change| change.revision.0);
-                (Revision(first.saturating_sub(1)), *revision)
-            }
-            // Use `lagged_after` rather than `position`. If a mount rarely changes, `position` may already have been
-            // compacted even though the client has missed no events.
-            Delivery::Snapshot { state, .. } => (self.instance_watch.lagged_after(), state.revision()),
-        };
-        self.signalled_after = self
-            .instances_changed_after()
-            .map_or(after, |earlier| earlier.min(after));
-        self.signalled_until = until.max(self.signalled_until);
-    }
-
-    /// Consumes the pending notifications of instance changes from `instance_watch`, for all revisions up to `end`.
-    fn drain_instance_watch(&mut self, end: Revision) {
-        if self.instances_changed_after().is_none() {
-            self.instance_watch.mark_sent();
-        }
-        while self.filter.overlaps_mount
-            && self.signalled_until <= end
-            && let Some(delivery) = self.instance_watch.try_next()
-        {
-            self.record_delivery(&delivery);
-        }
-    }
-
-    /// Returns an exclusive lower bound on the revisions of unsent instance changes, or `None` if all signalled changes
-    /// have been sent to the client.
-    fn instances_changed_after(&self) -> Option<Revision> {
-        let (after, until) = (self.signalled_after, self.signalled_until);
-        (self.filter.overlaps_mount && until > self.position).then_some(after.max(self.position))
     }
 }
 
@@ -178,7 +119,7 @@ impl WatchSession {
     async fn serve(mut self, mut requests: Streaming<WatchRequest>, requires_leader: bool) -> Result<(), Status> {
         let node = self.call.node.clone();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
-        let mut leader_checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
+        let mut leader_checks = tokio::time::interval(require_leader::CHECK_INTERVAL);
         let mut key_changes = node.hub().subscribe_to_keys();
         let mut is_open = true;
         while is_open || !self.watches.is_empty() {
@@ -187,15 +128,12 @@ impl WatchSession {
             let may_have_stored_keys = self.watches.values().any(|watch| watch.filter.may_have_stored_keys);
             tokio::select! {
                 biased;
-                request = requests.message(), if is_open => match request? {
+                request = requests.message(), if is_open => match request.map_err(error::from_decoder)? {
                     Some(request) => self.handle(request).await?,
                     None => is_open = false,
                 },
                 _ = progress.tick() => self.notify_progress().await?,
-                _ = leader_checks.tick(), if requires_leader => {
-                    let result = ensure_recent(&node, Some(NO_LEADER_TIMEOUT), Instant::now() + CATCH_UP_TIMEOUT).await;
-                    result.map_err(|_| error::no_leader())?;
-                }
+                _ = leader_checks.tick(), if requires_leader => require_leader::check_open_stream(&node).await?,
                 () = future::ready(()), if self.has_backlog => self.deliver().await?,
                 () = next_mount_change(&mut self.watches) => self.deliver().await?,
                 Ok(()) = key_changes.changed(), if may_have_stored_keys => self.deliver().await?,
@@ -252,7 +190,11 @@ impl WatchSession {
         }
     }
 
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
+        if request.key.is_empty() {
+            // As in etcd, an empty key stands for the smallest one.
+            request.key.push(0);
+        }
         let node = self.call.node.clone();
         if request.start_revision <= 0 {
             // Catch up first, so that a watch without a start revision doesn't deliver changes that the client has
@@ -266,26 +208,15 @@ impl WatchSession {
             created: true,
             ..Default::default()
         };
-        let (id, instance_watch, _share) = match opened {
+        let (id, instance_watch, share) = match opened {
             Ok(opened) => opened,
             Err(reason) => {
                 (response.canceled, response.cancel_reason) = (true, reason);
                 return self.send(revision, INVALID_WATCH_ID, response).await;
             }
         };
-        let position = match request.start_revision {
-            start @ 1.. => Revision::from_i64(start - 1),
-            _ => revision,
-        };
-        let watch = Watcher {
-            filter,
-            wants_progress: request.progress_notify,
-            instance_watch,
-            _share,
-            position,
-            signalled_after: position,
-            signalled_until: revision,
-        };
+        let watch = Watcher::new(&request, filter, instance_watch, share, revision);
+        let position = watch.position;
         self.watches.insert(id, watch);
         // Clients resume from this revision, inclusive. A new cluster is at revision 0, which clients would interpret
         // as "from now", so send at least 1.
@@ -297,9 +228,13 @@ impl WatchSession {
         self.catch_up(id, node.revision()).await
     }
 
-    /// Opens a watch on the hub. The watch id is `requested_id` if positive, and otherwise the next unused id.
+    /// Opens a watch on the hub. The watch id is `requested_id`, or the next unused id if that is 0 or -1.
     fn open(&mut self, requested_id: i64, range: &KeyRange) -> Result<(i64, watch::Watch, Share), String> {
-        if requested_id > 0 && self.watches.contains_key(&requested_id) {
+        if !range.contains(&range.start) {
+            return Err("mvcc: watcher range is empty".into());
+        }
+        let is_chosen = ![0, INVALID_WATCH_ID].contains(&requested_id);
+        if is_chosen && self.watches.contains_key(&requested_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
         if self.watches.len() >= WATCHES_PER_STREAM_MAX {
@@ -313,7 +248,7 @@ impl WatchSession {
         let share = self.call.caller.reserve_watch().map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());
         let instance_watch = node.watch_from_now(selector).map_err(|error| error.to_string())?;
-        if requested_id > 0 {
+        if is_chosen {
             return Ok((requested_id, instance_watch, share));
         }
         while self.watches.contains_key(&self.next_id) {
@@ -376,8 +311,12 @@ impl WatchSession {
             }
             let bytes = events.as_bytes().len();
             self.max_events_per_response = self.max_events_per_response.max(events.count());
-            self.send_with_events(reached, id, WatchResponse::default(), events, 0)
-                .await?;
+            if bytes > FRAGMENT_MAX_BYTES && watch.wants_fragments {
+                Box::pin(self.send_fragments(reached, id, events, true)).await?;
+            } else {
+                self.send_with_events(reached, id, WatchResponse::default(), events, 0)
+                    .await?;
+            }
             // Yield, so that a stream with many watches doesn't delay the renewals that run on the same thread.
             if bytes > YIELD_AFTER_BYTES {
                 yield_now().await;
@@ -395,17 +334,49 @@ impl WatchSession {
         revisions: RevisionRange,
     ) -> Result<(), Status> {
         let (revision, response) = (revisions.after.next(), WatchResponse::default());
+        let wants_fragments = self.watches.get(&id).is_some_and(|watch| watch.wants_fragments);
         let mut rest =
             match LargeRevision::measure(self.call.caller.limits(), &self.call.node, filter, revisions).await? {
+                Measurement::Whole(events) if wants_fragments => {
+                    return self.send_fragments(revision, id, events, true).await;
+                }
                 Measurement::Whole(events) => return self.send_with_events(revision, id, response, events, 0).await,
                 Measurement::Chunked(rest) => rest,
                 Measurement::Unavailable { until } => return self.cancel_compacted(id, until.next()).await,
             };
+        if wants_fragments {
+            while let Some(events) = rest.next_chunk().await? {
+                self.send_fragments(revision, id, events, rest.remaining_bytes() == 0)
+                    .await?;
+            }
+            return Ok(());
+        }
         self.send_with_events(revision, id, response, EncodedEvents::default(), rest.remaining_bytes())
             .await?;
         while let Some(events) = rest.next_chunk().await? {
             let bytes = events.as_bytes().len();
             self.tx.send("watch", bytes, QueuedResponse::Chunk(events)).await?;
+            self.tx.wait_until_empty("watch").await?;
+        }
+        Ok(())
+    }
+
+    /// Sends events in several responses, which the client joins. `is_end` is false if the revision has more events.
+    async fn send_fragments(
+        &self,
+        revision: Revision,
+        id: i64,
+        events: EncodedEvents,
+        is_end: bool,
+    ) -> Result<(), Status> {
+        let _charge = self.tx.connection.charge(events.as_bytes().len());
+        let mut parts = events.split(FRAGMENT_MAX_BYTES).into_iter().peekable();
+        while let Some(part) = parts.next() {
+            let response = WatchResponse {
+                fragment: !is_end || parts.peek().is_some(),
+                ..Default::default()
+            };
+            self.send_with_events(revision, id, response, part, 0).await?;
             self.tx.wait_until_empty("watch").await?;
         }
         Ok(())
@@ -450,26 +421,4 @@ impl WatchSession {
         };
         self.tx.send("watch", bytes, start).await
     }
-}
-
-/// Waits until any of the watches has pending instance changes. Cancel-safe.
-async fn next_mount_change(watches: &mut BTreeMap<i64, Watcher>) {
-    let changes = watches
-        .values_mut()
-        .filter(|watch| watch.filter.overlaps_mount)
-        .map(|watch| {
-            Box::pin(async move {
-                // Don't wait if changes are already pending: an earlier call may have received a delivery whose
-                // events haven't been sent yet.
-                if watch.instances_changed_after().is_none() {
-                    let delivery = watch.instance_watch.next().await;
-                    watch.record_delivery(&delivery);
-                }
-            })
-        });
-    let changes: Vec<_> = changes.collect();
-    if changes.is_empty() {
-        return future::pending().await;
-    }
-    select_all(changes).await;
 }

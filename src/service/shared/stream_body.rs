@@ -17,6 +17,7 @@ use futures_util::{
 };
 use http::HeaderMap;
 use http_body::Frame;
+use http_body_util::{BodyExt as _, BodyStream};
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Status, body::Body};
@@ -92,6 +93,18 @@ pub(in crate::service) fn replace_body(response: &mut http::Response<Body>) {
     if let Some(ReplacementBody(body)) = response.extensions_mut().remove() {
         std::mem::swap(response.body_mut(), &mut body.lock());
     }
+}
+
+/// Holds back the headers of a response until its first frame is ready. The timeouts of some clients, such as tonic's,
+/// end with the headers.
+pub(in crate::service) async fn wait_for_first_frame(mut response: http::Response<Body>) -> http::Response<Body> {
+    let Some(first) = response.body_mut().frame().await else {
+        return response;
+    };
+    response.map(|rest| {
+        let frames = stream::iter([first]).chain(BodyStream::new(rest));
+        Body::new(http_body_util::StreamBody::new(frames))
+    })
 }
 
 #[derive(Clone)]
