@@ -10,6 +10,8 @@ mod deposed_leaders;
 mod drains;
 #[cfg(feature = "etcd-client-tests")]
 mod etcd;
+#[cfg(feature = "etcd-client-tests")]
+mod etcd_locks;
 mod expiry_guard;
 mod explain;
 mod freshness;
