@@ -24,8 +24,8 @@ const CHECK_DURATION_MAX: Duration = Duration::from_secs(3_600);
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Health check")]
 pub(super) struct CheckArgs {
-    /// Probe that decides whether the instance is UP or DOWN: tcp, http://[HOST]:PORT/PATH (2xx), grpc[:SERVICE] or
-    /// exec:COMMAND (exit code 0); the default host is the instance's address
+    /// Probe that decides whether the instance is UP or DOWN: tcp, http[s]://[USER:PASSWORD@][HOST]:PORT/PATH (2xx or
+    /// 429), grpc[:SERVICE] or exec:COMMAND (exit code 0); the default host is the instance's address
     #[arg(long, value_name = "PROBE", conflicts_with_all = ["no_wait", "status"])]
     #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "this is help text")]
     check: Option<ProbeSpec>,
@@ -41,12 +41,61 @@ pub(super) struct CheckArgs {
     /// Number of consecutive successes after which the instance is UP
     #[arg(long, value_name = "N", default_value_t = RISE_DEFAULT, value_parser = count_parser(), requires = "check")]
     check_rise: u32,
+    #[command(flatten)]
+    http: HttpArgs,
+}
+
+#[derive(Args, Debug, Default, PartialEq)]
+struct HttpArgs {
+    /// Method of an HTTP probe [default: GET]
+    #[arg(long, value_name = "METHOD", requires = "check")]
+    check_method: Option<String>,
+    /// Header of an HTTP probe; can be repeated
+    #[arg(long, value_name = "NAME:VALUE", requires = "check")]
+    check_header: Vec<String>,
+    /// Body of an HTTP probe
+    #[arg(long, value_name = "TEXT", requires = "check")]
+    check_body: Option<String>,
+    /// Treat a redirect as a failure instead of following it
+    #[arg(long, requires = "check")]
+    check_no_redirects: bool,
+    /// Accept any certificate in an HTTPS probe
+    #[arg(long, requires = "check")]
+    check_tls_skip_verify: bool,
+    /// Name that the certificate of an HTTPS probe must have [default: the URL's host]
+    #[arg(long, value_name = "HOST", requires = "check")]
+    check_tls_server_name: Option<String>,
+}
+
+impl HttpArgs {
+    fn apply_to(&self, spec: &mut ProbeSpec) -> Result<(), String> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        let options = spec.http_options();
+        let options = options.ok_or("the options for HTTP probes need a --check with http:// or https://")?;
+        for header in &self.check_header {
+            let (name, value) = header
+                .split_once(':')
+                .ok_or("invalid --check-header: expected NAME:VALUE")?;
+            options.headers.push((name.trim().into(), value.trim().into()));
+        }
+        options.method = self.check_method.as_deref().map(str::to_ascii_uppercase);
+        options.body = self.check_body.clone().unwrap_or_default();
+        options.disable_redirects = self.check_no_redirects;
+        options.tls_skip_verify = self.check_tls_skip_verify;
+        options.tls_server_name.clone_from(&self.check_tls_server_name);
+        options.validate()
+    }
 }
 
 impl CheckArgs {
     /// Builds the health check for an instance at `address`. Returns `None` if `--check` wasn't given.
     pub(super) fn health_check(&self, address: &str, instance: &InstanceArgs) -> Result<Option<HealthCheck>, Failure> {
-        let Some(spec) = &self.check else { return Ok(None) };
+        let Some(mut spec) = self.check.clone() else {
+            return Ok(None);
+        };
+        self.http.apply_to(&mut spec).map_err(Failure::Usage)?;
         if instance.metadata.len() >= METADATA_ENTRIES_MAX || instance.metadata.iter().any(|(key, _)| key == REASON_KEY)
         {
             return Err(Failure::Usage(format!(
@@ -131,6 +180,7 @@ fn describe(name: &str, health: &Health) -> String {
             reason.as_deref().unwrap_or("no result")
         ),
         Health::Up => format!("{name} passes its check"),
+        Health::Warning(reason) => format!("{name} passes its check with a warning: {reason}"),
         Health::Down(reason) => format!("{name} fails its check: {reason}"),
     }
 }

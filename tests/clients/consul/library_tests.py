@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import os
 import tarfile
 from contextlib import closing, redirect_stdout
@@ -15,33 +17,16 @@ from prove.checks import assert_equal, check, require
 
 from .support import api, own_agent
 
-MIN_PASSED = 22
+MIN_PASSED = 35
 # The tests that fail, by reason. All others must pass.
 EXPECTED_FAILURES = {
-    "script checks are rejected": ["agent_checks"],
-    "a service name can't contain #": ["service_dereg_issue_156"],
-    "the registry has no such field": ["agent_register_enable_tag_override", "agent_service_tagged_addresses"],
-    "filter expressions are rejected": [
-        "agent_services_and_checks_filter",
-        "health_checks_filter",
-        "health_node_filter",
-        "health_service_filter",
-        "health_state_filter",
-    ],
     "there is no service mesh": [
         "agent_service_connect",
         "agent_service_register_kind_proxy_locality",
         "catalog_gateway_services",
-        "health_ingress",
     ],
     "there are no ACLs": ["agent_token_set"],
-    "the API doesn't manage the agent's process": ["agent_leave", "agent_metrics", "agent_reload"],
-    "catalog/register is not supported": [
-        "catalog",
-        "catalog_filter",
-        "catalog_register_skip_node_update_and_tagged_addresses",
-        "catalog_service_merge_central_config",
-    ],
+    "operators don't manage the agent's process through the API": ["agent_leave", "agent_metrics", "agent_reload"],
 }
 
 
@@ -55,7 +40,7 @@ class Plugin:
     @pytest.fixture
     def consul_instance(self, monkeypatch):
         """Yields a new agent of an empty registry."""
-        with own_agent(self.harness, self.cluster) as agent:
+        with own_agent(self.harness, self.cluster, "--enable-script-checks") as agent:
             port, http_check = agent.ports["consul"], consul.Check.http
 
             # Some tests make the agent probe itself, at its port inside the container.
@@ -85,19 +70,43 @@ class Plugin:
         self.results[name] = self.results.get(name, True) and report.passed
 
 
+class AsyncioPlugin:
+    """Runs asynchronous tests and fixtures on one event loop."""
+
+    def __init__(self):
+        self.loop = asyncio.new_event_loop()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_fixture_setup(self, fixturedef):
+        def run(**arguments):
+            steps = fixture(**arguments)
+            yield self.loop.run_until_complete(anext(steps))
+            self.loop.run_until_complete(anext(steps, None))
+
+        if inspect.isasyncgenfunction(fixture := fixturedef.func):
+            fixturedef.func = run
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_pyfunc_call(self, pyfuncitem):
+        if inspect.iscoroutinefunction(test := pyfuncitem.obj):
+            pyfuncitem.obj = lambda **arguments: self.loop.run_until_complete(test(**arguments))
+
+
 @check("library-tests", timeout_s=300)
 def library_tests_pass(harness):
     directory, name = harness.new_dir("py-consul"), f"py_consul-{consul.__version__}"
     with tarfile.open(Path(os.environ["ROSTER_CACHE"], f"{name}.tar.gz")) as archive:
         archive.extractall(directory, [member for member in archive if member.name.startswith(f"{name}/tests/")])
     files = [f"{directory}/{name}/tests/api/test_{area}.py" for area in ("agent", "health", "catalog", "status")]
+    files.append(f"{directory}/{name}/tests/test_aio.py::TestAsyncioConsul::test_agent_services")
     with (
         closing(harness.new_cluster("library-tests").start()) as cluster,
         open(directory / "pytest.log", "w") as log,
         redirect_stdout(log),
     ):
         plugin = Plugin(harness, cluster)
-        pytest.main(["--noconftest", "--disable-plugin-autoload", "--capture=no", "--tb=short", *files], [plugin])
+        options = ["--noconftest", "--disable-plugin-autoload", "--capture=no", "--tb=short"]
+        pytest.main([*options, *files], [plugin, AsyncioPlugin()])
 
     failed = {name for name, passed in plugin.results.items() if not passed}
     expected = {name for names in EXPECTED_FAILURES.values() for name in names}

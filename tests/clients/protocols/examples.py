@@ -14,7 +14,7 @@ from ..support import example
 
 EXAMPLES = [
     ("docs/use/agent.md", "protocols"),
-    ("docs/use/agent.md", "consul"),
+    ("docs/use/consul.md", "consul"),
     ("docs/use/agent.md", "dns"),
     ("docs/use/mounts.md", "mounts"),
 ]

@@ -23,6 +23,15 @@ pub(crate) fn consul_seeds() -> Vec<Vec<u8>> {
             "Checks":[{"TCP":":80","Interval":"1.5s","FailuresBeforeCritical":3},{"TTL":"10s","Status":"passing"}]}"#,
         r#"{"name":"a","service_id":"web","grpc":"a:1/b","interval":"5s","deregister_critical_service_after":"1h"}"#,
         r#"{"Status":"warning","Output":"slow"}"#,
+        r#"{"Name":"a#b","ID":"_a/b","TaggedAddresses":{"lan":{"Address":"h","Port":1}},"Checks":[{"AliasService":"b"},
+            {"HTTP":"https://u:p%40@h?a","Method":"POST","Header":{"a":["b"]},"Body":"c","Interval":"1s"}]}"#,
+        r#"{"Node":"n","Address":"h","NodeMeta":{"k":"v"},"Service":{"Service":"web","Weights":{"Warning":2}},
+            "Check":{"Name":"a","ServiceID":"web","Definition":{"HTTP":"http://h/","Interval":"1s"}}}"#,
+        r#"{"Node":"n","ServiceID":"web"}"#,
+        r#"{"Node":{"Node":"n:1","Address":"h"},"Checks":[{"CheckID":"a","Status":"warning"}],
+            "Service":{"Service":"ä","ID":"_a","Tags":["b","","a"],"Meta":{"check":"v"},"Proxy":{"Expose":{}}}}"#,
+        r#"not (Service.Port == 80 or "a" not in Service.Tags) and Service.Meta["k"] matches `^v+$`"#,
+        r#"Checks.Name != "\u00e4" and Node.Meta is not empty or Service.ID contains v1.2"#,
     ];
     seeds.map(Vec::from).into()
 }
@@ -79,6 +88,10 @@ pub(crate) fn dns_seeds() -> Vec<Vec<u8>> {
         ("pay.v1.default.svc.roster", Rtype::A),
         ("0a000007.addr.roster", Rtype::A),
         ("roster", Rtype::SOA),
+        ("consul", Rtype::NS),
+        ("10.0.0.7.node.dc1.consul", Rtype::A),
+        ("_web._tcp.consul", Rtype::SRV),
+        ("7.0.0.10.in-addr.arpa", Rtype::PTR),
     ];
     let encode = |((name, kind), id): ((&str, Rtype), u16)| {
         let mut builder = MessageBuilder::new_vec().question();

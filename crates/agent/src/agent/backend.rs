@@ -9,12 +9,13 @@ use roster_client::{Client, new_incarnation};
 use sha2::{Digest as _, Sha256};
 
 use super::{
+    consul_model::has_annotation,
     error::{Error, Result},
     snapshot::Snapshot,
     view::View,
 };
 use crate::{
-    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Ttl},
+    model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Ttl},
     mount::requests,
     wire::{
         Reason,
@@ -69,11 +70,30 @@ impl Backend {
     }
 
     pub(super) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
-        let response = self.client.register(request).await?;
+        let is_annotated = request.instance.as_ref().is_some_and(has_annotation);
+        let response = match self.client.register(request).await {
+            Err(error) if error.reason() == Some(Reason::FormatNotActive) => return Err(Error::OldFormat),
+            result => result?,
+        };
+        let written = response.instance.unwrap_or_default();
         // Wait for the record's own revision. If the write changed nothing, the header's revision may be later.
-        let revision = response.instance.unwrap_or_default().mod_revision;
+        let revision = written.mod_revision;
         self.wait_until_visible(response.header.map(|header| v1::Header { revision, ..header }))
-            .await
+            .await?;
+        // A node of an earlier release drops annotations without an error.
+        if is_annotated && !written.address.is_empty() && !has_annotation(&written) {
+            return Err(Error::OldFormat);
+        }
+        Ok(())
+    }
+
+    /// Removes the record of a failed write, if a node of an earlier release has stored it without its annotation.
+    pub(super) async fn remove_unannotated(&self, key: &InstanceKey) -> Result<()> {
+        let snapshot = self.view.snapshot()?;
+        let record = snapshot
+            .instance(key)
+            .filter(|record| record.spec.annotations.is_empty());
+        self.remove(record.cloned().as_slice()).await
     }
 
     /// Removes records. Each removal fails if its record has changed since it was read.

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,7 +14,10 @@ use roster_api::input::{
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use super::local::{CheckKind, CheckSpec, Registration, ServiceDefinition};
+use super::{
+    consul_model::{DATACENTER_DEFAULT, Extras, Identity, Node, ServiceDefinition},
+    local::{CheckKind, CheckSpec, Registration},
+};
 use crate::{
     allowed_hosts::AllowedHosts,
     health_check::{HealthCheck, ProbeSpec},
@@ -24,6 +28,11 @@ use crate::{
 
 const CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The usual host names of a Consul agent. Nobody can register them in the public DNS, which DNS rebinding would need.
+const CONSUL_HOSTS: [&str; 2] = ["consul", "consul.service.consul"];
+const DNS_LABEL_MAX_BYTES: usize = 63;
+/// The maximum size of `--node-meta`, which is copied into the record of each local service.
+const NODE_META_MAX_BYTES: usize = 4 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -93,10 +102,25 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub insecure: Option<bool>,
-    /// Host names that Consul clients may use to reach this agent, besides localhost and the agent's name
+    /// Host names that Consul clients may use to reach this agent, besides localhost, consul and the agent's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     #[serde(deserialize_with = "config_file::list")]
     pub allowed_host: Vec<String>,
+    /// Name of the datacenter in Consul's API and in DNS [default: dc1]
+    #[arg(long, value_name = "NAME")]
+    pub datacenter: Option<String>,
+    /// Metadata of this agent's node in Consul's API; can be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    #[serde(deserialize_with = "config_file::list")]
+    pub node_meta: Vec<String>,
+    /// Put the Consul services of all callers on this agent's node, instead of on one node for each address
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub shared_node: bool,
+    /// Let Consul clients on this host register checks that run any program as the agent's user
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub enable_script_checks: bool,
     /// Time for which DNS answers may be cached [default: 0s]
     #[arg(long, value_name = "DURATION")]
     #[serde(deserialize_with = "config_file::text")]
@@ -147,6 +171,9 @@ pub struct Config {
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) allowed_hosts: AllowedHosts,
+    pub(super) identity: Arc<Identity>,
+    pub(super) shared_node: bool,
+    pub(super) enable_script_checks: bool,
     pub(super) dns_ttl: Duration,
     pub(super) dns_max_age: Option<Duration>,
     #[doc(hidden)]
@@ -180,6 +207,10 @@ impl Settings {
             data_dir: self.data_dir.or(file.data_dir),
             insecure: self.insecure.or(file.insecure),
             allowed_host: [self.allowed_host, file.allowed_host].concat(),
+            datacenter: self.datacenter.or(file.datacenter),
+            node_meta: [file.node_meta, self.node_meta].concat(),
+            shared_node: self.shared_node || file.shared_node,
+            enable_script_checks: self.enable_script_checks || file.enable_script_checks,
             dns_ttl: self.dns_ttl.or(file.dns_ttl),
             dns_max_age: self.dns_max_age.or(file.dns_max_age),
             log: self.log.or(file.log),
@@ -210,8 +241,21 @@ impl Settings {
             let name = service.name.clone();
             (service.into_registration(&address)).map_err(|error| format!("invalid service {name:?}: {error}"))
         });
-        let allowed_hosts = AllowedHosts::parse(self.allowed_host.iter().chain([&name]));
+        let allowed_hosts = self.allowed_host.iter().chain([&name]).map(String::as_str);
+        let allowed_hosts = AllowedHosts::parse(allowed_hosts.chain(CONSUL_HOSTS));
+        let node = Node {
+            name: name.clone(),
+            address: address.clone(),
+            metadata: parse_node_meta(&self.node_meta)?,
+            ..Node::default()
+        };
+        let datacenter = parse_datacenter(self.datacenter.as_deref().unwrap_or(DATACENTER_DEFAULT))?;
+        let consul = listeners.iter().find(|(protocol, _)| *protocol == Protocol::Consul);
+        let consul_port = consul.map(|(_, address)| address.port());
         Ok(Config {
+            identity: Arc::new(Identity::new(datacenter, &namespace, &node, consul_port)),
+            shared_node: self.shared_node,
+            enable_script_checks: self.enable_script_checks,
             listeners,
             services: services.collect::<Result<_, _>>()?,
             allowed_hosts: allowed_hosts.map_err(|error| format!("--allowed-host: {error}"))?,
@@ -225,9 +269,9 @@ impl Settings {
         })
     }
 
-    /// Returns true if `--address` isn't set and the agent might have to register a service that has no address.
+    /// Returns true if `--address` isn't set and the agent needs an address for its node or its services.
     pub fn needs_default_address(&self) -> bool {
-        self.address.is_none() && (self.all || self.consul.is_some() || !self.services.is_empty())
+        self.address.is_none() && (self.all || self.consul.is_some() || self.dns.is_some() || !self.services.is_empty())
     }
 
     fn listeners(&self) -> Result<Vec<(Protocol, SocketAddr)>, String> {
@@ -254,6 +298,32 @@ impl Settings {
         }
         Ok(listeners)
     }
+}
+
+fn parse_datacenter(text: &str) -> Result<String, String> {
+    let name = text.to_ascii_lowercase();
+    let is_label = (1..=DNS_LABEL_MAX_BYTES).contains(&name.len())
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
+    if !is_label || ["service", "node", "addr"].contains(&name.as_str()) {
+        return Err(format!(
+            "--datacenter: invalid name {text:?}: expected a DNS label other than service, node and addr"
+        ));
+    }
+    Ok(name)
+}
+
+/// Parses `KEY=VALUE`, or Consul's `KEY:VALUE`.
+fn parse_node_meta(entries: &[String]) -> Result<BTreeMap<String, String>, String> {
+    if entries.iter().map(String::len).sum::<usize>() > NODE_META_MAX_BYTES {
+        return Err(format!("--node-meta: at most {NODE_META_MAX_BYTES} bytes are allowed"));
+    }
+    let parse = |entry: &String| match entry.split_once(['=', ':']) {
+        Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
+        _ => Err(format!("--node-meta: invalid entry {entry:?}: expected KEY=VALUE")),
+    };
+    entries.iter().map(parse).collect()
 }
 
 /// Parses the address of a listener. Without a host, it stands for all interfaces.
@@ -312,8 +382,13 @@ impl ServiceSettings {
             weight: self.weight,
             tags: self.tags,
             metadata: self.metadata,
+            extras: Extras::default(),
         };
-        Ok(Registration { definition, checks })
+        Ok(Registration {
+            definition,
+            checks,
+            has_default_address: false,
+        })
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::{backend::Backend, config::Config, error, local::LocalState, zookeeper::Sessions};
+use super::{
+    backend::Backend, caller_grants::CallerGrants, config::Config, error, local::LocalState, zookeeper::Sessions,
+};
 use crate::blocking::SerialQueue;
 
 /// The state that all connections share.
@@ -13,6 +15,7 @@ pub(super) struct Context {
     pub(super) backend: Arc<Backend>,
     pub(super) local: LocalState,
     pub(super) sessions: Sessions,
+    pub(super) caller_grants: CallerGrants,
     /// The runtime that runs the tasks for the view and the local services.
     pub(super) main_runtime: Handle,
 }

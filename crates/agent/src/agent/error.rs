@@ -15,6 +15,10 @@ pub(super) enum Error {
     Invalid(String),
     #[error("{0}")]
     NotFound(String),
+    #[error("{0}")]
+    Forbidden(String),
+    #[error("the cluster cannot store this registration until all nodes are upgraded and use log format 2")]
+    OldFormat,
     #[error("the agent has not loaded the registry yet: check that it can reach a cluster with a quorum")]
     NotLoaded,
     #[error("the agent's copy of the registry is stale: check that the agent can reach a cluster with a quorum")]
@@ -47,9 +51,9 @@ impl Error {
         }
     }
 
-    /// Returns true if the agent's token doesn't permit the request.
+    /// Returns true if the agent's or the caller's token doesn't permit the request.
     pub(super) fn is_not_allowed(&self) -> bool {
-        self.reason() == Some(Reason::NotAllowed)
+        matches!(self, Self::Forbidden(_)) || self.reason() == Some(Reason::NotAllowed)
     }
 
     /// Returns true if the failed write was definitely not applied.
@@ -60,7 +64,7 @@ impl Error {
     /// Returns true if the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::NotFound(_) => false,
+            Self::Invalid(_) | Self::NotFound(_) | Self::Forbidden(_) => false,
             Self::Call(error) => error.code() != Code::InvalidArgument && !self.is_not_allowed(),
             _ => true,
         }

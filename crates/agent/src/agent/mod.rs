@@ -14,14 +14,17 @@
 //! writes for local services run on the caller's runtime.
 
 mod backend;
+mod caller_grants;
 mod config;
 mod connection;
 pub mod consul;
+mod consul_model;
 mod context;
 pub mod dns;
 mod error;
 mod local;
 mod memory;
+mod node_index;
 mod path_index;
 pub mod redis;
 mod snapshot;
@@ -38,6 +41,8 @@ use tokio::{
     runtime::Handle,
 };
 
+#[doc(hidden)]
+pub use self::consul::instance_from_consul;
 use self::{backend::Backend, context::Context, local::LocalState, threads::BackgroundRuntime, view::View};
 pub use self::{
     config::{Config, Protocol, Settings},
@@ -139,6 +144,7 @@ impl Agent {
             backend,
             local,
             sessions: Default::default(),
+            caller_grants: Default::default(),
             main_runtime: Handle::current(),
         });
         Ok(Self {

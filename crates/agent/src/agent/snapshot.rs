@@ -10,9 +10,13 @@ use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
 use roster_client::Step;
 use tokio::time::Instant;
 
-use super::path_index::PathIndex;
+use super::{
+    consul_model::{Annotation, Entry},
+    node_index::NodeIndex,
+    path_index::PathIndex,
+};
 use crate::{
-    model::{Instance, InstanceId, InstanceKey, LeaseId, Revision, Scope, Selector, ServiceKey},
+    model::{Instance, InstanceId, InstanceKey, LeaseId, Namespace, Revision, Scope, Selector, ServiceKey},
     mount::{Mount, Mounts, PathRecords},
     wire::{
         instance::{instance_from_proto, key_from_proto},
@@ -25,8 +29,46 @@ type Instances = OrdMap<InstanceId, Arc<Instance>>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServiceInstances {
     pub(super) instances: Instances,
+    /// The parsed annotations of those instances that have one.
+    annotations: OrdMap<InstanceId, Arc<Annotation>>,
     /// An upper bound on the revision of the last change.
     changed_at: Revision,
+}
+
+impl ServiceInstances {
+    pub(super) fn consul_entries(&self) -> impl Iterator<Item = Entry<'_>> {
+        // Both maps have the same order, so no lookups are needed.
+        let mut annotations = self.annotations.iter().peekable();
+        self.instances.iter().map(move |(id, instance)| {
+            let annotation = annotations.next_if(|next| next.0 == id).map(|next| &**next.1);
+            Entry { instance, annotation }
+        })
+    }
+
+    fn consul_entry(&self, id: &InstanceId) -> Option<Entry<'_>> {
+        Some(Entry {
+            instance: self.instances.get(id)?,
+            annotation: self.annotations.get(id).map(Arc::as_ref),
+        })
+    }
+
+    /// Updates the annotations and `nodes` for a change that is about to be applied to the instances.
+    fn index_change(&mut self, key: &InstanceKey, change: &Change, nodes: &mut NodeIndex) {
+        let instance = match change {
+            Change::Put(instance) => Some(instance),
+            Change::Remove(_) => None,
+        };
+        let annotation = instance.and_then(|instance| Annotation::read(&instance.spec));
+        let after = instance.map(|instance| Entry {
+            instance,
+            annotation: annotation.as_ref(),
+        });
+        nodes.update(key, self.consul_entry(&key.id), after);
+        match annotation {
+            Some(annotation) => self.annotations.insert(key.id.clone(), Arc::new(annotation)),
+            None => self.annotations.remove(&key.id),
+        };
+    }
 }
 
 impl PartialEq for ServiceInstances {
@@ -46,7 +88,7 @@ pub struct Snapshot {
     /// An index of the services for case-insensitive lookups, keyed by [`case_folded_key`].
     by_folded_name: OrdMap<(String, String), OrdSet<ServiceKey>>,
     /// An upper bound on the most recent revision at which any instance changed.
-    changed_at: Revision,
+    pub(super) changed_at: Revision,
     /// An upper bound on the most recent revision at which any service became empty.
     emptied_at: Revision,
     /// The last time at which the snapshot is known to have been current.
@@ -60,6 +102,7 @@ pub struct Snapshot {
     /// sessions.
     pub(super) node_changes: OnceLock<Vec<PathChange>>,
     pub(super) paths: PathIndex,
+    pub(super) nodes: NodeIndex,
     /// The leases whose records changed when the cluster was last restored from a backup.
     pub(super) rolled_back_leases: OrdSet<LeaseId>,
 }
@@ -119,6 +162,27 @@ impl Snapshot {
         service.flat_map(|service| service.instances.values())
     }
 
+    pub(super) fn consul_entry(&self, key: &InstanceKey) -> Option<Entry<'_>> {
+        self.services.get(&key.service_key())?.consul_entry(&key.id)
+    }
+
+    pub(super) fn consul_entries(&self, key: &ServiceKey) -> impl Iterator<Item = Entry<'_>> + use<'_> {
+        self.services
+            .get(key)
+            .into_iter()
+            .flat_map(ServiceInstances::consul_entries)
+    }
+
+    /// Returns the entries on a Consul node, ignoring the case of its name.
+    pub(super) fn on_node<'a>(&'a self, namespace: &Namespace, name: &str) -> impl Iterator<Item = Entry<'a>> {
+        let keys = self
+            .nodes
+            .candidates(namespace, name)
+            .filter(move |key| key.namespace == *namespace);
+        keys.filter_map(|key| self.consul_entry(key))
+            .filter(move |entry| entry.node().name.eq_ignore_ascii_case(name))
+    }
+
     /// Returns the services that have the given namespace and name, ignoring case.
     pub(super) fn services_ignoring_case(
         &self,
@@ -158,19 +222,20 @@ impl Snapshot {
         }))
     }
 
-    /// Returns true if [`Self::select`] would visit at most `limit` services and return at most `limit` instances.
-    pub(super) fn is_small_selection(&self, selector: &Selector, limit: usize) -> bool {
-        let has_few_services =
-            self.services.len() <= limit || selector.covers_nothing() || single_service(selector).is_some();
-        has_few_services && self.select(selector).nth(limit).is_none()
-    }
-
     /// Returns an upper bound on the revision at which the selected instances last changed. The bound never decreases.
     pub(super) fn changed_at(&self, selector: &Selector) -> Revision {
         single_service(selector).map_or(self.changed_at, |key| {
             let service = self.services.get(&key);
             service.map_or(self.emptied_at, |service| service.changed_at)
         })
+    }
+
+    /// Returns an upper bound on the revision at which a service last changed, ignoring the case of its name. The bound
+    /// never decreases.
+    pub(super) fn service_changed_at(&self, namespace: &Namespace, name: &str) -> Revision {
+        let keys = self.services_ignoring_case(namespace.as_str(), name);
+        let revisions = keys.filter_map(|key| Some(self.services.get(key)?.changed_at));
+        revisions.max().unwrap_or(self.emptied_at)
     }
 
     /// Returns an upper bound on the snapshot's age, or `None` if the age is unknown.
@@ -251,6 +316,7 @@ impl Snapshot {
             let service = self.services.entry(key.service_key()).or_default();
             let was_empty = service.instances.is_empty();
             service.changed_at = revision;
+            service.index_change(key, &change, &mut self.nodes);
             let before = match &change {
                 Change::Put(instance) => service.instances.insert(key.id.clone(), Arc::clone(instance)),
                 Change::Remove(_) => service.instances.remove(&key.id),
@@ -282,6 +348,10 @@ impl Snapshot {
         let mut services = self.by_folded_name.remove(&name).unwrap_or_default();
         services.remove(&key.service_key());
         services.extend(has_instances.then(|| key.service_key()));
+        if !has_instances && let Some(other) = services.get_min().and_then(|key| self.services.get_mut(key)) {
+            // Readers that ignore case see the removal as a change of the remaining spellings.
+            other.changed_at = self.emptied_at;
+        }
         if !services.is_empty() {
             self.by_folded_name.insert(name, services);
         }
@@ -297,6 +367,7 @@ impl Snapshot {
             self.instance_count = 0;
             self.by_folded_name.clear();
             self.paths.clear();
+            self.nodes = NodeIndex::default();
             self.emptied_at = self.revision;
         }
         self.apply_changes(changes, self.revision);

@@ -3,9 +3,12 @@
 //! [`HealthCheck::run`] probes the instance and reports each change in its [`Health`]. A [`Publisher`] writes the
 //! health to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
 
+mod connection;
+mod http_probe;
 mod probe;
 mod publish;
 mod resolver;
+mod tls;
 mod tracker;
 
 use std::{convert::Infallible, pin::pin, time::Duration};
@@ -17,12 +20,13 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use self::{probe::NO_FILE_DESCRIPTORS, tracker::Tracker};
-pub(crate) use self::{probe::Probe, tracker::FLAPPING_REASON};
+use self::{connection::NO_FILE_DESCRIPTORS, tracker::Tracker};
 pub use self::{
+    http_probe::{HttpOptions, HttpTarget},
     probe::ProbeSpec,
     publish::{Publisher, REASON_KEY, apply_health},
 };
+pub(crate) use self::{probe::Probe, tracker::FLAPPING_REASON};
 
 /// The initial probe interval while an instance is starting. The interval doubles until it reaches the normal probe
 /// interval.
@@ -40,6 +44,8 @@ pub enum Health {
     /// The instance has not yet become healthy. If a probe has failed, holds the reason for the latest failure.
     Starting(Option<String>),
     Up,
+    /// The instance stays in service, but is degraded. Holds a short reason, such as `http 429`.
+    Warning(String),
     /// The instance is unhealthy. Holds a short reason, such as `http 503`.
     Down(String),
 }
@@ -53,6 +59,9 @@ pub struct HealthCheck {
     pub fall: u32,
     /// The number of consecutive successes after which an instance is up.
     pub rise: u32,
+    /// The number of consecutive failures after which an instance that is still up has a warning.
+    #[serde(default)]
+    pub warn_after: Option<u32>,
 }
 
 impl HealthCheck {
@@ -63,6 +72,7 @@ impl HealthCheck {
             timeout,
             fall: FALL_DEFAULT,
             rise: RISE_DEFAULT,
+            warn_after: None,
         }
     }
 
@@ -76,17 +86,35 @@ impl HealthCheck {
         probe.await
     }
 
+    /// Records the result of a probe, and returns the health. Returns `None` for a failure that doesn't count yet.
+    fn evaluate(&self, tracker: &mut Tracker, result: Result<(), String>) -> Option<Health> {
+        let is_warning = result.as_ref().is_err_and(|reason| self.probe.is_warning(reason));
+        tracker.record(if is_warning { Ok(()) } else { result.clone() }, Instant::now());
+        let is_degraded = self
+            .warn_after
+            .is_some_and(|limit| tracker.consecutive_failures() >= limit);
+        match (tracker.health(), result) {
+            (Health::Up, Err(reason)) => (is_warning || is_degraded).then_some(Health::Warning(reason)),
+            (health, _) => Some(health.clone()),
+        }
+    }
+
     /// Probes the instance, starting immediately, and calls `on_change` whenever its health changes.
     pub async fn run(&self, mut on_change: impl FnMut(&Health)) -> Infallible {
         let mut tracker = Tracker::new(self.fall, self.rise);
+        let mut reported = tracker.health().clone();
         let mut startup_interval = STARTUP_INTERVAL;
         loop {
             let started_at = Instant::now();
             let result = self.probe_once().await;
             // Ignore a probe that failed because this process ran out of file descriptors.
             let is_out_of_descriptors = result.as_ref().is_err_and(|reason| reason == NO_FILE_DESCRIPTORS);
-            if !is_out_of_descriptors && tracker.record(result, Instant::now()) {
-                on_change(tracker.health());
+            if !is_out_of_descriptors
+                && let Some(health) = self.evaluate(&mut tracker, result)
+                && health != reported
+            {
+                on_change(&health);
+                reported = health;
             }
             let mut interval = self.interval;
             if matches!(tracker.health(), Health::Starting(_)) {

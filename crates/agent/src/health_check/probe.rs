@@ -1,49 +1,33 @@
 //! The probes of a health check: TCP, HTTP, gRPC and commands.
 
-use std::{fmt::Display, io, process::Stdio, str::FromStr, time::Duration};
+use std::{process::Stdio, str::FromStr, time::Duration};
 
-use http::{Request, Response, Uri, header};
+use http::{Response, Uri};
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use roster_api::v1;
 use roster_client::host_port;
-use rustix::{
-    io::Errno,
-    process::{Pid, Signal, kill_process_group},
-};
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
-    net::TcpStream,
-    process::{Child, Command},
-};
+use tokio::process::{Child, Command};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 use tower::ServiceExt as _;
 
-use super::resolver;
+use super::{
+    connection::{NO_FILE_DESCRIPTORS, RESPONSE_MAX_BYTES, connect, lacks_descriptors, limit_input, log_and_map_error},
+    http_probe::{self, HttpOptions, HttpTarget},
+};
 
-const SYNTAX: &str = "tcp, http://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
-pub(super) const NO_FILE_DESCRIPTORS: &str = "out of file descriptors";
-/// The maximum number of response bytes that a probe buffers. An agent runs thousands of probes against untrusted
-/// targets.
-const RESPONSE_MAX_BYTES: u16 = 16 << 10;
-/// The maximum number of bytes that a probe reads. A target could otherwise occupy a thread with endless 1xx responses
-/// or HTTP/2 pings.
-const INPUT_MAX_BYTES: u64 = 64 << 10;
-const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
+const SYNTAX: &str = "tcp, http[s]://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
 
 /// A probe as the user wrote it. An omitted host or port may be filled in from the instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeSpec {
     Tcp,
-    /// A GET request. An empty host means the instance's address.
-    Http {
-        host: String,
-        port: u16,
-        path: String,
-    },
+    /// An HTTP request. An empty host means the instance's address.
+    Http(HttpTarget),
     Grpc {
         service: String,
     },
@@ -56,7 +40,11 @@ impl FromStr for ProbeSpec {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("invalid check {text:?}: expected {SYNTAX}");
+        // A URL may have a password before its `@`.
+        let quoted = text
+            .rfind('@')
+            .map_or_else(|| text.into(), |at| format!("…{}", &text[at..]));
+        let invalid = || format!("invalid check {quoted:?}: expected {SYNTAX}");
         let (kind, rest) = text.split_once(':').unwrap_or((text, ""));
         match (kind.to_ascii_lowercase().as_str(), rest) {
             ("tcp", "") => Ok(Self::Tcp),
@@ -66,31 +54,21 @@ impl FromStr for ProbeSpec {
             ("exec", command) if !command.trim().is_empty() => Ok(Self::Exec {
                 command: command.into(),
             }),
-            ("http", rest) if rest.starts_with("//") => parse_url(text).ok_or_else(invalid),
-            ("https", _) => Err("HTTPS checks are not supported: use 'exec:curl -fs https://…'".into()),
+            ("http" | "https", _) => HttpTarget::parse(text).map(Self::Http).ok_or_else(invalid),
             _ => Err(invalid()),
         }
     }
 }
 
-fn parse_url(text: &str) -> Option<ProbeSpec> {
-    let uri: Uri = text.parse().ok()?;
-    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
-    let has_port = authority.as_str() != authority.host();
-    Some(ProbeSpec::Http {
-        host: authority.host().trim_matches(['[', ']']).into(),
-        port: if has_port {
-            authority.port_u16().filter(|&port| port > 0)?
-        } else {
-            80
-        },
-        path: uri
-            .query()
-            .map_or_else(|| uri.path().into(), |query| format!("{}?{query}", uri.path())),
-    })
-}
-
 impl ProbeSpec {
+    /// Returns the options of an HTTP probe, or `None` for another kind.
+    pub fn http_options(&mut self) -> Option<&mut HttpOptions> {
+        match self {
+            Self::Http(target) => Some(&mut target.options),
+            Self::Tcp | Self::Grpc { .. } | Self::Exec { .. } => None,
+        }
+    }
+
     /// Fills in the host and the port from the instance. Returns `None` if the probe needs a TCP port and the instance
     /// has none.
     pub fn resolve(&self, address: &str, ports: &[v1::Port]) -> Option<Probe> {
@@ -109,9 +87,14 @@ impl ProbeSpec {
             Self::Tcp => Probe::Tcp {
                 address: to_address(tcp_ports().next()?),
             },
-            Self::Http { host, port, path } => {
+            Self::Http(HttpTarget {
+                host,
+                port,
+                path,
+                options,
+            }) => {
                 let address = host_port(if host.is_empty() { address } else { &host }, port.into());
-                Probe::Http { address, path }
+                Probe::Http { address, path, options }
             }
             Self::Grpc { service } => {
                 let port = tcp_ports().find(|port| port.name == "grpc").or(tcp_ports().next())?;
@@ -130,24 +113,40 @@ impl ProbeSpec {
 pub enum Probe {
     /// Succeeds if the address accepts a connection.
     Tcp { address: String },
-    /// Succeeds if a GET request returns a 2xx status.
-    Http { address: String, path: String },
+    /// Succeeds if the request returns a 2xx status.
+    Http {
+        address: String,
+        path: String,
+        #[serde(default)]
+        options: HttpOptions,
+    },
     /// Succeeds if the standard gRPC health service reports SERVING.
     Grpc { address: String, service: String },
     /// Succeeds if the shell command exits with 0.
     Exec { command: String },
+    /// Succeeds if the program, which runs without a shell, exits with 0.
+    Script { program: String, arguments: Vec<String> },
 }
 
 impl Probe {
+    /// Returns true if a failure of [`Self::run`] is only a warning, as in Consul.
+    pub(super) fn is_warning(&self, reason: &str) -> bool {
+        matches!(
+            (self, reason),
+            (Self::Http { .. }, "http 429") | (Self::Script { .. }, "exit 1")
+        )
+    }
+
     /// Runs the probe once, on a new connection. On failure, returns a short reason that never includes output from the
     /// instance.
     pub(super) async fn run(&self, timeout: Duration) -> Result<(), String> {
         let probe = async {
             match self {
                 Self::Tcp { address } => connect(address).await.map(drop),
-                Self::Http { address, path } => http_get(address, path).await,
+                Self::Http { address, path, options } => http_probe::run(address, path, options).await,
                 Self::Grpc { address, service } => grpc_check(address, service).await,
-                Self::Exec { command } => exec(command).await,
+                Self::Exec { command } => exec(Command::new("sh").args(["-c", command])).await,
+                Self::Script { program, arguments } => exec(Command::new(program).args(arguments)).await,
             }
         };
         tokio::time::timeout(timeout, probe)
@@ -156,62 +155,12 @@ impl Probe {
     }
 }
 
-fn lacks_descriptors(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
-}
-
-async fn connect(address: &str) -> Result<TcpStream, String> {
-    let reason = |error: &io::Error| match error.kind() {
-        io::ErrorKind::ConnectionRefused => "connection refused".into(),
-        _ if lacks_descriptors(error) => NO_FILE_DESCRIPTORS.into(),
-        _ => log_and_map_error("cannot connect")(error),
-    };
-    let addresses = resolver::resolve(address).await.map_err(|error| reason(&error))?;
-    TcpStream::connect(addresses.as_slice())
-        .await
-        .map_err(|error| reason(&error))
-}
-
-fn limit_input(stream: TcpStream) -> TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin> {
-    let (input, output) = stream.into_split();
-    TokioIo::new(tokio::io::join(input.take(INPUT_MAX_BYTES), output))
-}
-
-async fn http_get(address: &str, path: &str) -> Result<(), String> {
-    let request = Request::get(path)
-        .header(header::HOST, address)
-        .header(header::USER_AGENT, USER_AGENT);
-    let request = request
-        .body(String::new())
-        .map_err(log_and_map_error("invalid address"))?;
-    let handshake = hyper::client::conn::http1::Builder::new()
-        .max_buf_size(RESPONSE_MAX_BYTES.into())
-        .handshake(limit_input(connect(address).await?));
-    let (mut sender, connection) = handshake.await.map_err(log_and_map_error("http error"))?;
-    let response = sender.send_request(request);
-    tokio::pin!(response);
-    // Poll the connection future too, because it drives the I/O. Once it completes, `response` is ready, possibly with
-    // an error.
-    let response = tokio::select! {
-        response = &mut response => response,
-        _ = connection => response.await,
-    };
-    let response = response.map_err(|error| match error.is_parse_too_large() {
-        true => "http headers too large".into(),
-        false => log_and_map_error("no http response")(error),
-    })?;
-    match response.status() {
-        status if status.is_success() => Ok(()),
-        status => Err(format!("http {}", status.as_u16())),
-    }
-}
-
 async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(log_and_map_error("invalid address"))?;
     let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
     let stream = connect(address).await?;
     stream.set_nodelay(true).map_err(log_and_map_error("cannot connect"))?;
-    let mut stream = Some(limit_input(stream));
+    let mut stream = Some(TokioIo::new(limit_input(stream)));
     let connector = tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or("connection closed")));
     let probe_ended = CancellationToken::new();
     let endpoint = endpoint.executor(ProbeExecutor(probe_ended.clone()));
@@ -259,13 +208,12 @@ fn without_error_details(mut response: Response<Body>) -> Response<Body> {
     })
 }
 
-async fn exec(command: &str) -> Result<(), String> {
-    let mut shell = Command::new("sh");
-    shell.args(["-c", command]).process_group(0);
-    shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut group = match shell.spawn() {
+async fn exec(command: &mut Command) -> Result<(), String> {
+    command.process_group(0);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut group = match command.spawn() {
         Err(error) if lacks_descriptors(&error) => return Err(NO_FILE_DESCRIPTORS.into()),
-        result => ProcessGroup(result.map_err(log_and_map_error("cannot start sh"))?),
+        result => ProcessGroup(result.map_err(log_and_map_error("cannot start the command"))?),
     };
     match group
         .0
@@ -293,17 +241,12 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Returns a function that logs an error's details and maps the error to `reason`.
-fn log_and_map_error<E: Display>(reason: &str) -> impl FnOnce(E) -> String {
-    move |error| {
-        tracing::debug!(target: "roster::health_check::probe", %error, reason, "probe failed");
-        reason.into()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
 
     use super::*;
 
@@ -329,6 +272,7 @@ mod tests {
             Some(Probe::Http {
                 address: address.into(),
                 path: path.into(),
+                options: HttpOptions::default(),
             })
         };
         assert_eq!(
@@ -355,8 +299,7 @@ mod tests {
             "http:8080",
             "http://:0/",
             "http://:99999/",
-            "http://a@b/",
-            "https://b/",
+            "ftp://b/",
         ] {
             assert_eq!(resolve(text), None, "{text:?}");
         }
@@ -368,6 +311,7 @@ mod tests {
         let probe = Probe::Http {
             address: listener.local_addr().unwrap().to_string(),
             path: "/".into(),
+            options: HttpOptions::default(),
         };
         for (response, expected) in [
             ("HTTP/1.1 204 No Content\r\n\r\n", Ok(())),
@@ -415,7 +359,10 @@ mod tests {
         let message = async || &[0_u8, 0, 0x10, 0, 0][..];
         let router = axum::Router::new().route("/", axum::routing::get(header));
         tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());
-        assert_eq!(http_get(&address, "/").await, Err("http headers too large".into()));
+        assert_eq!(
+            http_probe::run(&address, "/", &HttpOptions::default()).await,
+            Err("http headers too large".into())
+        );
         assert_eq!(grpc_check(&address, "").await, Err("grpc OUT_OF_RANGE".into()));
     }
 

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub fn apply_health(health: &Health, instance: &mut v1::Instance) {
     let status = match health {
         Health::Starting(_) => return,
-        Health::Up => {
+        Health::Up | Health::Warning(_) => {
             let was_failing = instance.metadata.remove(REASON_KEY).is_some();
             if !was_failing && instance.status() != Status::Starting {
                 return;

@@ -53,6 +53,10 @@ impl Tracker {
         &self.reported
     }
 
+    pub(super) fn consecutive_failures(&self) -> u32 {
+        self.failures
+    }
+
     /// Records the result of a probe. Returns true if the reported health has changed.
     pub(super) fn record(&mut self, result: Result<(), String>, now: Instant) -> bool {
         if self.update_probed(result) && !self.is_in_hold_down(now) {
@@ -119,7 +123,7 @@ mod tests {
             tracker.record(result, start + Duration::from_secs(second));
             match tracker.health() {
                 Health::Starting(_) => 's',
-                Health::Up => 'u',
+                Health::Up | Health::Warning(_) => 'u',
                 Health::Down(reason) if reason == FLAPPING_REASON => 'f',
                 Health::Down(_) => 'd',
             }

@@ -1,9 +1,18 @@
-//! The part of Consul's HTTP API that registers and discovers services. `docs/use/agent.md` lists the differences.
+//! The part of Consul's HTTP API that registers and discovers services. `docs/use/consul.md` lists the differences.
 
 mod catalog;
+mod catalog_write;
+mod filter;
+mod fuzz;
 mod input;
+mod json_writer;
+mod local_read;
+mod local_write;
 mod output;
 mod params;
+mod query;
+mod render;
+mod token;
 
 use std::{
     convert::Infallible,
@@ -19,21 +28,28 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 use tracing::Instrument as _;
 
-pub use self::input::fuzz_parsers;
+#[doc(hidden)]
+pub use self::catalog_write::instance_from_consul;
+pub use self::fuzz::fuzz_parsers;
 use self::{
-    catalog::Read,
+    filter::{Filter, Shape},
+    input::{CatalogDeregistration, CatalogRegistration},
+    local_read::{HealthOf, LocalRead},
+    local_write::LocalWrite,
     output::JsonResponse,
-    params::{DATACENTER, Params},
+    params::{Params, check_datacenter},
+    query::Query,
+    token::Access,
 };
 use super::{
     connection::{Connection, EvictionGuard, READ_TIMEOUT, REQUEST_MAX_BYTES},
+    consul_model::{CheckStatus, remote_host},
     context::Context,
     error::{Error, Result},
-    local::{CheckStatus, ExistingChecks, remote_host, unknown_id_error},
     memory,
 };
 use crate::{
@@ -56,6 +72,7 @@ struct Caller {
     host: String,
     /// The default address of the host's services.
     address: String,
+    may_run_scripts: bool,
     eviction_guard: Mutex<Option<EvictionGuard>>,
 }
 
@@ -64,11 +81,14 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
         connection.peer.is_loopback() || connection.stream.local_addr()?.ip().to_canonical() == connection.peer;
     let (host, address) = if is_local {
         (context.config.name.clone(), context.config.address.clone())
+    } else if context.config.shared_node {
+        (context.config.name.clone(), connection.peer.to_string())
     } else {
         (remote_host(connection.peer), connection.peer.to_string())
     };
     let eviction_guard = Mutex::new(connection.eviction_guard);
     let caller = Arc::new(Caller {
+        may_run_scripts: is_local && context.config.enable_script_checks,
         context,
         host,
         address,
@@ -139,10 +159,11 @@ impl Caller {
     }
 
     async fn route(self: Arc<Self>, head: Parts, body: Bytes) -> Result<JsonResponse> {
-        let params = Params::parse(head.uri.query().unwrap_or_default())?;
+        let params = Params::parse(head.uri.query().unwrap_or_default(), self.datacenter())?;
         let path = percent_decode_str(head.uri.path()).decode_utf8_lossy().into_owned();
+        let access = Access::new(&self.context, token::presented(&head, &params)).await?;
         if head.method == Method::GET {
-            return self.read(&path, &params).await;
+            return self.read(&head, &path, &params, access).await;
         }
         // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
         static WRITES: LazyLock<Budget> = LazyLock::new(|| Budget::new(CONCURRENT_WRITES_MAX));
@@ -151,135 +172,114 @@ impl Caller {
         let runtime = self.context.main_runtime.clone();
         let write = async move {
             let _permit = permit;
-            self.write(&path, &params, &body)
-                .await
-                .map(|()| JsonResponse::default())
+            self.write(&path, &params, &body, &access).await
         };
         runtime.spawn(write.in_current_span()).await?
     }
 
-    async fn write(&self, path: &str, params: &Params, body: &[u8]) -> Result<()> {
-        let (services, host) = (&self.context.local, self.host.as_str());
-        let note = |name| truncate(params.first(name).unwrap_or_default()).to_owned();
-        let maintenance = || match params.first("enable") {
-            Some(_) => Ok(params.flag("enable")?.then(|| note("reason"))),
-            None => Err(Error::Invalid("the `enable` parameter is required".into())),
+    async fn write(&self, path: &str, params: &Params, body: &[u8], access: &Access) -> Result<JsonResponse> {
+        let context = &self.context;
+        let local = LocalWrite {
+            context,
+            access,
+            host: &self.host,
+            address: &self.address,
+            may_run_scripts: self.may_run_scripts,
         };
+        let note = params.first("note").unwrap_or_default();
         match segments(path)[..] {
-            ["agent", "service", "register"] => {
-                let registration = input::parse_service(body, &self.address).map_err(Error::Invalid)?;
-                let existing = if params.flag("replace-existing-checks")? {
-                    ExistingChecks::Replace
-                } else {
-                    ExistingChecks::Keep
-                };
-                services.register(host, registration, existing).await
-            }
-            ["agent", "service", "deregister", id] => services.deregister(host, id).await,
-            ["agent", "service", "maintenance", id] => services.set_maintenance(host, Some(id), maintenance()?).await,
-            ["agent", "maintenance"] => services.set_maintenance(host, None, maintenance()?).await,
-            ["agent", "check", "register"] => {
-                let (service_id, spec) = input::parse_check(body, &self.address).map_err(Error::Invalid)?;
-                services.add_check(host, service_id.as_deref(), spec).await
-            }
-            ["agent", "check", "deregister", id] => services.remove_check(host, id).await,
-            ["agent", "check", "pass", id] => {
-                services
-                    .update_check(host, id, CheckStatus::Passing, note("note"))
-                    .await
-            }
-            ["agent", "check", "warn", id] => {
-                services
-                    .update_check(host, id, CheckStatus::Warning, note("note"))
-                    .await
-            }
-            ["agent", "check", "fail", id] => {
-                services
-                    .update_check(host, id, CheckStatus::Critical, note("note"))
-                    .await
-            }
+            ["agent", "service", "register"] => local.register_service(body, params).await?,
+            ["agent", "service", "deregister", id] => local.deregister_service(id).await?,
+            ["agent", "service", "maintenance", id] => local.set_maintenance(Some(id), params).await?,
+            ["agent", "maintenance"] => local.set_maintenance(None, params).await?,
+            ["agent", "check", "register"] => local.register_check(body).await?,
+            ["agent", "check", "deregister", id] => local.deregister_check(id).await?,
+            ["agent", "check", "pass", id] => local.update_check(id, CheckStatus::Passing, note).await?,
+            ["agent", "check", "warn", id] => local.update_check(id, CheckStatus::Warning, note).await?,
+            ["agent", "check", "fail", id] => local.update_check(id, CheckStatus::Critical, note).await?,
             ["agent", "check", "update", id] => {
                 let (status, output) = input::parse_check_update(body).map_err(Error::Invalid)?;
-                services.update_check(host, id, status, truncate(&output).into()).await
+                local.update_check(id, status, &output).await?;
             }
-            _ => Err(unsupported("PUT", path)),
+            ["catalog", "register"] => {
+                let request = CatalogRegistration::parse(body).map_err(Error::Invalid)?;
+                check_datacenter(request.datacenter.as_deref(), self.datacenter())?;
+                catalog_write::register(context, access, &request).await?;
+                return Ok(json!(true).into());
+            }
+            ["catalog", "deregister"] => {
+                let request = CatalogDeregistration::parse(body).map_err(Error::Invalid)?;
+                check_datacenter(request.datacenter.as_deref(), self.datacenter())?;
+                catalog_write::deregister(context, access, &request).await?;
+                return Ok(json!(true).into());
+            }
+            _ => return Err(unsupported("PUT", path)),
+        }
+        Ok(JsonResponse::default())
+    }
+
+    async fn read(&self, head: &Parts, path: &str, params: &Params, access: Access) -> Result<JsonResponse> {
+        let context = &self.context;
+        if let Some(query) = Query::parse(path, params, &self.host)? {
+            return catalog::serve(context, query, params, access).await;
+        }
+        let local = LocalRead {
+            context: Arc::clone(context),
+            host: self.host.clone(),
+            access,
+        };
+        match segments(path)[..] {
+            ["catalog", "datacenters"] => Ok(json!([self.datacenter()]).into()),
+            ["status", "leader"] => Ok(json!(self.leader_and_peers().await?.0).into()),
+            ["status", "peers"] => Ok(json!(self.leader_and_peers().await?.1).into()),
+            ["agent", "self"] => Ok(self.describe_agent().await.into()),
+            ["agent", "members"] => {
+                let filter = Filter::parse(params.first("filter"), Shape::MEMBER)?;
+                let member = Some(self.member(params.flag("wan")?)).filter(|member| filter.accepts(member));
+                Ok(Json::from_iter(member).into())
+            }
+            _ if path == "/readyz" => context.backend.view.ensure_recent().map(|()| json!("ready").into()),
+            _ if path == "/" => Ok(json!("Roster agent, serving Consul's API under /v1/").into()),
+            ["agent", "services"] => local.services(params).await,
+            ["agent", "checks"] => local.checks(params).await,
+            ["agent", "service", "deregister" | "maintenance", _] => {
+                Err(Error::Invalid("expected the method PUT".into()))
+            }
+            ["agent", "service", ref id @ ..] => local.service(&id.join("/"), params).await,
+            ["agent", "health", "service", subject] => match subject.split_once('/') {
+                Some(("id", id)) => local.health(HealthOf::Id(id), wants_text(head, params)),
+                Some(("name", name)) => local.health(HealthOf::Name(name), wants_text(head, params)),
+                _ => Err(unsupported("GET", path)),
+            },
+            _ => Err(unsupported("GET", path)),
         }
     }
 
-    async fn read(&self, path: &str, params: &Params) -> Result<JsonResponse> {
-        let (context, name) = (&self.context, self.host.as_str());
-        let read = match segments(path)[..] {
-            ["health", "service", service] => Read::HealthService(service.into()),
-            ["health", "checks", service] => Read::HealthChecks(service.into()),
-            ["health", "node", node] => Read::HealthNode(node.into()),
-            ["health", "state", state] => Read::HealthState(state.into()),
-            ["catalog", "service", service] => Read::Service(service.into()),
-            // Roster has no service mesh, so Consul Connect queries return no instances.
-            ["health" | "catalog", "connect", _] => Read::Service(String::new()),
-            ["catalog", "services"] => Read::Services,
-            ["catalog", "nodes"] => Read::Nodes,
-            ["catalog", "datacenters"] => return Ok(json!([DATACENTER]).into()),
-            ["status", "leader"] => return Ok(json!(self.leader_and_peers().await?.0).into()),
-            ["status", "peers"] => return Ok(json!(self.leader_and_peers().await?.1).into()),
-            ["agent", "self"] => return Ok(self.describe_agent().await.into()),
-            ["agent", "members"] => return Ok(json!([self.member(params.flag("wan")?)]).into()),
-            _ if path == "/readyz" => return context.backend.view.ensure_recent().map(|()| json!("ready").into()),
-            _ if path == "/" => return Ok(json!("Roster agent, serving Consul's API under /v1/").into()),
-            ["agent", "services"] => return Ok(Json::from(self.local_services()).into()),
-            ["agent", "service", id] => {
-                return Ok(self
-                    .local_services()
-                    .remove(id)
-                    .ok_or_else(|| unknown_id_error("service", id))?
-                    .into());
-            }
-            ["agent", "checks"] => {
-                return Ok(context.local.with_host(name, |host| {
-                    let checks = host
-                        .all_checks()
-                        .map(|(service, check)| output::local_check(name, service, check));
-                    let owners = host
-                        .services
-                        .values()
-                        .map(|service| (Some(service), &service.maintenance));
-                    let owners = owners.chain([(None, &host.maintenance)]);
-                    let drains = owners.filter_map(|(service, reason)| {
-                        Some(output::maintenance_check(name, service, reason.as_ref()?))
-                    });
-                    let checks = checks.chain(drains).map(|check| (check.check_id.clone(), json!(check)));
-                    checks.collect::<Json>().into()
-                }));
-            }
-            _ => return Err(unsupported("GET", path)),
-        };
-        catalog::serve(context, read, params).await
-    }
-
-    fn local_services(&self) -> Map<String, Json> {
-        self.context.local.with_host(&self.host, |host| {
-            let services = host.services.iter();
-            services
-                .map(|(id, service)| (id.clone(), output::local_service(&service.definition)))
-                .collect()
-        })
+    fn datacenter(&self) -> &str {
+        &self.context.config.identity.datacenter
     }
 
     fn member(&self, with_datacenter: bool) -> Json {
         let name = if with_datacenter {
-            format!("{}.{DATACENTER}", self.host)
+            format!("{}.{}", self.host, self.datacenter())
         } else {
             self.host.clone()
         };
-        json!({ "Name": name, "Addr": self.address, "Port": 0, "Status": 1, "Tags": { "dc": DATACENTER } })
+        json!({ "Name": name, "Addr": self.address, "Port": 0, "Status": 1, "Tags": { "dc": self.datacenter() } })
     }
 
     async fn describe_agent(&self) -> Json {
         // The leader is unknown if no node responds.
         let (leader, _) = self.leader_and_peers().await.unwrap_or_default();
+        let mut metadata = self.context.config.identity.node_of(&self.host).metadata.clone();
+        metadata.insert("roster-version".into(), env!("CARGO_PKG_VERSION").into());
         json!({
-            "Config": { "Datacenter": DATACENTER, "NodeName": self.host, "Server": false, "Version": VERSION },
+            "Config": {
+                "Datacenter": self.datacenter(), "PrimaryDatacenter": self.datacenter(), "NodeName": self.host,
+                "NodeID": "", "Server": false, "Version": VERSION, "Revision": "roster",
+            },
             "Member": self.member(false), "Stats": { "consul": { "leader_addr": leader } },
-            "Meta": { "roster-version": env!("CARGO_PKG_VERSION") }, "DebugConfig": {}, "Coord": {}, "xDS": null,
+            "Meta": metadata, "DebugConfig": {}, "Coord": {}, "xDS": null,
         })
     }
 
@@ -298,10 +298,21 @@ fn segments(path: &str) -> Vec<&str> {
     path.strip_prefix("/v1/").unwrap_or_default().splitn(4, '/').collect()
 }
 
+fn wants_text(head: &Parts, params: &Params) -> bool {
+    let accept = head.headers.get(header::ACCEPT);
+    params.first("format") == Some("text") || accept.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"))
+}
+
 /// Returns an error with status 400, because clients interpret a 404 as a missing key or service.
 fn unsupported(method: &str, path: &str) -> Error {
-    let supported = "Roster implements only the service, check and health parts of Consul's API";
-    Error::Invalid(format!("{method} {} is not supported: {supported}", truncate(path)))
+    let advice = match segments(path)[..] {
+        ["agent", "leave" | "reload"] => "stop or restart the agent's process instead",
+        ["agent", "monitor"] => "read the agent's log instead",
+        ["snapshot"] => "use `roster snapshot` instead",
+        ["operator", ..] | ["agent", "join" | "force-leave", ..] => "use `roster cluster` instead",
+        _ => "docs/use/consul.md lists the parts of Consul's API that Roster has",
+    };
+    Error::Invalid(format!("{method} {} is not supported: {advice}", truncate(path)))
 }
 
 fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {
@@ -316,10 +327,26 @@ fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {
     response
 }
 
-fn json_response(JsonResponse { body, index }: JsonResponse) -> Response<Vec<u8>> {
+fn json_response(reply: JsonResponse) -> Response<Vec<u8>> {
+    let JsonResponse {
+        status,
+        body,
+        is_text,
+        index,
+        content_hash,
+    } = reply;
     let mut response = Response::new(body);
+    *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let content_type = if is_text {
+        "text/plain; charset=utf-8"
+    } else {
+        "application/json"
+    };
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if let Some(hash) = content_hash.and_then(|hash| hash.try_into().ok()) {
+        headers.insert("x-consul-contenthash", hash);
+    }
     if let Some((index, age)) = index {
         headers.insert("x-consul-index", index.into());
         headers.insert("x-consul-knownleader", HeaderValue::from_static("true"));

@@ -1,18 +1,20 @@
-//! Renders records and local services in the JSON format that Consul's API uses.
+//! Renders nodes, services and checks in the JSON format that Consul's API uses.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
+use http::StatusCode;
 use serde::{Serialize, Serializer};
-use serde_json::{Value as Json, json};
+use serde_json::{Map, Value as Json};
 
-use super::{input::WEIGHT_FACTOR, params::DATACENTER};
 use crate::{
-    agent::local::{Check, CheckKind, CheckStatus, LocalService, ServiceDefinition},
-    health_check::{Probe, REASON_KEY},
-    model::{Instance, Revision, Status, Text},
+    agent::{
+        consul_model::{CheckState, CheckStatus, Entry, Locality, NodeRef, ServiceDefinition, TaggedAddress, Weights},
+        local::LocalService,
+    },
+    model::Revision,
 };
 
-/// The index of an object that never changes.
+/// The index of an object whose changes aren't tracked.
 const FIRST_INDEX: Indexes = Indexes {
     create_index: Revision(1),
     modify_index: Revision(1),
@@ -26,8 +28,8 @@ pub(super) struct Node<'a> {
     node: &'a str,
     address: &'a str,
     datacenter: &'a str,
-    tagged_addresses: EmptyObject,
-    meta: EmptyObject,
+    tagged_addresses: &'a BTreeMap<String, String>,
+    meta: &'a BTreeMap<String, String>,
     #[serde(flatten)]
     indexes: Indexes,
 }
@@ -36,26 +38,33 @@ pub(super) struct Node<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct HealthEntry<'a> {
-    node: Node<'a>,
-    service: Service<'a>,
-    checks: Vec<CheckEntry<'a>>,
+    pub(super) node: Node<'a>,
+    pub(super) service: &'a Service<'a>,
+    pub(super) checks: Vec<CheckEntry<'a>>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Service<'a> {
+pub(super) struct Service<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     service: &'a str,
     tags: Vec<&'a str>,
     address: &'a str,
-    #[serde(serialize_with = "metadata")]
-    meta: &'a Instance,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tagged_addresses: Option<&'a BTreeMap<String, TaggedAddress>>,
+    #[serde(serialize_with = "as_map")]
+    meta: Vec<(&'a str, &'a str)>,
     port: u16,
     weights: Weights,
     enable_tag_override: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<&'a Locality>,
+    /// Only set under `/v1/agent`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    datacenter: Option<&'a str>,
     #[serde(flatten)]
-    indexes: Indexes,
+    indexes: Option<Indexes>,
 }
 
 /// An entry in a `/v1/catalog/service` response.
@@ -67,270 +76,210 @@ pub(super) struct CatalogEntry<'a> {
     node: &'a str,
     address: &'a str,
     datacenter: &'a str,
-    tagged_addresses: EmptyObject,
-    node_meta: EmptyObject,
+    tagged_addresses: &'a BTreeMap<String, String>,
+    node_meta: &'a BTreeMap<String, String>,
     service_kind: &'a str,
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
     service_name: &'a str,
     service_tags: Vec<&'a str>,
     service_address: &'a str,
-    #[serde(serialize_with = "metadata")]
-    service_meta: &'a Instance,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_tagged_addresses: Option<&'a BTreeMap<String, TaggedAddress>>,
+    #[serde(serialize_with = "as_map")]
+    service_meta: Vec<(&'a str, &'a str)>,
     service_port: u16,
     service_weights: Weights,
     service_enable_tag_override: bool,
-    #[serde(flatten)]
-    indexes: Indexes,
-}
-
-#[derive(Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct CheckEntry<'a> {
-    pub(super) node: &'a str,
-    #[serde(rename = "CheckID")]
-    pub(super) check_id: Cow<'a, str>,
-    name: Cow<'a, str>,
-    pub(super) status: CheckStatus,
-    notes: &'a str,
-    output: Cow<'a, str>,
-    #[serde(rename = "ServiceID")]
-    service_id: &'a str,
-    service_name: &'a str,
-    service_tags: Vec<&'a str>,
-    /// Only set for the checks that this agent runs.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    r#type: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_locality: Option<&'a Locality>,
     #[serde(flatten)]
     indexes: Option<Indexes>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
+pub(super) struct CheckEntry<'a> {
+    node: &'a str,
+    #[serde(rename = "CheckID")]
+    pub(super) check_id: Cow<'a, str>,
+    name: Cow<'a, str>,
+    pub(super) status: CheckStatus,
+    notes: Cow<'a, str>,
+    output: Cow<'a, str>,
+    #[serde(rename = "ServiceID")]
+    service_id: &'a str,
+    service_name: &'a str,
+    service_tags: &'a [&'a str],
+    r#type: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    definition: Map<String, Json>,
+    #[serde(flatten)]
+    indexes: Option<Indexes>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "PascalCase")]
 struct Indexes {
     create_index: Revision,
     modify_index: Revision,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Weights {
-    passing: u32,
-    warning: u32,
+fn as_map<S: Serializer>(entries: &[(&str, &str)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(entries.iter().copied())
 }
 
-#[derive(Serialize)]
-struct EmptyObject {}
-
-/// Returns the Consul service id and node name of a record. Instances registered through Consul's API have ids of the
-/// form `ID:HOST`. For any other id, such as `10.0.0.7:8080`, the node is named after the address that clients see.
-/// Changing that address then moves the instance to another node, instead of changing the address of an existing node.
-pub(super) fn id_and_node(instance: &Instance) -> (&str, &str) {
-    let id = instance.key().id.as_str();
-    let parts = id.rsplit_once(':').filter(|(_, host)| host.parse::<u16>().is_err());
-    parts.unwrap_or((id, instance.spec.host()))
-}
-
-pub(super) fn node<'a>(name: &'a str, address: &'a str) -> Node<'a> {
+pub(super) fn node<'a>(node: NodeRef<'a>, datacenter: &'a str) -> Node<'a> {
     Node {
-        id: "",
-        node: name,
-        address,
-        datacenter: DATACENTER,
-        tagged_addresses: EmptyObject {},
-        meta: EmptyObject {},
+        id: node.id,
+        node: node.name,
+        address: node.address,
+        datacenter,
+        tagged_addresses: node.tagged_addresses,
+        meta: node.metadata,
         indexes: FIRST_INDEX,
     }
 }
 
-fn weights(weight: u32) -> Weights {
-    Weights {
-        passing: (weight / WEIGHT_FACTOR).max(1),
-        warning: 1,
+pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
+    let (instance, extras) = (entry.instance, entry.extras());
+    let uses_node_address = entry
+        .annotation
+        .is_some_and(|it| it.uses_node_address && it.node.address == instance.spec.host());
+    Service {
+        id: entry.id(),
+        service: entry.name(),
+        tags: entry.tags(),
+        address: if uses_node_address { "" } else { instance.spec.host() },
+        tagged_addresses: extras.map(|it| &it.tagged_addresses).filter(|it| !it.is_empty()),
+        meta: entry.metadata(),
+        port: instance.spec.ports.first().map_or(0, |port| port.number),
+        weights: entry.weights(),
+        enable_tag_override: extras.is_some_and(|it| it.enable_tag_override),
+        locality: extras.and_then(|it| it.locality.as_ref()),
+        datacenter: None,
+        indexes: Some(Indexes {
+            create_index: instance.create_revision,
+            modify_index: instance.mod_revision,
+        }),
     }
 }
 
-fn tags(instance: &Instance) -> Vec<&str> {
-    instance.spec.tags.iter().map(Text::as_str).collect()
-}
-
-fn metadata<S: Serializer>(instance: &Instance, serializer: S) -> Result<S::Ok, S::Error> {
-    let entries = instance.spec.metadata.iter().filter(|(key, _)| key != REASON_KEY);
-    serializer.collect_map(entries.map(|(key, value)| (key.as_str(), value.as_str())))
-}
-
-fn indexes(instance: &Instance) -> Indexes {
-    Indexes {
-        create_index: instance.create_revision,
-        modify_index: instance.mod_revision,
+/// Formats a service for the responses under `/v1/agent`. `overridden` is its record, if that determines the tags.
+pub(super) fn local_service<'a>(
+    service: &'a LocalService,
+    overridden: Option<Entry<'a>>,
+    datacenter: &'a str,
+) -> Service<'a> {
+    let ServiceDefinition {
+        id,
+        name,
+        address,
+        port,
+        weight,
+        tags,
+        metadata,
+        extras,
+    } = &service.definition;
+    Service {
+        id,
+        service: name,
+        tags: overridden.map_or_else(|| tags.iter().map(String::as_str).collect(), Entry::tags),
+        address: if service.has_default_address { "" } else { address },
+        tagged_addresses: Some(&extras.tagged_addresses).filter(|it| !it.is_empty()),
+        meta: metadata
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.as_str()))
+            .collect(),
+        port: port.unwrap_or(0),
+        weights: Weights::of_record(weight.unwrap_or(0), extras.weights),
+        enable_tag_override: extras.enable_tag_override,
+        locality: extras.locality.as_ref(),
+        datacenter: Some(datacenter),
+        indexes: None,
     }
 }
 
-fn port(instance: &Instance) -> u16 {
-    instance.spec.ports.first().map_or(0, |port| port.number)
-}
-
-pub(super) fn health_entry<'a>(instance: &'a Instance, mut checks: Vec<CheckEntry<'a>>) -> HealthEntry<'a> {
-    let ((id, name), host) = (id_and_node(instance), instance.spec.host());
-    checks.insert(0, node_check(name));
-    HealthEntry {
-        node: node(name, host),
-        service: Service {
-            id,
-            service: instance.key().service.as_str(),
-            tags: tags(instance),
-            address: host,
-            meta: instance,
-            port: port(instance),
-            weights: weights(instance.spec.weight),
-            enable_tag_override: false,
-            indexes: indexes(instance),
-        },
-        checks,
-    }
-}
-
-pub(super) fn catalog_entry(instance: &Instance) -> CatalogEntry<'_> {
-    let ((id, name), host) = (id_and_node(instance), instance.spec.host());
+pub(super) fn catalog_entry<'a>(entry: Entry<'a>, datacenter: &'a str) -> CatalogEntry<'a> {
+    let (node, service) = (entry.node(), service(entry));
     CatalogEntry {
-        id: "",
-        node: name,
-        address: host,
-        datacenter: DATACENTER,
-        tagged_addresses: EmptyObject {},
-        node_meta: EmptyObject {},
+        id: node.id,
+        node: node.name,
+        address: node.address,
+        datacenter,
+        tagged_addresses: node.tagged_addresses,
+        node_meta: node.metadata,
         service_kind: "",
-        service_id: id,
-        service_name: instance.key().service.as_str(),
-        service_tags: tags(instance),
-        service_address: host,
-        service_meta: instance,
-        service_port: port(instance),
-        service_weights: weights(instance.spec.weight),
-        service_enable_tag_override: false,
-        indexes: indexes(instance),
+        service_id: service.id,
+        service_name: service.service,
+        service_tags: service.tags,
+        service_address: service.address,
+        service_tagged_addresses: service.tagged_addresses,
+        service_meta: service.meta,
+        service_port: service.port,
+        service_weights: service.weights,
+        service_enable_tag_override: service.enable_tag_override,
+        service_locality: service.locality,
+        indexes: service.indexes,
     }
 }
 
-/// Returns the `serfHealth` check that Consul reports for each live node. It always passes, because the services of a
-/// dead host expire.
-pub(super) fn node_check(node: &str) -> CheckEntry<'_> {
+/// Formats a check that applies to `service`, or only to the node.
+pub(super) fn check<'a>(check: CheckState<'a>, node: &'a str, service: Option<&'a Service<'a>>) -> CheckEntry<'a> {
+    let CheckState {
+        id,
+        name,
+        status,
+        kind,
+        notes,
+        output,
+        is_node_check,
+        definition,
+    } = check;
+    let service = service.filter(|_| !is_node_check);
     CheckEntry {
         node,
-        check_id: "serfHealth".into(),
-        name: "Serf Health Status".into(),
-        status: CheckStatus::Passing,
-        indexes: Some(FIRST_INDEX),
-        ..CheckEntry::default()
-    }
-}
-
-/// Returns a single Consul check that summarizes an instance's health.
-pub(super) fn service_check(instance: &Instance) -> CheckEntry<'_> {
-    let ((id, node), spec) = (id_and_node(instance), &instance.spec);
-    let (check_id, name) = match instance.status() {
-        Status::Draining => (format!("_service_maintenance:{id}"), "Service Maintenance Mode".into()),
-        _ => (format!("service:{id}"), format!("Service '{}' check", spec.key.service)),
-    };
-    let (status, reason) = match instance.status() {
-        _ if instance.is_serving() => (CheckStatus::Passing, ""),
-        Status::Up => (CheckStatus::Critical, "the weight is 0"),
-        status => (
-            CheckStatus::Critical,
-            spec.metadata.get(REASON_KEY).map_or(status.name(), Text::as_str),
-        ),
-    };
-    CheckEntry {
-        node,
-        check_id: check_id.into(),
-        name: name.into(),
+        check_id: id,
+        name,
         status,
-        output: reason.into(),
-        service_id: id,
-        service_name: spec.key.service.as_str(),
-        service_tags: tags(instance),
-        indexes: Some(indexes(instance)),
-        ..CheckEntry::default()
-    }
-}
-
-/// Formats a local service as an entry in a `/v1/agent/services` response.
-pub(super) fn local_service(service: &ServiceDefinition) -> Json {
-    json!({
-        "ID": service.id, "Service": service.name, "Tags": service.tags, "Meta": service.metadata,
-        "Port": service.port.unwrap_or(0), "Address": service.address, "Weights": weights(service.weight.unwrap_or(0)),
-        "EnableTagOverride": false, "Datacenter": DATACENTER,
-    })
-}
-
-/// Describes a check that this agent runs.
-pub(super) fn local_check<'a>(node: &'a str, service: Option<&'a LocalService>, check: &'a Check) -> CheckEntry<'a> {
-    let (status, output) = check.status();
-    let kind = match &check.spec.kind {
-        CheckKind::Ttl(_) => "ttl",
-        CheckKind::Probe(check) => match check.probe {
-            Probe::Tcp { .. } => "tcp",
-            Probe::Http { .. } => "http",
-            Probe::Grpc { .. } => "grpc",
-            Probe::Exec { .. } => "script",
-        },
-    };
-    CheckEntry {
-        check_id: check.spec.id.as_str().into(),
-        name: check.spec.name.as_str().into(),
-        status,
-        notes: &check.spec.notes,
-        output: output.into(),
+        notes,
+        output,
+        service_id: service.map_or("", |service| service.id),
+        service_name: service.map_or("", |service| service.service),
+        service_tags: service.map_or(&[], |service| &service.tags),
         r#type: kind,
-        ..owned_check(node, service)
-    }
-}
-
-/// Describes the maintenance mode of a service or a host as a check.
-pub(super) fn maintenance_check<'a>(
-    node: &'a str,
-    service: Option<&'a LocalService>,
-    reason: &'a str,
-) -> CheckEntry<'a> {
-    let (id, name) = match service.map(|service| &service.definition.id) {
-        Some(id) => (format!("_service_maintenance:{id}"), "Service Maintenance Mode"),
-        None => ("_node_maintenance".into(), "Node Maintenance Mode"),
-    };
-    CheckEntry {
-        check_id: id.into(),
-        name: name.into(),
-        status: CheckStatus::Critical,
-        notes: reason,
-        r#type: "maintenance",
-        ..owned_check(node, service)
-    }
-}
-
-/// Returns a check that only names its node and its service.
-fn owned_check<'a>(node: &'a str, service: Option<&'a LocalService>) -> CheckEntry<'a> {
-    let service = service.map(|service| &service.definition);
-    let tags = service.into_iter().flat_map(|service| &service.tags);
-    CheckEntry {
-        node,
-        service_id: service.map_or("", |service| &service.id),
-        service_name: service.map_or("", |service| &service.name),
-        service_tags: tags.map(String::as_str).collect(),
-        ..CheckEntry::default()
+        definition,
+        indexes: service.map_or(Some(FIRST_INDEX), |service| service.indexes),
     }
 }
 
 #[derive(Default)]
 pub(super) struct JsonResponse {
+    pub(super) status: StatusCode,
     pub(super) body: Vec<u8>,
+    /// True if the client has asked for plain text instead.
+    pub(super) is_text: bool,
     /// The `X-Consul-Index` value and the age of the view, if the response was served from the agent's view.
     pub(super) index: Option<(u64, Duration)>,
+    /// The `X-Consul-ContentHash` value.
+    pub(super) content_hash: Option<String>,
+}
+
+impl JsonResponse {
+    pub(super) fn text(text: &str) -> Self {
+        Self {
+            body: text.into(),
+            is_text: true,
+            ..Self::default()
+        }
+    }
 }
 
 impl From<Json> for JsonResponse {
     fn from(json: Json) -> Self {
         Self {
             body: json.to_string().into(),
-            index: None,
+            ..Self::default()
         }
     }
 }

@@ -1,14 +1,17 @@
 //! The query parameters of a Consul API request.
 
+use std::time::Duration;
+
 use roster_api::input::boolean::parse_bool;
 
 use crate::{
     agent::error::{Error, Result},
     query::decode_pairs,
+    wire::text::{parse_duration, truncate},
 };
 
-pub(super) const DATACENTER: &str = "dc1";
-
+const WAIT_DEFAULT: Duration = Duration::from_secs(300);
+const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The maximum number of parameters in a URL. A blocking query keeps them in memory for minutes, and even an empty
 /// parameter takes 48 bytes.
 const PARAMS_MAX: usize = 128;
@@ -17,26 +20,37 @@ const PARAMS_MAX: usize = 128;
 pub(super) struct Params(Vec<(String, String)>);
 
 impl Params {
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    pub(super) fn parse(text: &str, datacenter: &str) -> Result<Self> {
         if text.split('&').count() > PARAMS_MAX {
             return Err(Error::Invalid(format!("the URL has more than {PARAMS_MAX} parameters")));
         }
         let to_text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         let pairs = decode_pairs(text).map(|(name, value)| (to_text(name), to_text(value)));
         let params = Self(pairs.collect());
-        // Reject unsupported filters, because ignoring them would return instances that the client meant to exclude.
-        if let Some(name) = ["filter", "node-meta"]
-            .into_iter()
-            .find(|name| params.first(name).is_some())
-        {
-            return Err(Error::Invalid(format!("the parameter {name} is not supported")));
+        for name in ["ns", "partition", "sameness-group"] {
+            if params.all(name).any(|value| value != "default") {
+                return Err(Error::Invalid(format!(
+                    "the parameter {name} is not supported: an agent serves the namespace in its --namespace"
+                )));
+            }
         }
-        if params.all("dc").any(|name| name != DATACENTER) {
-            return Err(Error::Invalid(format!(
-                "No path to datacenter: the only one is {DATACENTER}"
-            )));
-        }
+        params
+            .all("dc")
+            .try_for_each(|name| check_datacenter(Some(name), datacenter))?;
         Ok(params)
+    }
+
+    /// Returns the time for which a blocking query may wait.
+    pub(super) fn wait_limit(&self) -> Result<Duration> {
+        let Some(text) = self.first("wait") else {
+            return Ok(WAIT_DEFAULT);
+        };
+        let limit = parse_duration(text).map_err(|_| Error::Invalid(format!("invalid wait {:?}", truncate(text))))?;
+        Ok(if limit.is_zero() {
+            WAIT_DEFAULT
+        } else {
+            limit.min(WAIT_MAX)
+        })
     }
 
     /// Returns the values of a parameter, except empty ones.
@@ -58,4 +72,13 @@ impl Params {
             }
         }
     }
+}
+
+pub(super) fn check_datacenter(requested: Option<&str>, own: &str) -> Result<()> {
+    if requested.is_some_and(|name| !name.eq_ignore_ascii_case(own)) {
+        return Err(Error::Invalid(format!(
+            "No path to datacenter: the only one is {own}, which --datacenter sets"
+        )));
+    }
+    Ok(())
 }

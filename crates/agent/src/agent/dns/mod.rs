@@ -1,42 +1,42 @@
 //! An authoritative DNS server for the zones `roster.` and `consul.`, over UDP and TCP.
 
+mod answer;
 mod name;
+mod node;
 mod rotation;
 
 use std::{
     convert::Infallible,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, LazyLock},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::{Buf as _, BytesMut};
 use domain::{
     base::{
-        Header, Message, MessageBuilder, Name, Rtype, Serial, StaticCompressor, ToName, Ttl,
+        Header, Message, MessageBuilder, Rtype, StaticCompressor, ToName, Ttl,
         iana::{Class, Opcode, OptRcode, Rcode},
-        message_builder::AnswerBuilder,
     },
-    rdata::{A, Aaaa, Cname, Soa, Srv},
+    rdata::{A, Aaaa},
 };
-use foldhash::{HashSet, HashSetExt as _};
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
 use self::{
-    name::{Lookup, Target, Zone},
-    rotation::Rotations,
+    answer::{
+        Answer, INLINE_INSTANCES_MAX, NEGATIVE_TTL, OwnedName, Records, WARNING_INTERVAL, apex, is_large, parse_name,
+        soa,
+    },
+    name::Zone,
 };
 use super::{
     connection::{Connection, malformed},
+    consul_model::{DATACENTER_DEFAULT, Identity, Node},
     context::Context,
     snapshot::Snapshot,
 };
-use crate::{
-    blocking::SerialQueue,
-    model::{Namespace, ServiceKey},
-    throttle::Throttle,
-};
+use crate::{blocking::SerialQueue, model::Namespace, throttle::Throttle};
 
 const UDP_MIN_BYTES: u16 = 512;
 /// The largest UDP message that is not fragmented on common networks.
@@ -44,23 +44,10 @@ const UDP_MAX_BYTES: u16 = 1_232;
 const OPT_RECORD_BYTES: usize = 11;
 /// The maximum number of records in each section of a request.
 const SECTION_RECORDS_MAX: u16 = 8;
-/// The instance count above which DNS answers use only a rotating sample of a service's instances. The full list
-/// wouldn't fit into a DNS message anyway, and a sample is much faster to sort.
-const SAMPLING_THRESHOLD: usize = 4_096;
-const SAMPLE_INSTANCES: usize = 256;
-/// Queries are answered inline if the service has at most this many instances. Queries for larger services are queued
-/// for another thread, because filtering by a rare tag or port scans all of the service's instances.
-const INLINE_INSTANCES_MAX: usize = 1_024;
 /// The maximum number of queued UDP queries. Only queries for large services are queued. If the queue is full, such
 /// queries are dropped, and the clients retry.
 const QUEUED_QUERIES_MAX: usize = 256;
-const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
-type OwnedName = Name<Vec<u8>>;
-/// One interpretation of a DNS name, and the service that it matches.
-type ServiceMatch<'a> = (&'a Lookup, &'a ServiceKey);
 
 /// Answers the queries of one client from one snapshot.
 pub struct Responder<'a> {
@@ -73,16 +60,6 @@ pub struct Responder<'a> {
     pub is_udp: bool,
     /// True to reject a name that matches several services, because those services may belong to different teams.
     pub rejects_ambiguity: bool,
-}
-
-/// The host and the port of an instance.
-struct Endpoint<'a> {
-    host: &'a str,
-    address: Option<IpAddr>,
-    port: Option<u16>,
-    weight: u32,
-    /// True if an earlier endpoint has the same host.
-    is_repeated: bool,
 }
 
 pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infallible {
@@ -158,26 +135,10 @@ fn is_for_large_service(context: &Context, request: &[u8]) -> bool {
         parse_name(
             &request.sole_question().ok()?.qname().to_vec(),
             &context.config.namespace,
+            &context.config.identity,
         )
     });
-    let Some((_, Target::Service(lookups))) = target else {
-        return false;
-    };
-    let keys = lookups
-        .iter()
-        .flat_map(|lookup| snapshot.services_ignoring_case(&lookup.namespace, &lookup.service));
-    let services = keys
-        .take(INLINE_INSTANCES_MAX + 1)
-        .filter_map(|key| snapshot.services.get(key));
-    services.map(|service| service.instances.len()).sum::<usize>() > INLINE_INSTANCES_MAX
-}
-
-fn parse_name(name: &OwnedName, namespace: &Namespace) -> Option<(Zone, Target)> {
-    let labels = name.iter().filter(|label| !label.is_root());
-    let labels: Vec<_> = labels
-        .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
-        .collect();
-    name::parse(&Vec::from_iter(labels.iter().map(String::as_str)), namespace)
+    target.is_some_and(|(_, target)| is_large(&snapshot, &context.config.namespace, &target))
 }
 
 /// Queues a query to be answered on another thread, so that queries for large services only delay each other.
@@ -206,12 +167,24 @@ fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> O
         is_udp,
         rejects_ambiguity: context.backend.client.options().token.is_some(),
     };
-    responder.respond(request)
+    responder.respond_as(&config.identity, request)
 }
 
 impl Responder<'_> {
-    /// Returns the response to a message, or `None` if the message isn't a query.
+    /// Returns the response to a message, or `None` if the message isn't a query. Responds as an agent on `localhost`.
     pub fn respond(&self, request: &[u8]) -> Option<Vec<u8>> {
+        let node = Node {
+            name: "localhost".into(),
+            address: "127.0.0.1".into(),
+            ..Node::default()
+        };
+        self.respond_as(
+            &Identity::new(DATACENTER_DEFAULT.into(), self.namespace, &node, None),
+            request,
+        )
+    }
+
+    fn respond_as(&self, identity: &Identity, request: &[u8]) -> Option<Vec<u8>> {
         let request = Message::from_octets(request)
             .ok()
             .filter(|request| !request.header().qr())?;
@@ -236,7 +209,7 @@ impl Responder<'_> {
             _ if is_unknown_edns => Err(Rcode::NOERROR),
             _ if request.header().opcode() != Opcode::QUERY => Err(Rcode::NOTIMP),
             Ok(question) if question.qclass() == Class::IN => {
-                self.answer(&mut answer, &question.qname().to_vec(), question.qtype())
+                self.answer(identity, &mut answer, &question.qname().to_vec(), question.qtype())
             }
             Ok(_) => Err(Rcode::REFUSED),
             Err(_) => Err(Rcode::FORMERR),
@@ -244,7 +217,9 @@ impl Responder<'_> {
         let is_empty = answer.counts().ancount() == 0 && !answer.header().tc();
         let mut authority = answer.authority();
         match &result {
-            Ok((zone, _)) if is_empty => drop(authority.push((apex(*zone), NEGATIVE_TTL, soa(*zone)))),
+            Ok((zone, _)) if is_empty && *zone != Zone::Reverse => {
+                let _ = authority.push((apex(*zone), NEGATIVE_TTL, soa(*zone)));
+            }
             Ok(_) => {}
             Err(rcode) => authority.header_mut().set_rcode(*rcode),
         }
@@ -276,150 +251,24 @@ impl Responder<'_> {
     /// addresses of the SRV targets.
     fn answer(
         &self,
-        answer: &mut AnswerBuilder<StaticCompressor<Vec<u8>>>,
+        identity: &Identity,
+        records: &mut Records,
         name: &OwnedName,
         kind: Rtype,
     ) -> Result<(Zone, Vec<(OwnedName, IpAddr)>), Rcode> {
-        let (zone, target) = parse_name(name, self.namespace).ok_or(Rcode::REFUSED)?;
+        let (zone, target) = parse_name(name, self.namespace, identity).ok_or(Rcode::REFUSED)?;
         let snapshot = self.snapshot.ok_or(Rcode::SERVFAIL)?;
-        let service = match &target {
-            Target::Service(lookups) => self.find_service(snapshot, lookups)?,
-            Target::Unknown | Target::Parent | Target::Address(_) => None,
+        let mut answer = Answer {
+            responder: self,
+            identity,
+            snapshot,
+            records,
+            zone,
+            kind,
+            targets: Vec::new(),
         };
-        answer.header_mut().set_aa(true);
-        let Some(endpoints) = self.resolve(snapshot, &target, service, kind) else {
-            answer.header_mut().set_rcode(Rcode::NXDOMAIN);
-            return Ok((zone, Vec::new()));
-        };
-        let (ttl, mut targets) = (self.ttl(), Vec::new());
-        let max_weight = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or(1);
-        // A CNAME can't coexist with address records, so answer with a CNAME only if no endpoint has an IP address.
-        let is_alias = endpoints.iter().all(|endpoint| endpoint.address.is_none());
-        let result = endpoints.iter().enumerate().try_for_each(|(index, endpoint)| {
-            let is_new = !endpoint.is_repeated;
-            match (kind, endpoint.address, endpoint.port) {
-                (Rtype::A | Rtype::ANY, Some(IpAddr::V4(address)), _) if is_new => {
-                    answer.push((name, ttl, A::new(address)))
-                }
-                (Rtype::AAAA | Rtype::ANY, Some(IpAddr::V6(address)), _) if is_new => {
-                    answer.push((name, ttl, Aaaa::new(address)))
-                }
-                (Rtype::A | Rtype::AAAA | Rtype::CNAME | Rtype::ANY, None, _) if is_alias && index == 0 => {
-                    let host = endpoint.host.parse::<OwnedName>();
-                    host.map_or(Ok(()), |host| answer.push((name, ttl, Cname::new(host))))
-                }
-                (Rtype::SRV, address, Some(port)) => {
-                    let host = address.map_or_else(|| endpoint.host.into(), |address| zone.address_name(address));
-                    let Ok(host) = host.parse::<OwnedName>() else {
-                        return Ok(());
-                    };
-                    // HAProxy only reads the upper byte of a weight, so scale the weights to the full 16 bits.
-                    let weight = u16::try_from(endpoint.weight * u32::from(u16::MAX) / max_weight).unwrap_or(u16::MAX);
-                    answer.push((name, ttl, Srv::new(1, weight, port, &host)))?;
-                    targets.extend(address.filter(|_| is_new).map(|address| (host, address)));
-                    Ok(())
-                }
-                _ => Ok(()),
-            }
-        });
-        if kind == Rtype::SOA && *name == apex(zone) {
-            answer
-                .push((name, NEGATIVE_TTL, soa(zone)))
-                .map_err(|_| Rcode::SERVFAIL)?;
-        }
-        // Over TCP, the client gets as many records as fit into a message.
-        answer.header_mut().set_tc(result.is_err() && self.is_udp);
-        Ok((zone, targets))
-    }
-
-    /// Returns the endpoints that a name resolves to, in the order in which the response should list them. Returns
-    /// `None` if the name doesn't exist.
-    fn resolve<'a>(
-        &self,
-        snapshot: &'a Snapshot,
-        target: &Target,
-        service: Option<ServiceMatch<'_>>,
-        kind: Rtype,
-    ) -> Option<Vec<Endpoint<'a>>> {
-        static ROTATIONS: LazyLock<Rotations> = LazyLock::new(Rotations::default);
-        let lookups = match target {
-            Target::Unknown => return None,
-            Target::Parent => return Some(Vec::new()),
-            Target::Address(address) => {
-                return Some(vec![Endpoint {
-                    host: "",
-                    address: Some(*address),
-                    port: None,
-                    weight: 1,
-                    is_repeated: false,
-                }]);
-            }
-            Target::Service(lookups) => lookups,
-        };
-        let Some((lookup, key)) = service else {
-            return snapshot
-                .has_service_with_suffix(&lookups[0].namespace, &lookups[0].service)
-                .then(Vec::new);
-        };
-        let offset = ROTATIONS.offset((self.client, key), kind == Rtype::SRV);
-        let count = snapshot.services.get(key)?.instances.len();
-        let (start, limit) = if count > SAMPLING_THRESHOLD {
-            (offset.wrapping_mul(SAMPLE_INSTANCES) % count, SAMPLE_INSTANCES)
-        } else {
-            (0, count)
-        };
-        let instances = || snapshot.service_instances(key);
-        let endpoints = instances()
-            .skip(start)
-            .chain(instances().take(start))
-            .filter_map(|instance| {
-                let (host, port) = lookup.endpoint(instance)?;
-                Some(Endpoint {
-                    host,
-                    address: host.parse().ok(),
-                    port: port.map(|port| port.number),
-                    weight: instance.spec.weight,
-                    is_repeated: false,
-                })
-            });
-        let mut selected = Vec::with_capacity(limit);
-        selected.extend(endpoints.take(limit));
-        let offset = offset.checked_rem(selected.len())?;
-        selected.rotate_left(offset);
-        Some(order_for_pairing(selected))
-    }
-
-    /// Finds the first service that matches a name, ignoring case. If service names differ only in case, prefers the
-    /// lowercase name. If `rejects_ambiguity` is set and more than one service matches, fails with SERVFAIL.
-    fn find_service<'a>(
-        &self,
-        snapshot: &'a Snapshot,
-        lookups: &'a [Lookup],
-    ) -> Result<Option<ServiceMatch<'a>>, Rcode> {
-        static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
-        let mut matches = lookups.iter().flat_map(|lookup| {
-            let services = snapshot.services_ignoring_case(&lookup.namespace, &lookup.service);
-            // Iterate in reverse to prefer the lowercase spelling, which sorts last.
-            services.rev().map(move |key| (lookup, key))
-        });
-        if !self.rejects_ambiguity {
-            return Ok(matches.next());
-        }
-        let mut matches = matches.filter(|(lookup, key)| snapshot.service_instances(key).any(|it| lookup.has_tags(it)));
-        let (first, second) = (matches.next(), matches.next());
-        let Some(((_, first), (_, second))) = first.zip(second) else {
-            return Ok(first);
-        };
-        if LOG.allow() {
-            let [first, second] = [first, second].map(|(namespace, service)| format!("{namespace}/{service}"));
-            tracing::warn!(
-                target: "roster::agent::dns",
-                first,
-                second,
-                "a DNS name matches two services: lookups fail until one is renamed"
-            );
-        }
-        Err(Rcode::SERVFAIL)
+        answer.push(name, &target)?;
+        Ok((zone, answer.targets))
     }
 
     fn ttl(&self) -> Ttl {
@@ -437,40 +286,6 @@ fn formerr_response(request: Header) -> Vec<u8> {
     header.set_rd(request.rd());
     header.set_rcode(Rcode::FORMERR);
     response.finish()
-}
-
-/// Orders endpoints for clients that pair A and SRV records by position. Each IPv4 address has only one A record, so
-/// the list starts with one endpoint per address, preferring endpoints that have a port. Endpoints with a duplicate
-/// address come last.
-fn order_for_pairing(mut endpoints: Vec<Endpoint<'_>>) -> Vec<Endpoint<'_>> {
-    endpoints.sort_by_key(|endpoint| {
-        (
-            endpoint.port.is_none(),
-            !matches!(endpoint.address, Some(IpAddr::V4(_))),
-        )
-    });
-    let mut seen = HashSet::with_capacity(endpoints.len());
-    for endpoint in &mut endpoints {
-        endpoint.is_repeated = !seen.insert(endpoint.host);
-    }
-    endpoints.sort_by_key(|endpoint| endpoint.is_repeated);
-    endpoints
-}
-
-fn apex(zone: Zone) -> OwnedName {
-    zone.apex().parse().expect("the name is valid")
-}
-
-fn soa(zone: Zone) -> Soa<OwnedName> {
-    Soa::new(
-        apex(zone),
-        apex(zone),
-        Serial(1),
-        Ttl::HOUR,
-        Ttl::HOUR,
-        Ttl::DAY,
-        NEGATIVE_TTL,
-    )
 }
 
 #[cfg(test)]

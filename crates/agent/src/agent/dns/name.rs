@@ -1,13 +1,17 @@
-//! The names in the zones `roster.` and `consul.`.
+//! The names in the zones `roster.` and `consul.`, and those of reverse queries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::model::{Instance, Namespace, Port};
+use crate::{
+    agent::consul_model::Entry,
+    model::{Namespace, Port},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Zone {
     Roster,
     Consul,
+    Reverse,
 }
 
 impl Zone {
@@ -15,19 +19,19 @@ impl Zone {
         match self {
             Self::Roster => "roster",
             Self::Consul => "consul",
+            Self::Reverse => "arpa",
         }
     }
 
     /// Encodes an IP address as a DNS name, for use as the target of an SRV record.
-    pub(super) fn address_name(self, address: IpAddr) -> String {
-        let suffix = if self == Self::Consul {
-            "addr.dc1.consul"
-        } else {
-            "addr.roster"
+    pub(super) fn address_name(self, address: IpAddr, datacenter: &str) -> String {
+        let (bits, digits) = match address {
+            IpAddr::V4(address) => (address.to_bits().into(), 8),
+            IpAddr::V6(address) => (address.to_bits(), 32),
         };
-        match address {
-            IpAddr::V4(address) => format!("{:08x}.{suffix}", address.to_bits()),
-            IpAddr::V6(address) => format!("{:032x}.{suffix}", address.to_bits()),
+        match self {
+            Self::Consul => format!("{bits:0digits$x}.addr.{datacenter}.consul"),
+            Self::Roster | Self::Reverse => format!("{bits:0digits$x}.addr.roster"),
         }
     }
 }
@@ -43,16 +47,15 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
-    pub(super) fn has_tags(&self, instance: &Instance) -> bool {
-        let has_tag = |tag: &String| instance.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
-        self.tags.iter().all(has_tag)
+    pub(super) fn has_tags(&self, entry: Entry<'_>) -> bool {
+        self.tags.iter().all(|tag| entry.has_tag(tag))
     }
 
     /// Returns an instance's host and port, or `None` if the instance isn't serving or doesn't match this lookup.
-    pub(super) fn endpoint<'a>(&self, instance: &'a Instance) -> Option<(&'a str, Option<&'a Port>)> {
-        let spec = &instance.spec;
+    pub(super) fn endpoint<'a>(&self, entry: Entry<'a>) -> Option<(&'a str, Option<&'a Port>)> {
+        let spec = &entry.instance.spec;
         let is_in_zone = |zone: &String| spec.zone.eq_ignore_ascii_case(zone);
-        (instance.is_serving() && self.has_tags(instance) && self.zones.iter().all(is_in_zone)).then_some(())?;
+        (entry.instance.is_serving() && self.has_tags(entry) && self.zones.iter().all(is_in_zone)).then_some(())?;
         let port = match &self.port {
             Some(name) => Some(spec.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name))?),
             None => spec.ports.first(),
@@ -66,16 +69,21 @@ pub(super) enum Target {
     /// An empty non-terminal: a name that has subdomains but no records of its own.
     Parent,
     Address(IpAddr),
+    Node(String),
+    /// The name for a PTR query about an address.
+    Reverse(IpAddr),
     /// The possible interpretations of the name, in order of preference.
     Service(Vec<Lookup>),
     Unknown,
 }
 
 /// Parses the labels of a name, which must be in lower case. Names under `consul.` are looked up in `namespace`.
-pub(super) fn parse(labels: &[&str], namespace: &Namespace) -> Option<(Zone, Target)> {
+pub(super) fn parse(labels: &[&str], namespace: &Namespace, datacenter: &str) -> Option<(Zone, Target)> {
     match labels {
         [labels @ .., "roster"] => Some((Zone::Roster, parse_roster(labels))),
-        [labels @ .., "dc1", "consul"] | [labels @ .., "consul"] => {
+        [labels @ .., "arpa"] => Some((Zone::Reverse, Target::Reverse(parse_reverse(labels)?))),
+        [labels @ .., "consul"] => {
+            let labels = labels.strip_suffix(&[datacenter]).unwrap_or(labels);
             Some((Zone::Consul, parse_consul(labels, namespace)))
         }
         _ => None,
@@ -124,11 +132,14 @@ fn parse_consul(labels: &[&str], namespace: &Namespace) -> Target {
         ..Lookup::default()
     };
     match labels {
-        [] | ["service" | "addr"] => Target::Parent,
+        [] | ["service" | "addr" | "node"] => Target::Parent,
         [hex, "addr"] => parse_address(hex),
-        [label, "service"] if label.starts_with('_') => Target::Parent,
+        [name @ .., "node"] => Target::Node(name.join(".")),
+        [label, "service"] | [label] if label.starts_with('_') => Target::Parent,
         // An RFC 2782 name. Like Consul, treat any protocol other than `_tcp` as a tag.
-        [service @ .., protocol, "service"] if protocol.starts_with('_') && service[0].starts_with('_') => {
+        [service @ .., protocol, "service"] | [service @ .., protocol]
+            if protocol.starts_with('_') && labels[0].starts_with('_') =>
+        {
             let tag = Some(&protocol[1..]).filter(|tag| *tag != "tcp").unwrap_or_default();
             Target::Service(vec![lookup(&[&service.join(".")[1..]], tag.into())])
         }
@@ -137,6 +148,19 @@ fn parse_consul(labels: &[&str], namespace: &Namespace) -> Target {
             Target::Service(splits.map(|(tag, service)| lookup(service, tag.join("."))).collect())
         }
         _ => Target::Unknown,
+    }
+}
+
+fn parse_reverse(labels: &[&str]) -> Option<IpAddr> {
+    match labels {
+        [d, c, b, a, "in-addr"] => Some(IpAddr::V4(format!("{a}.{b}.{c}.{d}").parse().ok()?)),
+        [digits @ .., "ip6"] if digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1) => {
+            match parse_address(&String::from_iter(digits.iter().rev().copied())) {
+                Target::Address(address) => Some(address),
+                _ => None,
+            }
+        }
+        _ => None,
     }
 }
 
@@ -159,7 +183,7 @@ mod tests {
     use super::*;
 
     fn target(name: &str) -> Target {
-        parse(&name.split('.').collect::<Vec<_>>(), &Namespace::default())
+        parse(&name.split('.').collect::<Vec<_>>(), &Namespace::default(), "dc1")
             .unwrap()
             .1
     }
@@ -210,7 +234,7 @@ mod tests {
     fn address_names_resolve_to_their_address() {
         for (zone, address) in [(Zone::Roster, "10.0.0.7"), (Zone::Consul, "::1")] {
             let address = address.parse().unwrap();
-            assert_eq!(target(&zone.address_name(address)), Target::Address(address));
+            assert_eq!(target(&zone.address_name(address, "dc1")), Target::Address(address));
         }
     }
 }

@@ -6,17 +6,12 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::health_check::{FLAPPING_REASON, Health, HealthCheck};
+use crate::{
+    agent::consul_model::{CheckState, CheckStatus, OUTPUT_MAX_BYTES},
+    health_check::{FLAPPING_REASON, Health, HealthCheck, Probe},
+};
 
-/// The status of a check. The variant names match Consul's. Only `Critical` takes an instance out of service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(in crate::agent) enum CheckStatus {
-    Passing,
-    Warning,
-    #[default]
-    Critical,
-}
+pub(super) const ALIAS_KIND: &str = "alias";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -24,6 +19,31 @@ pub(in crate::agent) enum CheckKind {
     Probe(HealthCheck),
     /// A check that becomes critical unless its status is refreshed within this TTL.
     Ttl(Duration),
+    /// A check that follows a service, or else a node. The default node is the check's own.
+    Alias {
+        node: Option<String>,
+        service_id: Option<String>,
+    },
+}
+
+impl CheckKind {
+    /// Returns Consul's name for the kind.
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Ttl(_) => "ttl",
+            Self::Alias { .. } => ALIAS_KIND,
+            Self::Probe(check) => match check.probe {
+                Probe::Tcp { .. } => "tcp",
+                Probe::Http { .. } => "http",
+                Probe::Grpc { .. } => "grpc",
+                Probe::Exec { .. } | Probe::Script { .. } => "script",
+            },
+        }
+    }
+
+    pub(in crate::agent) fn is_script(&self) -> bool {
+        matches!(self, Self::Probe(check) if matches!(check.probe, Probe::Script { .. }))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +56,9 @@ pub(in crate::agent) struct CheckSpec {
     pub(in crate::agent) status: CheckStatus,
     /// The service is deregistered once the check has been critical for this long.
     pub(in crate::agent) deregister_after: Option<Duration>,
+    /// A lower limit on the output than the default.
+    #[serde(default)]
+    pub(in crate::agent) output_max_bytes: Option<usize>,
 }
 
 impl CheckSpec {
@@ -47,6 +70,7 @@ impl CheckSpec {
             kind,
             status: CheckStatus::default(),
             deregister_after: None,
+            output_max_bytes: None,
         }
     }
 }
@@ -73,6 +97,7 @@ impl State {
     fn set_health(&mut self, health: &Health) {
         match health {
             Health::Up => self.set(CheckStatus::Passing, String::new()),
+            Health::Warning(reason) => self.set(CheckStatus::Warning, reason.clone()),
             Health::Down(reason) | Health::Starting(Some(reason)) => self.set(CheckStatus::Critical, reason.clone()),
             Health::Starting(None) => {}
         }
@@ -96,24 +121,7 @@ pub(in crate::agent) struct Check {
 
 impl From<CheckSpec> for Check {
     fn from(spec: CheckSpec) -> Self {
-        let now = Instant::now();
-        let state = watch::Sender::new(State {
-            status: spec.status,
-            output: String::new(),
-            has_result: false,
-            updated_at: now,
-            critical_since: (spec.status == CheckStatus::Critical).then_some(now),
-            registered_at: now,
-        });
-        let probes = match &spec.kind {
-            CheckKind::Probe(check) => Some(tokio::spawn(run_probes(check.clone(), state.clone()))),
-            CheckKind::Ttl(_) => None,
-        };
-        Self {
-            spec: Arc::new(spec),
-            state,
-            _probes: probes.map(|task| Arc::new(AbortOnDropHandle::new(task))),
-        }
+        Self::with_output(spec, String::new())
     }
 }
 
@@ -133,8 +141,59 @@ async fn run_probes(check: HealthCheck, state: watch::Sender<State>) {
 }
 
 impl Check {
+    /// Starts a check. It keeps the status of the check `old` that it replaces, and reuses that if nothing has changed.
+    pub(super) fn start(spec: CheckSpec, old: Option<&Self>) -> Self {
+        let Some(old) = old else { return spec.into() };
+        if old.has_spec(&spec) {
+            old.restart_deregistration_timer();
+            return old.clone();
+        }
+        let (status, output) = old.status();
+        // A probe's output becomes the reason in the record, so it must not be a client's text.
+        let is_ttl = matches!(spec.kind, CheckKind::Ttl(_));
+        Self::with_output(
+            CheckSpec { status, ..spec },
+            if is_ttl { output } else { String::new() },
+        )
+    }
+
+    fn with_output(spec: CheckSpec, output: String) -> Self {
+        let now = Instant::now();
+        let state = watch::Sender::new(State {
+            status: spec.status,
+            output,
+            has_result: false,
+            updated_at: now,
+            critical_since: (spec.status == CheckStatus::Critical).then_some(now),
+            registered_at: now,
+        });
+        let probes = match &spec.kind {
+            CheckKind::Probe(check) => Some(tokio::spawn(run_probes(check.clone(), state.clone()))),
+            CheckKind::Ttl(_) | CheckKind::Alias { .. } => None,
+        };
+        Self {
+            spec: Arc::new(spec),
+            state,
+            _probes: probes.map(|task| Arc::new(AbortOnDropHandle::new(task))),
+        }
+    }
+
+    pub(super) fn to_state(&self, is_node_check: bool) -> CheckState<'_> {
+        let (status, output) = self.status();
+        CheckState {
+            id: self.spec.id.as_str().into(),
+            name: self.spec.name.as_str().into(),
+            status,
+            kind: self.spec.kind.name().into(),
+            notes: self.spec.notes.as_str().into(),
+            output: output.into(),
+            is_node_check,
+            definition: Default::default(),
+        }
+    }
+
     /// Returns true if `spec` equals this check's spec, ignoring the `status` field.
-    pub(super) fn has_spec(&self, spec: &CheckSpec) -> bool {
+    fn has_spec(&self, spec: &CheckSpec) -> bool {
         let status = self.spec.status;
         *self.spec == CheckSpec { status, ..spec.clone() }
     }
@@ -165,6 +224,7 @@ impl Check {
         (status == CheckStatus::Critical).then(|| match self.spec.kind {
             CheckKind::Probe(_) if output.is_empty() => "no result yet".into(),
             CheckKind::Ttl(_) if self.expired_at().is_none() => "TTL check is critical".into(),
+            CheckKind::Alias { .. } => "aliased check is critical".into(),
             _ => output,
         })
     }
@@ -195,7 +255,7 @@ impl Check {
     }
 
     /// Restarts the `deregister_after` period, for a service that has registered again.
-    pub(super) fn restart_deregistration_timer(&self) {
+    fn restart_deregistration_timer(&self) {
         self.state.send_modify(|state| state.registered_at = Instant::now());
     }
 
@@ -204,12 +264,15 @@ impl Check {
         self.state.send_modify(|state| match self.spec.kind {
             _ if state.has_result => {}
             CheckKind::Ttl(_) => state.set(CheckStatus::Critical, "no update since the agent started".into()),
-            CheckKind::Probe(_) => state.status = CheckStatus::Critical,
+            CheckKind::Probe(_) | CheckKind::Alias { .. } => state.status = CheckStatus::Critical,
         });
     }
 
-    /// Sets the status of a TTL check, and restarts its TTL. Returns true if the status may differ from the saved one.
-    pub(super) fn update(&self, status: CheckStatus, output: String) -> bool {
+    /// Sets the status and the output, and restarts any TTL. Returns true if the status may differ from the saved one.
+    pub(super) fn update(&self, status: CheckStatus, mut output: String) -> bool {
+        let limit = self.spec.output_max_bytes.unwrap_or(OUTPUT_MAX_BYTES);
+        output.truncate(output.floor_char_boundary(limit));
+        output.shrink_to_fit();
         let is_changed = self.status().0 != status || self.expired_at().is_some();
         self.state.send_modify(|state| state.set(status, output));
         is_changed
@@ -219,7 +282,6 @@ impl Check {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health_check::Probe;
 
     #[tokio::test(start_paused = true)]
     async fn expired_ttl_fails_and_later_deregisters() {

@@ -6,87 +6,30 @@ use serde::{Deserialize, Serialize};
 
 use super::check::{Check, CheckSpec};
 use crate::{
+    agent::consul_model::{Annotation, CheckState, Entry, Node, ServiceDefinition},
     health_check::{Health, REASON_KEY, apply_health},
-    model::{Instance, InstanceKey, LeaseId, Namespace, Status, Ttl},
-    wire::{
-        instance::{key_from_proto, key_to_proto, spec_from_proto, spec_to_proto},
-        v1,
-    },
+    model::{Instance, LeaseId, Namespace, Status, Ttl},
+    wire::{instance::spec_to_proto, v1},
 };
 
 /// The TTL of each service's lease.
 pub(super) const TTL: Ttl = Ttl::DEFAULT;
-/// The number of bytes reserved in a record's metadata for a check's failure reason.
-const REASON_MAX_BYTES: usize = 64;
-
-/// The definition of a local service, as supplied by its owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::agent) struct ServiceDefinition {
-    /// The id, which is unique only on its host.
-    pub(in crate::agent) id: String,
-    pub(in crate::agent) name: String,
-    pub(in crate::agent) address: String,
-    pub(in crate::agent) port: Option<u16>,
-    pub(in crate::agent) weight: Option<u32>,
-    pub(in crate::agent) tags: Vec<String>,
-    pub(in crate::agent) metadata: BTreeMap<String, String>,
-}
-
-impl ServiceDefinition {
-    fn key_to_proto(&self, namespace: &Namespace, host: &str) -> v1::InstanceKey {
-        v1::InstanceKey {
-            namespace: namespace.to_string(),
-            service: self.name.clone(),
-            id: format!("{}:{host}", self.id),
-        }
-    }
-
-    /// Returns the key of the record, or `None` if a name is invalid.
-    pub(super) fn key(&self, namespace: &Namespace, host: &str) -> Option<InstanceKey> {
-        key_from_proto(Some(self.key_to_proto(namespace, host))).ok()
-    }
-
-    fn to_record(&self, key: v1::InstanceKey) -> v1::Instance {
-        v1::Instance {
-            key: Some(key),
-            address: self.address.clone(),
-            ports: Vec::from_iter(self.port.map(|number| v1::Port {
-                number: number.into(),
-                ..Default::default()
-            })),
-            weight: self.weight,
-            tags: self.tags.clone(),
-            metadata: self.metadata.clone().into_iter().collect(),
-            status: v1::instance::Status::Up.into(),
-            ..Default::default()
-        }
-    }
-
-    /// Checks that the service converts to a valid instance record, and returns the key of that record.
-    pub(super) fn validate(&self, namespace: &Namespace, host: &str) -> Result<InstanceKey, String> {
-        let mut record = self.to_record(self.key_to_proto(namespace, host));
-        if (record.metadata.insert(REASON_KEY.into(), "x".repeat(REASON_MAX_BYTES))).is_some() {
-            return Err(format!(
-                "the metadata key {REASON_KEY:?} is reserved for the result of checks"
-            ));
-        }
-        spec_from_proto(record)
-            .map(|spec| spec.key)
-            .map_err(|errors| errors.to_string())
-    }
-}
 
 /// A service and the checks to add to it.
 #[derive(Clone, Debug)]
 pub(in crate::agent) struct Registration {
     pub(in crate::agent) definition: ServiceDefinition,
     pub(in crate::agent) checks: Vec<CheckSpec>,
+    pub(in crate::agent) has_default_address: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::agent) struct LocalService {
     pub(in crate::agent) definition: ServiceDefinition,
     pub(in crate::agent) checks: BTreeMap<String, Check>,
+    /// True if the caller gave no address, so that the agent has filled it in.
+    #[serde(default)]
+    pub(in crate::agent) has_default_address: bool,
     /// The reason why the service is in maintenance mode, or `None` if maintenance mode is off.
     pub(in crate::agent) maintenance: Option<String>,
     pub(super) incarnation: i64,
@@ -100,14 +43,11 @@ pub(in crate::agent) struct LocalService {
     pub(super) cluster_id: Option<String>,
 }
 
-/// Starts the checks in `specs`. If `old` already runs an identical check, that check is reused and keeps its status.
+/// Starts the checks in `specs`. Those that `old` already has keep their status.
 pub(super) fn start_checks(specs: Vec<CheckSpec>, old: Option<&LocalService>) -> BTreeMap<String, Check> {
     let start = |spec: CheckSpec| {
-        let running = old
-            .and_then(|old| old.checks.get(&spec.id))
-            .filter(|check| check.has_spec(&spec))
-            .inspect(|check| check.restart_deregistration_timer());
-        (spec.id.clone(), running.cloned().unwrap_or_else(|| spec.into()))
+        let running = old.and_then(|old| old.checks.get(&spec.id));
+        (spec.id.clone(), Check::start(spec, running))
     };
     specs.into_iter().map(start).collect()
 }
@@ -126,11 +66,19 @@ impl LocalService {
             pending_rewrites: old.filter(is_unchanged).map_or(1, |old| old.pending_rewrites),
             definition,
             checks,
+            has_default_address: false,
             maintenance: old.and_then(|old| old.maintenance.clone()),
             incarnation,
             is_configured: old.is_some_and(|old| old.is_configured),
             cluster_id: old.and_then(|old| old.cluster_id.clone()),
         }
+    }
+
+    /// Returns the service's own checks, including its maintenance mode.
+    pub(in crate::agent) fn check_states(&self) -> impl Iterator<Item = CheckState<'_>> {
+        let reason = self.maintenance.iter();
+        let maintenance = reason.map(|reason| CheckState::maintenance(Some(&self.definition.id), reason));
+        maintenance.chain(self.checks.values().map(|check| check.to_state(false)))
     }
 
     pub(super) fn request_rewrite(&mut self) {
@@ -155,6 +103,14 @@ pub(super) enum Action {
     Forget,
 }
 
+/// The place to which a host's records are written.
+pub(super) struct Destination<'a> {
+    pub(super) namespace: &'a Namespace,
+    pub(super) node: &'a Node,
+    /// False while the cluster is known to be in a log format without annotations.
+    pub(super) has_annotations: bool,
+}
+
 /// The registrations of one caller: the agent's own host, or a remote address.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::agent) struct Host {
@@ -168,6 +124,16 @@ pub(in crate::agent) struct Host {
 impl Host {
     pub(super) fn is_empty(&self) -> bool {
         self.services.is_empty() && self.checks.is_empty() && self.maintenance.is_none()
+    }
+
+    /// Returns a copy that has only some of the services.
+    pub(in crate::agent) fn with_services(&self, is_selected: impl Fn(&LocalService) -> bool) -> Self {
+        let selected = self.services.iter().filter(|(_, service)| is_selected(service));
+        Self {
+            services: selected.map(|(id, service)| (id.clone(), service.clone())).collect(),
+            checks: self.checks.clone(),
+            maintenance: self.maintenance.clone(),
+        }
     }
 
     /// Enables maintenance mode if `reason` is set, and disables it otherwise. Applies to the service `id`, or to the
@@ -216,6 +182,29 @@ impl Host {
         let services = self.services.values();
         let of_services = services.flat_map(|service| service.checks.values().map(move |check| (Some(service), check)));
         self.checks.values().map(|check| (None, check)).chain(of_services)
+    }
+
+    /// Returns the host's own checks, including its maintenance mode.
+    pub(in crate::agent) fn check_states(&self) -> impl Iterator<Item = CheckState<'_>> {
+        let maintenance = self
+            .maintenance
+            .iter()
+            .map(|reason| CheckState::maintenance(None, reason));
+        maintenance.chain(self.checks.values().map(|check| check.to_state(true)))
+    }
+
+    /// Returns all checks that apply to a service.
+    pub(in crate::agent) fn states_for<'a>(
+        &'a self,
+        service: &'a LocalService,
+    ) -> impl Iterator<Item = CheckState<'a>> {
+        self.check_states().chain(service.check_states())
+    }
+
+    /// Returns true if the annotation has the current node and checks. A new output alone isn't worth a write.
+    fn is_described_by(&self, annotation: &Annotation, service: &LocalService, node: &Node) -> bool {
+        let stored = annotation.checks.iter().map(|check| check.borrowed().without_output());
+        annotation.node == *node && stored.eq(self.states_for(service).map(CheckState::without_output))
     }
 
     /// Returns a check, and the ids of the services that it applies to.
@@ -275,8 +264,14 @@ impl Host {
         Some(affected)
     }
 
-    /// Returns the action needed to reconcile a local service with its `record` in the registry, if any.
-    pub(super) fn plan(&self, service: &LocalService, key: &InstanceKey, record: Option<&Instance>) -> Option<Action> {
+    /// Returns the action needed to reconcile a local service with its `entry` in the registry, if any.
+    pub(super) fn plan(
+        &self,
+        service: &LocalService,
+        to: &Destination<'_>,
+        entry: Option<Entry<'_>>,
+    ) -> Option<Action> {
+        let record = entry.map(|entry| entry.instance);
         if record.is_some_and(|record| record.spec.incarnation.as_i64() > service.incarnation) {
             return Some(Action::Forget);
         }
@@ -289,21 +284,34 @@ impl Host {
             .map_or(Health::Up, Health::Down);
         let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
+        let stored = own.and(entry).and_then(|entry| entry.annotation);
+        let is_described = stored.map_or(!to.has_annotations, |it| self.is_described_by(it, service, to.node));
         let current = match own {
             // A restarted agent must not take an instance out of service before the instance has been probed.
             Some(_) if checks().any(Check::is_pending) && !is_draining => return None,
             // Fast path: most services are healthy and need no write, so skip the conversion to protobuf.
-            Some(record) if health == Health::Up && !is_draining && is_healthy(record) => return None,
+            Some(record) if health == Health::Up && !is_draining && is_healthy(record) && is_described => return None,
             own => own.map(|record| spec_to_proto(&record.spec)),
         };
+        let (new_record, new_annotation) = service.definition.to_record(to.namespace, to.node);
         let mut wanted = current.clone().unwrap_or_else(|| v1::Instance {
             incarnation: service.incarnation,
-            ..service.definition.to_record(key_to_proto(key))
+            ..new_record
         });
         if is_draining {
             wanted.set_status(v1::instance::Status::Draining);
         }
         apply_health(&health, &mut wanted);
+        if current.as_ref() == Some(&wanted) && is_described {
+            return None;
+        }
+        let is_required = service.definition.requires_annotation(to.namespace, &to.node.name);
+        if to.has_annotations || is_required || stored.is_some() {
+            let mut annotation = stored.cloned().unwrap_or(new_annotation);
+            annotation.node = to.node.clone();
+            annotation.checks = self.states_for(service).map(|check| check.to_static()).collect();
+            annotation.write_within_limit(&mut wanted, is_required);
+        }
         (current.as_ref() != Some(&wanted)).then(|| Action::Register(Box::new(wanted)))
     }
 }

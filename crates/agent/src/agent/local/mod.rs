@@ -1,6 +1,7 @@
 //! The services that the agent keeps registered. They are either registered by Consul clients or defined in the agent's
 //! configuration file.
 
+mod alias;
 mod capacity;
 mod check;
 mod host;
@@ -13,7 +14,6 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, RandomState},
     io,
-    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -24,7 +24,7 @@ use roster_client::new_incarnation;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use self::{
@@ -33,12 +33,14 @@ use self::{
     store::{FILE, Store},
 };
 pub(super) use self::{
-    check::{Check, CheckKind, CheckSpec, CheckStatus},
-    host::{Host, LocalService, Registration, ServiceDefinition},
+    check::{Check, CheckKind, CheckSpec},
+    host::{Host, LocalService, Registration},
 };
+pub(super) use super::consul_model::CheckStatus;
 use super::{
     Config,
     backend::Backend,
+    consul_model::Identity,
     error::{Error, Result, StartError},
 };
 use crate::{
@@ -70,8 +72,10 @@ struct SavedState<Hosts> {
 
 pub(super) struct LocalState {
     backend: Arc<Backend>,
-    name: String,
+    identity: Arc<Identity>,
     namespace: Namespace,
+    /// The last time at which the cluster turned out to be in a log format without annotations.
+    old_format_seen_at: Mutex<Option<Instant>>,
     hosts: Mutex<BTreeMap<String, Host>>,
     capacity: Capacity,
     store: Option<Store>,
@@ -102,9 +106,11 @@ impl LocalState {
             return Err(to_error(io::Error::other(reason)));
         }
         let mut configured = BTreeMap::new();
-        for Registration { definition, checks } in &config.services {
+        for Registration { definition, checks, .. } in &config.services {
             let invalid = |reason| StartError::InvalidService(format!("invalid service {:?}: {reason}", definition.id));
-            definition.validate(&config.namespace, &config.name).map_err(invalid)?;
+            definition
+                .validate_plain(&config.namespace, &config.name)
+                .map_err(invalid)?;
             let old = hosts
                 .get(&config.name)
                 .and_then(|host| host.services.get(&definition.id));
@@ -126,7 +132,8 @@ impl LocalState {
             .extend(configured);
         let services = Self {
             backend,
-            name: config.name.clone(),
+            identity: Arc::clone(&config.identity),
+            old_format_seen_at: Mutex::default(),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
             capacity: Capacity::default(),
@@ -163,8 +170,14 @@ impl LocalState {
         registration: Registration,
         existing: ExistingChecks,
     ) -> Result<()> {
-        let Registration { definition, checks } = registration;
-        let key = definition.validate(&self.namespace, host).map_err(Error::Invalid)?;
+        let Registration {
+            definition,
+            checks,
+            has_default_address,
+        } = registration;
+        let validity = definition.validate(&self.namespace, &self.identity.node_of(host));
+        validity.map_err(|reason| Error::Invalid(format!("invalid service: {}", reason.trim_start_matches(": "))))?;
+        let key = definition.key(&self.namespace, host);
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;
@@ -192,6 +205,7 @@ impl LocalState {
             let checks = kept.into_iter().flatten().chain(new_checks).collect();
             let record = snapshot.instance(&key).map(Arc::as_ref);
             let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
+            service.has_default_address = has_default_address;
             service.cluster_id.get_or_insert_with(|| snapshot.cluster_id.clone());
             if record.is_none() {
                 // The record doesn't exist yet, so the first write builds it from the definition anyway. Clear the
@@ -205,9 +219,12 @@ impl LocalState {
         if let Err(error) = self.save_and_reconcile(host, &id).await {
             self.with_host(host, |host| host.undo_registration(&id, old, &registered));
             self.save().await?;
+            if matches!(error, Error::OldFormat) && snapshot.instance(&key).is_none() {
+                self.backend.remove_unannotated(&key).await?;
+            }
             return Err(error);
         }
-        match old.and_then(|old| Some((old.definition.key(&self.namespace, host)?, old.incarnation))) {
+        match old.map(|old| (old.definition.key(&self.namespace, host), old.incarnation)) {
             // The id was reused under another service name, so remove the record with the old name.
             Some((old_key, incarnation)) if old_key != key => self.remove_record(&old_key, incarnation).await,
             _ => Ok(()),
@@ -247,7 +264,9 @@ impl LocalState {
     /// Adds a check to a service, or to all services of the host. Replaces any existing check with the same id.
     pub(super) async fn add_check(&self, host: &str, service_id: Option<&str>, spec: CheckSpec) -> Result<()> {
         let reservation = self.reserve(0, 1)?;
-        let (id, check) = (spec.id.clone(), Check::from(spec));
+        let id = spec.id.clone();
+        let old = self.with_host(host, |host| host.find_check(&id));
+        let check = Check::start(spec, old.as_ref().map(|(check, _)| check));
         let _ = timeout(FIRST_PROBE_TIMEOUT, check.wait_for_result()).await;
         let affected = self.with_host(host, |host| {
             if let Some(service_id) = service_id.filter(|service_id| !host.services.contains_key(*service_id)) {
@@ -289,9 +308,8 @@ impl LocalState {
         let service = self.with_host(host, |host| host.services.remove(id));
         let service = service.ok_or_else(|| unknown_id_error("service", id))?;
         let saved = self.save().await;
-        if let Some(key) = service.definition.key(&self.namespace, host) {
-            self.remove_record(&key, service.incarnation).await?;
-        }
+        let key = service.definition.key(&self.namespace, host);
+        self.remove_record(&key, service.incarnation).await?;
         Ok(saved?)
     }
 
@@ -338,7 +356,7 @@ impl LocalState {
         let Some(store) = &self.store else { return Ok(()) };
         let encode = || {
             serde_json::to_vec(&SavedState {
-                name: self.name.clone(),
+                name: self.identity.node().name.clone(),
                 hosts: &*self.hosts.lock(),
             })
         };
@@ -352,15 +370,6 @@ impl LocalState {
             );
         }
         result
-    }
-}
-
-/// Returns the host name for a remote caller. The name must not contain a colon, because instance ids of the form
-/// `ID:HOST` are split at the last colon.
-pub(super) fn remote_host(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => format!("{:x}.ip6", address.to_bits()),
     }
 }
 

@@ -9,14 +9,19 @@ use std::{collections::BTreeSet, convert::Infallible, mem, sync::Arc, time::Dura
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use roster_client::Client;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    Check, Host, LocalService, LocalState,
-    host::{Action, TTL},
+    Check, Host, LocalService, LocalState, alias,
+    host::{Action, Destination, TTL},
 };
 use crate::{
-    agent::{backend::WRITE_CONCURRENCY, error::Result, snapshot::Snapshot},
+    agent::{
+        backend::WRITE_CONCURRENCY,
+        consul_model::Entry,
+        error::{Error, Result},
+        snapshot::Snapshot,
+    },
     health_check::REASON_KEY,
     model::{InstanceKey, LeaseMode},
     mount::requests,
@@ -31,6 +36,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of concurrent calls into which a batch of renewals is split after a permission error. Two rounds of
 /// splitting are enough to isolate a denied lease, even with the maximum number of services.
 const RENEWAL_SPLIT_FACTOR: usize = 128;
+/// The time after which the agent tries again to write annotations to a cluster that couldn't store them.
+const FORMAT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -83,8 +90,9 @@ impl LocalState {
         let warnings = &Throttle::new(WARNING_INTERVAL);
         loop {
             self.move_to_current_cluster().await;
+            self.update_aliases();
             let outdated = self.filter_map_services(|snapshot, name, host, service, key| {
-                host.plan(service, key, snapshot.instance(key).map(Arc::as_ref))?;
+                self.plan_service(name, host, service, snapshot.consul_entry(key))?;
                 Some((name.to_owned(), service.definition.id.clone()))
             });
             let update = |(host, id): (String, String)| async move {
@@ -105,6 +113,16 @@ impl LocalState {
                 .for_each_concurrent(WRITE_CONCURRENCY, update)
                 .await;
             sleep(RECONCILE_INTERVAL).await;
+        }
+    }
+
+    fn update_aliases(&self) {
+        let mut remote = alias::RemoteAliases::new();
+        for (name, host) in self.hosts.lock().iter() {
+            alias::update_local(name, host, &mut remote);
+        }
+        if let Ok(snapshot) = self.backend.view.snapshot() {
+            alias::update_remote(&snapshot, &self.namespace, remote);
         }
     }
 
@@ -137,7 +155,7 @@ impl LocalState {
                     name,
                     host,
                     service,
-                    &service.definition.key(&self.namespace, name)?,
+                    &service.definition.key(&self.namespace, name),
                 )
             }));
         }
@@ -173,10 +191,26 @@ impl LocalState {
     fn plan(&self, snapshot: &Snapshot, name: &str, id: &str) -> Option<(InstanceKey, Action)> {
         self.with_host(name, |host| {
             let service = host.services.get(id)?;
-            let key = service.definition.key(&self.namespace, name)?;
-            let action = host.plan(service, &key, snapshot.instance(&key).map(Arc::as_ref))?;
+            let key = service.definition.key(&self.namespace, name);
+            let action = self.plan_service(name, host, service, snapshot.consul_entry(&key))?;
             Some((key, action))
         })
+    }
+
+    fn plan_service(
+        &self,
+        name: &str,
+        host: &Host,
+        service: &LocalService,
+        entry: Option<Entry<'_>>,
+    ) -> Option<Action> {
+        let old_format_seen_at = *self.old_format_seen_at.lock();
+        let destination = Destination {
+            namespace: &self.namespace,
+            node: &self.identity.node_of(name),
+            has_annotations: old_format_seen_at.is_none_or(|time| time.elapsed() > FORMAT_RETRY_INTERVAL),
+        };
+        host.plan(service, &destination, entry)
     }
 
     /// Plans and performs the action that brings a service's record up to date. The caller must hold the service's
@@ -217,6 +251,15 @@ impl LocalState {
                 None => Ok(()),
             }
         };
+        let result = self.backend.retry_on_conflict(attempt).await;
+        if !matches!(result, Err(Error::OldFormat)) {
+            return result;
+        }
+        *self.old_format_seen_at.lock() = Some(Instant::now());
+        let definition = self.with_host(host, |host| Some(host.services.get(id)?.definition.clone()));
+        if definition.is_some_and(|it| it.requires_annotation(&self.namespace, host)) {
+            return result;
+        }
         self.backend.retry_on_conflict(attempt).await
     }
 }

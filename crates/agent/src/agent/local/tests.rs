@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use super::{host::Action, *};
+use super::{
+    host::{Action, Destination},
+    *,
+};
 use crate::{
+    agent::consul_model::{Annotation, Entry, Node, ServiceDefinition},
     health_check::{HealthCheck, Probe},
     model::Instance,
     wire::{instance::instance_from_proto, v1::instance::Status},
@@ -15,10 +19,7 @@ fn service(kind: CheckKind, status: CheckStatus) -> LocalService {
         id: "a".into(),
         name: "web".into(),
         address: "h".into(),
-        port: None,
-        weight: None,
-        tags: Vec::new(),
-        metadata: BTreeMap::new(),
+        ..ServiceDefinition::default()
     };
     let checks = start_checks(
         vec![CheckSpec {
@@ -34,8 +35,20 @@ fn service(kind: CheckKind, status: CheckStatus) -> LocalService {
 }
 
 fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
-    let key = service.definition.key(&Namespace::default(), "host").unwrap();
-    Host::default().plan(service, &key, record)
+    let annotation = record.and_then(|record| Annotation::read(&record.spec));
+    let entry = record.map(|instance| Entry {
+        instance,
+        annotation: annotation.as_ref(),
+    });
+    let destination = Destination {
+        namespace: &Namespace::default(),
+        node: &Node {
+            name: "host".into(),
+            ..Node::default()
+        },
+        has_annotations: true,
+    };
+    Host::default().plan(service, &destination, entry)
 }
 
 fn record(service: &LocalService, status: Status, incarnation: i64) -> Instance {

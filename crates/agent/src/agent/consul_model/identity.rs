@@ -1,0 +1,70 @@
+//! The agent as Consul's clients see it.
+
+use std::borrow::Cow;
+
+use super::{
+    annotation::{Annotation, Node},
+    definition::ServiceDefinition,
+    entry::Entry,
+    names::remote_address,
+};
+use crate::{
+    model::{Instance, Namespace},
+    wire::instance::instance_from_proto,
+};
+
+pub(in crate::agent) const DATACENTER_DEFAULT: &str = "dc1";
+/// The service under which clients look for Consul itself.
+pub(in crate::agent) const CONSUL_SERVICE: &str = "consul";
+
+/// The agent's datacenter and node, and its instance of [`CONSUL_SERVICE`], which isn't in the registry.
+#[derive(Debug)]
+pub(in crate::agent) struct Identity {
+    pub(in crate::agent) datacenter: String,
+    instance: Instance,
+    annotation: Annotation,
+}
+
+impl Identity {
+    pub(in crate::agent) fn new(datacenter: String, namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
+        let definition = ServiceDefinition {
+            id: CONSUL_SERVICE.into(),
+            name: CONSUL_SERVICE.into(),
+            address: node.address.clone(),
+            port: port.filter(|port| *port > 0),
+            ..ServiceDefinition::default()
+        };
+        let (mut record, annotation) = definition.to_record(namespace, node);
+        record.create_revision = 1;
+        record.mod_revision = 1;
+        let instance = instance_from_proto(record).expect("the key and the port are valid");
+        Self {
+            datacenter,
+            instance,
+            annotation,
+        }
+    }
+
+    pub(in crate::agent) fn node(&self) -> &Node {
+        &self.annotation.node
+    }
+
+    /// Returns the node of one of the agent's hosts: its own, or that of a remote caller.
+    pub(in crate::agent) fn node_of(&self, host: &str) -> Cow<'_, Node> {
+        if host == self.node().name {
+            return Cow::Borrowed(self.node());
+        }
+        Cow::Owned(Node {
+            name: host.into(),
+            address: remote_address(host),
+            ..Node::default()
+        })
+    }
+
+    pub(in crate::agent) fn entry(&self) -> Entry<'_> {
+        Entry {
+            instance: &self.instance,
+            annotation: Some(&self.annotation),
+        }
+    }
+}

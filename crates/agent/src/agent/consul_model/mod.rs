@@ -1,0 +1,21 @@
+//! Translates between instance records and Consul's services, nodes and checks (ADR 39).
+//!
+//! A [`ServiceDefinition`] becomes a record and an [`Annotation`], which holds whatever the record can't express. An
+//! [`Entry`] combines the two again for the readers of Consul's API and of DNS.
+
+mod annotation;
+mod definition;
+mod entry;
+mod identity;
+mod names;
+
+pub(super) use self::{
+    annotation::{
+        Annotation, CheckState, CheckStatus, Extras, Locality, Node, OUTPUT_MAX_BYTES, TaggedAddress, Weights,
+        has_annotation,
+    },
+    definition::ServiceDefinition,
+    entry::{Entry, NodeRef, agreed_node},
+    identity::{CONSUL_SERVICE, DATACENTER_DEFAULT, Identity},
+    names::{NODES_SERVICE, remote_host, service_name},
+};
