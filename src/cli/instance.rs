@@ -145,6 +145,8 @@ impl InstanceArgs {
             metadata: self.metadata.iter().cloned().collect(),
             status: self.status.unwrap_or_default().into(),
             incarnation: self.incarnation.unwrap_or_default(),
+            // Only adapters set annotations.
+            annotations: Default::default(),
             // The server sets the remaining fields.
             lease_id: 0,
             ttl: None,
@@ -154,7 +156,6 @@ impl InstanceArgs {
             updated_at: None,
             drain: None,
             kept: false,
-            annotations: Default::default(),
         })
     }
 

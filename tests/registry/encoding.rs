@@ -104,7 +104,8 @@ prop_compose! {
             key, address: address.into(), ports: ports.into(), weight, region: region.into(), zone: zone.into(),
             version: version.into(), tags: tags.into_iter().collect(), metadata: metadata.into_iter().collect(),
             status, incarnation,
-        }
+ annotations: Default::default(),
+}
     }
 }
 
@@ -192,6 +193,7 @@ fn stored_key() -> impl Strategy<Value = Arc<StoredKey>> {
             create_revision: Revision(create_revision),
             mod_revision: Revision(mod_revision),
             version,
+            attributes: None,
         })
     })
 }

@@ -476,6 +476,8 @@ mod tests {
                     key: name.as_bytes().into(),
                     value: Some("".into()),
                     lease_id: Some(Some(id)),
+                    attributes: None,
+                    origin: None,
                 };
                 let success = vec![KeyWrite::Put(put)];
                 harness

@@ -123,6 +123,7 @@ mod tests {
                 create_revision: Revision(10),
                 mod_revision: Revision(9 + number),
                 version: number,
+                attributes: None,
             }))
         };
         let versions = [None, version(1, 0), version(2, 200), version(3, 20_000), None];

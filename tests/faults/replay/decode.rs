@@ -164,6 +164,7 @@ fn instance_spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec
         metadata: metadata_with_mark(mark).into_iter().collect(),
         status: Status::Up,
         incarnation: Incarnation(incarnation.unsigned_abs()),
+        annotations: Default::default(),
     })
 }
 

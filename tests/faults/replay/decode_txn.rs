@@ -69,6 +69,8 @@ pub(super) fn txn_to_command(txn: &Txn) -> registry::Txn {
             key: key.as_bytes().into(),
             value: value.clone().map(Into::into),
             lease_id: lease.map(lease_id),
+            attributes: None,
+            origin: None,
         })),
         Operation::Delete(keys) => Some(KeyWrite::Delete(range(keys))),
     };
@@ -76,6 +78,7 @@ pub(super) fn txn_to_command(txn: &Txn) -> registry::Txn {
         compares: txn.compares.iter().map(compare).collect(),
         success: txn.success.iter().filter_map(write).collect(),
         failure: txn.failure.iter().filter_map(write).collect(),
+        min_revision: Default::default(),
     }
 }
 

@@ -277,6 +277,7 @@ fn generate_command(input: &mut FuzzInput<'_>) -> Command {
             compares: (0..input.next_below(3)).map(|_| generate_compare(input)).collect(),
             success: generate_branch(input),
             failure: generate_branch(input),
+            min_revision: Default::default(),
         }),
     }
 }

@@ -43,6 +43,8 @@ fn txn(lease: LeaseId) -> internal::Txn {
         key: b"lock".into(),
         value: Some(b"holder".into()),
         lease_id: Some(lease.0),
+        attributes: None,
+        origin: None,
     });
     let writes = [put, Delete(range_to_proto(b"a".into(), b"b".into()))];
     let writes = writes.map(|write| internal::KeyWrite { write: Some(write) });
@@ -54,6 +56,7 @@ fn txn(lease: LeaseId) -> internal::Txn {
         }],
         failure: writes[1..].into(),
         success: writes.into(),
+        min_revision: Default::default(),
     }
 }
 

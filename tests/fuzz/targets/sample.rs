@@ -38,6 +38,7 @@ pub(crate) fn spec(service: &str, id: &str) -> InstanceSpec {
         metadata: [("team".to_owned(), "shop ä".to_owned())].into_iter().collect(),
         status: Status::Draining,
         incarnation: Incarnation(5),
+        annotations: Default::default(),
     }
 }
 

@@ -201,6 +201,7 @@ fn any_flat_txn() -> impl Strategy<Value = Txn> {
         compares,
         success,
         failure,
+        min_revision: Default::default(),
     })
 }
 

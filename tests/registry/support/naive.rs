@@ -992,6 +992,7 @@ impl NaiveModel {
                 create_revision: Revision(0),
                 mod_revision: Revision(0),
                 version: 0,
+                attributes: None,
             });
         }
         found.iter().all(|stored| {

@@ -235,6 +235,7 @@ mod tests {
                 metadata: [("team", "x"), ("empty", "")].into_iter().collect(),
                 status: Status::Up,
                 incarnation: Incarnation(0),
+                annotations: Default::default(),
             },
             lease: None,
             create_revision: Revision(1),

@@ -237,6 +237,8 @@ mod tests {
             key: key.as_bytes().into(),
             value: Some(value.to_owned().into()),
             lease_id: Some(None),
+            attributes: None,
+            origin: None,
         })
     }
 
@@ -366,6 +368,8 @@ mod tests {
             key: b"a"[..].into(),
             value: None,
             lease_id: None,
+            attributes: None,
+            origin: None,
         });
         let mut transactions = vec![vec![touch]; 1_000];
         transactions[0] = vec![put("a", &"v".repeat(500_000))];

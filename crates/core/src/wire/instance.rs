@@ -478,6 +478,7 @@ mod tests {
             metadata: Metadata::default(),
             status: Status::Up,
             incarnation: Incarnation(0),
+            annotations: Default::default(),
         };
         let port = |number| Port {
             name: "http".into(),

@@ -313,7 +313,13 @@ fn txn(lease_id: i64) -> WriteRequest {
     let range = |start: &str, end: &str| range_to_proto(start.into(), end.into());
     let put = |key: &str, value: Option<&str>, lease_id| {
         let (key, value) = (key.into(), value.map(Vec::from));
-        Put(internal::PutKey { key, value, lease_id })
+        Put(internal::PutKey {
+            key,
+            value,
+            lease_id,
+            attributes: None,
+            origin: None,
+        })
     };
     let compares = [
         (Relation::Greater, Target::Version(0)),
@@ -341,6 +347,7 @@ fn txn(lease_id: i64) -> WriteRequest {
         compares: compares.into(),
         success: success.map(to_write).into(),
         failure: failure.map(to_write).into(),
+        min_revision: Default::default(),
     })
 }
 

@@ -276,6 +276,7 @@ mod tests {
                 metadata: Metadata::from_iter([("filler", "x".repeat(1_000))]),
                 status: Status::Up,
                 incarnation: Incarnation(0),
+                annotations: Default::default(),
             },
             lease_mode: LeaseMode::Permanent,
             expected_mod_revision: None,

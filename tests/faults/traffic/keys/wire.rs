@@ -26,6 +26,7 @@ pub(super) fn txn_to_wire(txn: &Txn, with_previous: bool) -> etcd::TxnRequest {
         compare: txn.compares.iter().map(compare_to_wire).collect(),
         success: txn.success.iter().map(convert).collect(),
         failure: txn.failure.iter().map(convert).collect(),
+        min_revision: Default::default(),
     }
 }
 
@@ -68,6 +69,8 @@ fn operation_to_wire(operation: &Operation, prev_kv: bool) -> Request {
             ignore_lease: lease.is_none(),
             lease: lease.map_or(0, convert_lease_id),
             prev_kv,
+            attributes: None,
+            origin: None,
         }),
         Operation::Delete(range) => Request::RequestDeleteRange(etcd::DeleteRangeRequest {
             key: range.start.into(),

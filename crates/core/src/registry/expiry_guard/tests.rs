@@ -41,8 +41,11 @@ fn put_key(lease_id: LeaseId) -> Command {
             key: b"lock"[..].into(),
             value: Some("holder".into()),
             lease_id: Some(Some(lease_id)),
+            attributes: None,
+            origin: None,
         })],
         failure: Vec::new(),
+        min_revision: Default::default(),
     })
 }
 

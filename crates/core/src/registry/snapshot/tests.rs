@@ -96,6 +96,8 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::Tombstone { .. } => "tombstone",
             SnapshotItem::Drain { .. } => "drain",
             SnapshotItem::Key(_) => "key",
+            SnapshotItem::CompactRevision(_) => "compact revision",
+            SnapshotItem::LockDelay { .. } => "lock delay",
             SnapshotItem::Request(_) => "request",
         })
         .collect();

@@ -14,6 +14,8 @@ fn put(key: &str, value: &str, lease_id: Option<LeaseId>) -> KeyWrite {
         key: key.as_bytes().into(),
         value: Some(value.to_owned().into()),
         lease_id: Some(lease_id),
+        attributes: None,
+        origin: None,
     })
 }
 
@@ -52,6 +54,7 @@ fn only_the_first_creator_takes_a_lock() {
             }],
             success: vec![put("lock", "", Some(lease_id))],
             failure: Vec::new(),
+            min_revision: Default::default(),
         })
     };
     let (first, second) = (harness.grant(5), harness.grant(60));
@@ -98,7 +101,8 @@ fn overlapping_deletes_count_each_key_once() {
         harness.run(txn(writes)),
         Ok(Outcome::Txn {
             succeeded: true,
-            deleted
+            deleted,
+            nested: Vec::new(),
         })
     );
     assert_eq!(names(&harness), ["0"]);
@@ -119,6 +123,8 @@ fn rejected_write_undoes_the_whole_transaction() {
         key: b"b"[..].into(),
         value: None,
         lease_id: Some(None),
+        attributes: None,
+        origin: None,
     });
     assert_eq!(reason(run(keep_value)), InvalidFieldReason::KeyNotFound);
     assert_eq!((names(&harness).len(), harness.revision()), (0, Revision(1)));
