@@ -248,7 +248,7 @@ pub(super) fn check<'a>(check: CheckState<'a>, node: &'a str, service: Option<&'
         service_name: service.map_or("", |service| service.service),
         service_tags: service.map_or(&[], |service| &service.tags),
         r#type: kind,
-        definition,
+        definition: definition.map(|it| it.into_json()).unwrap_or_default(),
         indexes: service.map_or(Some(FIRST_INDEX), |service| service.indexes),
     }
 }

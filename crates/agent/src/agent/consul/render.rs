@@ -15,7 +15,7 @@ use crate::{
         consul_model::{CheckState, CheckStatus, Entry},
         context::Context,
         error::Result,
-        local::Host,
+        local::{Check, Host},
         snapshot::Snapshot,
     },
     model::{Role, Status},
@@ -213,7 +213,7 @@ fn add_local_details(checks: &mut Vec<CheckState<'_>>, entry: Entry<'_>, host: &
             } else {
                 &service.checks
             };
-            if let Some((status, output)) = running.get(&*check.id).map(|running| running.status())
+            if let Some((status, output)) = running.get(&*check.id).map(Check::status)
                 && status == check.status
             {
                 check.output = output.into();

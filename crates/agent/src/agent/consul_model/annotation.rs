@@ -8,7 +8,10 @@ use std::{
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use super::names::{instance_id, service_name};
+use super::{
+    check_definition::CheckDefinition,
+    names::{instance_id, service_name},
+};
 use crate::{
     model::{
         InstanceSpec,
@@ -59,9 +62,8 @@ pub(in crate::agent) struct CheckState<'a> {
     /// True if the check applies to all services of its node.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::agent) is_node_check: bool,
-    /// The `Definition` of a check in `/v1/catalog/register`, which is for outside monitors.
     #[serde(skip_serializing_if = "is_default")]
-    pub(in crate::agent) definition: serde_json::Map<String, serde_json::Value>,
+    pub(in crate::agent) definition: Option<Box<CheckDefinition>>,
 }
 
 impl<'a> CheckState<'a> {

@@ -4,6 +4,7 @@
 //! [`Entry`] combines the two again for the readers of Consul's API and of DNS.
 
 mod annotation;
+mod check_definition;
 mod definition;
 mod entry;
 mod identity;
@@ -14,6 +15,7 @@ pub(super) use self::{
         Annotation, CheckState, CheckStatus, Extras, Locality, Node, OUTPUT_MAX_BYTES, TaggedAddress, Weights,
         has_annotation,
     },
+    check_definition::CheckDefinition,
     definition::ServiceDefinition,
     entry::{Entry, NodeRef, agreed_node},
     identity::{CONSUL_SERVICE, DATACENTER_DEFAULT, Identity},

@@ -172,10 +172,10 @@ impl<'a> Answer<'a> {
         for endpoint in endpoints.iter().filter(|endpoint| !endpoint.is_repeated) {
             match (self.kind, endpoint.address) {
                 (Rtype::A | Rtype::ANY, Some(IpAddr::V4(address))) => {
-                    self.records.push((name, ttl, A::new(address)))?
+                    self.records.push((name, ttl, A::new(address)))?;
                 }
                 (Rtype::AAAA | Rtype::ANY, Some(IpAddr::V6(address))) => {
-                    self.records.push((name, ttl, Aaaa::new(address)))?
+                    self.records.push((name, ttl, Aaaa::new(address)))?;
                 }
                 _ => {}
             }

@@ -188,7 +188,7 @@ impl Check {
             notes: self.spec.notes.as_str().into(),
             output: output.into(),
             is_node_check,
-            definition: Default::default(),
+            definition: None,
         }
     }
 

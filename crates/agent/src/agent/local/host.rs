@@ -294,7 +294,7 @@ impl Host {
             own => own.map(|record| spec_to_proto(&record.spec)),
         };
         let (new_record, new_annotation) = service.definition.to_record(to.namespace, to.node);
-        let mut wanted = current.clone().unwrap_or_else(|| v1::Instance {
+        let mut wanted = current.clone().unwrap_or(v1::Instance {
             incarnation: service.incarnation,
             ..new_record
         });

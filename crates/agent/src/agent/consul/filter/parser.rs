@@ -156,7 +156,7 @@ impl<'a> Parser<'a> {
     fn segment(&mut self) -> Result<String> {
         if self.rest.starts_with('"') {
             let mut strings = serde_json::Deserializer::from_str(self.rest).into_iter::<String>();
-            let text = strings.next().and_then(|result| result.ok());
+            let text = strings.next().and_then(serde_json::Result::ok);
             let text = text.ok_or_else(|| self.expected("a string with valid escapes and a closing quote"))?;
             self.advance(strings.byte_offset());
             return Ok(text);

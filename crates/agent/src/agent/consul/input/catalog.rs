@@ -1,30 +1,17 @@
 //! Parses the bodies of `/v1/catalog/register` and `/v1/catalog/deregister`.
 
 use roster_api::input::address::normalize_host;
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 
 use super::{
     object::{Object, Result},
     service::{take_checks, take_definition},
 };
 use crate::{
-    agent::consul_model::{CheckState, NODES_SERVICE, Node, OUTPUT_MAX_BYTES, ServiceDefinition},
+    agent::consul_model::{CheckDefinition, CheckState, NODES_SERVICE, Node, OUTPUT_MAX_BYTES, ServiceDefinition},
     wire::field::address_violation,
 };
 
-/// The fields of a check's `Definition` that are stored. Headers and bodies aren't, because they may hold credentials.
-const DEFINITION_FIELDS: [&str; 10] = [
-    "HTTP",
-    "TCP",
-    "UDP",
-    "GRPC",
-    "Method",
-    "Interval",
-    "Timeout",
-    "TLSServerName",
-    "TLSSkipVerify",
-    "DeregisterCriticalServiceAfter",
-];
 /// The fields that Consul itself sets. Clients send them back when they register something that they have read.
 const DERIVED_FIELDS: [&str; 4] = ["createindex", "modifyindex", "contenthash", "datacenter"];
 
@@ -135,7 +122,7 @@ fn take_check(object: &mut Object) -> Result<(Option<String>, CheckState<'static
         notes: object.take("notes")?.unwrap_or_default(),
         output: output.into(),
         is_node_check: service_id.is_none(),
-        definition: Map::new(),
+        definition: None,
     };
     Ok((service_id, check))
 }
@@ -156,24 +143,24 @@ fn parse_check(mut object: Object, node: &str) -> Result<(Option<String>, CheckS
     object.finish().map(|()| (service_id, check))
 }
 
-fn parse_check_definition(json: Json) -> Result<Map<String, Json>> {
+fn parse_check_definition(json: Json) -> Result<Option<Box<CheckDefinition>>> {
     let mut object = Object::new(json)?;
-    let mut definition = Map::new();
-    for name in DEFINITION_FIELDS {
-        let key = name.to_ascii_lowercase();
-        // Any other type would make the responses unreadable for other clients.
-        let value = match name {
-            "TLSSkipVerify" => object.take(&key)?.map(Json::Bool),
-            "Interval" | "Timeout" | "DeregisterCriticalServiceAfter" => object
-                .take_duration(&key)?
-                .map(|duration| format!("{duration:?}").into()),
-            _ => object.take_text(&key)?.map(Json::String),
-        };
-        definition.extend(value.map(|value| (name.into(), value)));
-    }
-    let url = definition.get("HTTP").and_then(Json::as_str).unwrap_or_default();
+    let definition = CheckDefinition {
+        http: object.take_text("http")?,
+        tcp: object.take_text("tcp")?,
+        udp: object.take_text("udp")?,
+        grpc: object.take_text("grpc")?,
+        method: object.take_text("method")?,
+        tls_server_name: object.take_text("tlsservername")?,
+        tls_skip_verify: object.take_flag("tlsskipverify")?,
+        interval: object.take_duration("interval")?,
+        timeout: object.take_duration("timeout")?,
+        deregister_after: object.take_duration("deregistercriticalserviceafter")?,
+    };
+    let url = definition.http.as_deref().unwrap_or_default();
     if url.split('/').take(3).any(|part| part.contains('@')) {
         return Err("HTTP: credentials are not supported, because every reader of the service would see them".into());
     }
-    object.finish().map(|()| definition)
+    object.finish()?;
+    Ok((definition != CheckDefinition::default()).then(|| definition.into()))
 }
