@@ -182,6 +182,7 @@ fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Resu
     let free_port = (options.port == 0).then(|| SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut settings = agent::Settings {
         all: true,
+        keys: true,
         consul: free_port,
         dns: free_port,
         redis: free_port,

@@ -19,6 +19,7 @@ use tokio::{sync::watch, time::Instant};
 use super::metrics::{self, Sources};
 use crate::{
     blocking::SerialQueue,
+    metrics::Page,
     node::Node,
     service::{Api, ETCD_CLUSTER_VERSION, ETCD_VERSION, Readiness},
     wire::request::ReadOptions,
@@ -33,8 +34,6 @@ const NOT_JOINED_RESPONSE: (StatusCode, &str) = (
     StatusCode::SERVICE_UNAVAILABLE,
     "this node has not joined a cluster yet\n",
 );
-/// The content type of the OpenMetrics text format, which Prometheus also reads.
-const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const JSON_HEADERS: [(&str, &str); 1] = [("content-type", "application/json")];
 
 type HttpState = State<(Arc<OnceLock<Node>>, Api, Sources)>;
@@ -112,7 +111,7 @@ async fn handle_metrics(State((node, api, sources)): HttpState) -> Result<impl I
     let node = node.get().ok_or(NOT_JOINED_RESPONSE)?.clone();
     let page = SCRAPES.run(move || metrics::render(&node, &api, &sources)).await;
     let page = page.map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "this node is shutting down\n"))?;
-    Ok(([(http::header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], page))
+    Ok(([(http::header::CONTENT_TYPE, Page::CONTENT_TYPE)], page))
 }
 
 /// Returns true if a quorum has recently confirmed that the node is up to date.

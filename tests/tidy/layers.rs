@@ -131,7 +131,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "agent",
         imports: &[
             "allowed_hosts", "blocking", "file_limit", "listen", "model", "throttle", "wire", "mount", "health_check",
-            "budget", "files", "query",
+            "budget", "files", "query", "metrics",
         ],
         banned: &["openraft", "rocksdb"],
     },

@@ -6,4 +6,4 @@ pub mod agent;
 pub mod health_check;
 
 use roster_core::{model, mount, wire};
-use roster_runtime::{allowed_hosts, blocking, budget, file_limit, files, listen, query, throttle};
+use roster_runtime::{allowed_hosts, blocking, budget, file_limit, files, listen, metrics, query, throttle};

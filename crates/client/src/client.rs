@@ -87,6 +87,7 @@ pub struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) options: Options,
     pub(crate) namespace: String,
+    call_token: Option<Token>,
 }
 
 impl Client {
@@ -98,6 +99,7 @@ impl Client {
             nodes,
             options,
             namespace: String::new(),
+            call_token: None,
         }
     }
 
@@ -124,6 +126,22 @@ impl Client {
         let mut client = self.clone();
         client.options.runtime = Some(runtime);
         client
+    }
+
+    /// Returns a client with the same connections whose unary calls carry another token. The agent uses it to act for
+    /// its callers. Watches and renewal streams still carry the token of the options.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_call_token(&self, token: Token) -> Self {
+        let mut client = self.clone();
+        client.call_token = Some(token);
+        client
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_call_token(&self) -> bool {
+        self.call_token.is_some()
     }
 
     /// Creates a client that calls only one node, and fails immediately if that node is unavailable.
@@ -198,6 +216,9 @@ impl Client {
             let sent_at = self.now();
             let mut request = node.request(message.clone());
             request.set_timeout(timeout);
+            if let Some(token) = &self.call_token {
+                token.add_to(request.metadata_mut());
+            }
             let attempt = async {
                 let call = send(node.channel(&self.options)?, request);
                 node.await_response(timeout + DEADLINE_GRACE_PERIOD, call).await

@@ -2,7 +2,7 @@
 
 mod watch;
 
-use roster_api::error::{ApiError, Reason, WriteOutcome};
+use roster_api::error::WriteOutcome;
 use roster_client::{Client, Error};
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
@@ -17,7 +17,7 @@ use crate::{
             kv_client::KvClient,
             request_op,
         },
-        etcd_errors,
+        etcd_errors::{self, mark_definite_errors},
     },
 };
 
@@ -25,13 +25,6 @@ pub(super) const NAMESPACE_FLAG_ERROR: &str =
     "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/";
 /// The size limit for decoding a KV response. It exceeds the size of any response that a node sends.
 const DECODE_MAX_BYTES: usize = 64 << 20;
-/// The etcd errors that guarantee that a write wasn't applied, each with Roster's equivalent reason.
-const DEFINITE_ERRORS: [(&str, Reason); 4] = [
-    (etcd_errors::SERVER_STOPPED, Reason::ShuttingDown),
-    (etcd_errors::NO_LEADER, Reason::NoLeader),
-    (etcd_errors::TOO_MANY_REQUESTS, Reason::Overloaded),
-    (etcd_errors::LEASE_NOT_FOUND, Reason::LeaseNotFound),
-];
 /// Advice for other etcd errors, by the prefix of their message.
 const ADVICE: [(&str, &str); 3] = [
     (
@@ -148,19 +141,6 @@ pub(super) fn advice(message: &str) -> Option<&'static str> {
 
 fn kv_stub(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES)
-}
-
-/// Converts the etcd errors in `DEFINITE_ERRORS` to Roster errors that are marked as not applied, so that the client
-/// library knows whether it may retry.
-async fn mark_definite_errors<R>(call: impl Future<Output = Result<R, Status>>) -> Result<R, Status> {
-    call.await.map_err(|status| {
-        let Some(&(text, reason)) = DEFINITE_ERRORS.iter().find(|(known, _)| status.message() == *known) else {
-            return status;
-        };
-        let mut error = ApiError::new(reason, text.trim_start_matches(etcd_errors::PREFIX));
-        error.outcome = Some(WriteOutcome::NotApplied);
-        error.into_status()
-    })
 }
 
 #[cfg(test)]

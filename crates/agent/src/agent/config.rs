@@ -89,6 +89,10 @@ pub struct Settings {
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub all: bool,
+    /// Let Consul's clients read and write the cluster's keys, and use sessions and locks
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub keys: bool,
     /// This agent's name, which must be unique among the agents [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
@@ -165,6 +169,8 @@ pub struct ServiceSettings {
 pub struct Config {
     pub(super) listeners: Vec<(Protocol, SocketAddr)>,
     pub(super) name: String,
+    /// True if clients may use the stored keys.
+    pub(super) keys: bool,
     /// The default address of local services.
     pub(super) address: String,
     /// The namespace of the services that are exposed to Consul clients.
@@ -202,6 +208,7 @@ impl Settings {
             redis: self.redis.or(file.redis),
             zookeeper: self.zookeeper.or(file.zookeeper),
             all: self.all || file.all,
+            keys: self.keys || file.keys,
             name: self.name.or(file.name),
             address: self.address.or(file.address),
             data_dir: self.data_dir.or(file.data_dir),
@@ -223,6 +230,9 @@ impl Settings {
     /// Validates the settings and fills in defaults. `default_address` is used if `--address` isn't set.
     pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
         let listeners = self.listeners()?;
+        if self.keys && !self.all && self.consul.is_none() {
+            return Err("--keys: only Consul's API serves keys: add --consul or --all".into());
+        }
         let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         let name = self.name.unwrap_or_else(host_name);
         NodeName::parse(&name).map_err(|error| format!("--name: {name:?} {error}"))?;
@@ -263,6 +273,7 @@ impl Settings {
             address,
             namespace,
             data_dir: self.data_dir,
+            keys: self.keys,
             dns_ttl: duration("dns-ttl", self.dns_ttl)?.unwrap_or_default(),
             dns_max_age: duration("dns-max-age", self.dns_max_age)?,
             mounts: Mounts::new(self.mounts.unwrap_or_else(MountConfig::agent_defaults))?,

@@ -1,11 +1,12 @@
 //! The state that the adapters share.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicU32};
 
 use tokio::runtime::Handle;
 
 use super::{
-    backend::Backend, caller_grants::CallerGrants, config::Config, error, local::LocalState, zookeeper::Sessions,
+    backend::Backend, caller_grants::CallerGrants, config::Config, consul::kv::keeper::SessionKeeper, counts::Counts,
+    error, local::LocalState, zookeeper::Sessions,
 };
 use crate::blocking::SerialQueue;
 
@@ -15,6 +16,10 @@ pub(super) struct Context {
     pub(super) backend: Arc<Backend>,
     pub(super) local: LocalState,
     pub(super) sessions: Sessions,
+    pub(super) session_keeper: SessionKeeper,
+    /// The cluster's log format when the agent last asked for it, or 0.
+    pub(super) known_format: AtomicU32,
+    pub(super) counts: Counts,
     pub(super) caller_grants: CallerGrants,
     /// The runtime that runs the tasks for the view and the local services.
     pub(super) main_runtime: Handle,

@@ -16,6 +16,11 @@ pub(super) enum Error {
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
+    TooLarge(String),
+    /// A failure that isn't blamed on the request.
+    #[error("{0}")]
+    Failed(String),
+    #[error("{0}")]
     Forbidden(String),
     #[error("the cluster cannot store this registration until all nodes are upgraded and use log format 2")]
     OldFormat,
@@ -64,7 +69,7 @@ impl Error {
     /// Returns true if the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::NotFound(_) | Self::Forbidden(_) => false,
+            Self::Invalid(_) | Self::TooLarge(_) | Self::NotFound(_) | Self::Forbidden(_) => false,
             Self::Call(error) => error.code() != Code::InvalidArgument && !self.is_not_allowed(),
             _ => true,
         }

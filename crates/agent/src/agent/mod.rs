@@ -4,6 +4,7 @@
 //! consul ──► local ─────┐              registrations that the agent keeps alive and checks
 //! consul, dns ──────────┼──► backend   a watched view of the registry; writes wait for the view to catch up
 //! redis, zookeeper ─────┘              through mounts
+//! consul ──► keys                      stored keys, which are always read from the nodes
 //! ```
 //!
 //! Adapters only translate between protocols. They store no instances, and don't depend on each other or on server
@@ -20,10 +21,13 @@ mod connection;
 pub mod consul;
 mod consul_model;
 mod context;
+mod counts;
 pub mod dns;
 mod error;
+mod keys;
 mod local;
 mod memory;
+mod metrics;
 mod node_index;
 mod path_index;
 pub mod redis;
@@ -43,7 +47,9 @@ use tokio::{
 
 #[doc(hidden)]
 pub use self::consul::instance_from_consul;
-use self::{backend::Backend, context::Context, local::LocalState, threads::BackgroundRuntime, view::View};
+use self::{
+    backend::Backend, context::Context, keys::KeyStore, local::LocalState, threads::BackgroundRuntime, view::View,
+};
 pub use self::{
     config::{Config, Protocol, Settings},
     error::StartError,
@@ -97,11 +103,15 @@ impl Listener {
         if let Some(socket) = udp {
             threads.handle().spawn(dns::serve_udp(socket, Arc::clone(&context)));
         }
-        let handle = move |connection| match protocol {
-            Protocol::Consul => consul::serve(connection, Arc::clone(&context)).boxed(),
-            Protocol::Dns => dns::serve_tcp(connection, Arc::clone(&context)).boxed(),
-            Protocol::Redis => redis::serve(connection, Arc::clone(&context)).boxed(),
-            Protocol::Zookeeper => zookeeper::serve(connection, Arc::clone(&context)).boxed(),
+        let handle = move |connection| {
+            let open = context.counts.open_connection(protocol);
+            let session = match protocol {
+                Protocol::Consul => consul::serve(connection, Arc::clone(&context)).boxed(),
+                Protocol::Dns => dns::serve_tcp(connection, Arc::clone(&context)).boxed(),
+                Protocol::Redis => redis::serve(connection, Arc::clone(&context)).boxed(),
+                Protocol::Zookeeper => zookeeper::serve(connection, Arc::clone(&context)).boxed(),
+            };
+            session.inspect(move |_| drop(open))
         };
         threads
             .handle()
@@ -144,6 +154,9 @@ impl Agent {
             backend,
             local,
             sessions: Default::default(),
+            session_keeper: Default::default(),
+            known_format: Default::default(),
+            counts: Default::default(),
             caller_grants: Default::default(),
             main_runtime: Handle::current(),
         });
@@ -179,6 +192,9 @@ impl Agent {
         let spawn = |listener: Listener| listener.spawn(Arc::clone(&context), limit);
         let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
         renewal_thread.handle().spawn(renew_leases(Arc::clone(&context)));
+        if context.config.keys {
+            renewal_thread.handle().spawn(keep_sessions(Arc::clone(&context)));
+        }
         tokio::select! {
             never = context.local.run() => never,
             never = context.backend.view.run() => never,
@@ -190,6 +206,16 @@ impl Agent {
 async fn renew_leases(context: Arc<Context>) -> Infallible {
     let client = context.backend.client.with_runtime(Handle::current());
     context.local.renew_leases(&client).await
+}
+
+async fn keep_sessions(context: Arc<Context>) -> Infallible {
+    let store = KeyStore {
+        client: context.backend.client.clone(),
+    };
+    context
+        .session_keeper
+        .run(&context.config.name, &store, &context.local)
+        .await
 }
 
 async fn log_readiness(context: &Context) -> Infallible {

@@ -23,6 +23,9 @@ impl<T: EncodeGaugeValue + Debug + Send + Sync + 'static> Number for T {}
 pub struct Page(Registry);
 
 impl Page {
+    /// The content type of the OpenMetrics text format, which Prometheus also reads.
+    pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
     pub fn gauge(&mut self, name: &str, help: &str, value: impl Number) {
         self.add(name, help, ConstGauge::new(value));
     }

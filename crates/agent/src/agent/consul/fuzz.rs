@@ -6,11 +6,13 @@ use super::{
     catalog_write::instance_from_consul,
     filter::{Filter, Shape},
     input::{CatalogDeregistration, CatalogRegistration, parse_check, parse_check_update, parse_service},
+    kv,
 };
 
 /// Runs all parsers on the bytes, and returns true if any succeeds.
 #[doc(hidden)]
 pub fn fuzz_parsers(body: &[u8]) -> bool {
+    kv::fuzz_parsers(body);
     let entry = json!({ "Service": { "Tags": ["a"], "Meta": { "k": "v" }, "Port": 80 }, "Checks": [{ "Name": "a" }] });
     let filter = Filter::parse(Some(&String::from_utf8_lossy(body)), Shape::HEALTH_ENTRY);
     filter.map(|filter| filter.accepts(&entry)).is_ok()

@@ -1,4 +1,4 @@
-//! The part of Consul's HTTP API that registers and discovers services. `docs/use/consul.md` lists the differences.
+//! Consul's HTTP API for services, checks, keys and sessions. `docs/use/consul.md` lists the differences.
 
 mod catalog;
 mod catalog_write;
@@ -6,6 +6,7 @@ mod filter;
 mod fuzz;
 mod input;
 mod json_writer;
+pub(super) mod kv;
 mod local_read;
 mod local_write;
 mod output;
@@ -50,11 +51,12 @@ use super::{
     consul_model::{CheckStatus, remote_host},
     context::Context,
     error::{Error, Result},
-    memory,
+    memory, metrics,
 };
 use crate::{
     allowed_hosts::requested_host,
     budget::Budget,
+    metrics::Page,
     wire::{text::truncate, v1},
 };
 
@@ -103,7 +105,8 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
         );
         let caller = Arc::clone(&caller);
         let respond = async move {
-            let (head, body) = caller.respond(request).await.into_parts();
+            let (head, body) = Arc::clone(&caller).respond(request).await.into_parts();
+            caller.context.counts.record_consul_response(head.status);
             Ok::<_, Infallible>(match memory::reserve_body(body) {
                 Ok(body) => Response::from_parts(head, Body::from(body)),
                 Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).map(Body::from),
@@ -131,14 +134,31 @@ impl Caller {
             Ok(_) => {}
             Err(reason) => return text_response(StatusCode::BAD_REQUEST, format!("Host: {reason}")),
         }
-        let Ok(Ok(body)) = timeout(READ_TIMEOUT, to_bytes(Body::new(body), REQUEST_MAX_BYTES)).await else {
-            let limits = format!("at most {REQUEST_MAX_BYTES} bytes within {} s", READ_TIMEOUT.as_secs());
+        let is_for_keys = kv::has_route(head.uri.path());
+        let max_bytes = if is_for_keys {
+            kv::BODY_MAX_BYTES
+        } else {
+            REQUEST_MAX_BYTES
+        };
+        let Ok(Ok(body)) = timeout(READ_TIMEOUT, to_bytes(Body::new(body), max_bytes)).await else {
+            let limits = format!("at most {max_bytes} bytes within {} s", READ_TIMEOUT.as_secs());
             return text_response(
                 StatusCode::BAD_REQUEST,
                 format!("cannot read the request body: expected {limits}"),
             );
         };
         self.eviction_guard.lock().take();
+        if is_for_keys {
+            let reply = Box::pin(kv::serve(&self.context, &self.host, &head, body)).await;
+            return reply.unwrap_or_else(|error| error_response(&error));
+        }
+        if head.method == Method::GET && head.uri.path() == "/metrics" {
+            let mut response = Response::new(metrics::page(&self.context).encode().into_bytes());
+            response
+                .headers_mut()
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static(Page::CONTENT_TYPE));
+            return response;
+        }
         // Only PUT can write. Browsers send a CORS preflight before a cross-origin PUT, so a web page can't forge one.
         if ![Method::GET, Method::PUT].contains(&head.method) {
             return text_response(StatusCode::METHOD_NOT_ALLOWED, "expected GET or PUT".into());
@@ -151,10 +171,7 @@ impl Caller {
         }
         match self.route(head, body).await {
             Ok(reply) => json_response(reply),
-            Err(error @ Error::NotFound(_)) => text_response(StatusCode::NOT_FOUND, error.to_string()),
-            Err(error) if error.is_temporary() => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
-            Err(error) if error.is_not_allowed() => text_response(StatusCode::FORBIDDEN, error.to_string()),
-            Err(error) => text_response(StatusCode::BAD_REQUEST, error.to_string()),
+            Err(error) => error_response(&error),
         }
     }
 
@@ -233,6 +250,12 @@ impl Caller {
             ["status", "leader"] => Ok(json!(self.leader_and_peers().await?.0).into()),
             ["status", "peers"] => Ok(json!(self.leader_and_peers().await?.1).into()),
             ["agent", "self"] => Ok(self.describe_agent().await.into()),
+            ["agent", "metrics"] if params.first("format") == Some("prometheus") => Ok(JsonResponse {
+                body: metrics::page(context).encode().into_bytes(),
+                is_text: true,
+                ..JsonResponse::default()
+            }),
+            ["agent", "metrics"] => Ok(metrics::consul_summary(context).into()),
             ["agent", "members"] => {
                 let filter = Filter::parse(params.first("filter"), Shape::MEMBER)?;
                 let member = Some(self.member(params.flag("wan")?)).filter(|member| filter.accepts(member));
@@ -313,6 +336,17 @@ fn unsupported(method: &str, path: &str) -> Error {
         _ => "docs/use/consul.md lists the parts of Consul's API that Roster has",
     };
     Error::Invalid(format!("{method} {} is not supported: {advice}", truncate(path)))
+}
+
+fn error_response(error: &Error) -> Response<Vec<u8>> {
+    let status = match error {
+        Error::NotFound(_) => StatusCode::NOT_FOUND,
+        Error::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        _ if error.is_temporary() => StatusCode::INTERNAL_SERVER_ERROR,
+        _ if error.is_not_allowed() => StatusCode::FORBIDDEN,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    text_response(status, error.to_string())
 }
 
 fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {

@@ -7,7 +7,7 @@ use roster_api::input::boolean::parse_bool;
 use crate::{
     agent::error::{Error, Result},
     query::decode_pairs,
-    wire::text::{parse_duration, truncate},
+    wire::text::{parse_digits, parse_duration, truncate},
 };
 
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
@@ -51,6 +51,19 @@ impl Params {
         } else {
             limit.min(WAIT_MAX)
         })
+    }
+
+    /// Returns the index that a blocking query knows, and the time for which it may wait.
+    pub(super) fn blocking(&self) -> Result<Option<(u64, Duration)>> {
+        let text = self.first("index").unwrap_or("0");
+        let index = parse_digits(text).ok_or_else(|| Error::Invalid(format!("invalid index {:?}", truncate(text))))?;
+        let limit = self.wait_limit()?;
+        Ok((index > 0).then_some((index, limit)))
+    }
+
+    /// Returns true if the parameter is present. For many parameters, Consul doesn't look at the value.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|pair| pair.0 == name)
     }
 
     /// Returns the values of a parameter, except empty ones.

@@ -151,6 +151,7 @@ async fn respond_queued(context: Arc<Context>, request: Vec<u8>, client: IpAddr,
 }
 
 fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
+    context.counts.dns_queries.increment();
     let _span = tracing::debug_span!(target: "roster::agent::dns", "dns", %client).entered();
     let config = &context.config;
     let is_recent = |view: &&Snapshot| {

@@ -163,6 +163,16 @@ impl LocalState {
         read(self.hosts.lock().get(name))
     }
 
+    /// Returns the number of services, and the status of each check.
+    pub(super) fn census(&self) -> (usize, Vec<CheckStatus>) {
+        let hosts = self.hosts.lock();
+        let statuses = hosts
+            .values()
+            .flat_map(Host::all_checks)
+            .map(|(_, check)| check.status().0);
+        (hosts.values().map(|host| host.services.len()).sum(), statuses.collect())
+    }
+
     /// Registers a service, replacing any service with the same id. If the write fails, restores the previous service.
     pub(super) async fn register(
         &self,

@@ -5,7 +5,7 @@
 
 mod catalog;
 mod check;
-mod object;
+pub(super) mod object;
 mod service;
 
 pub(super) use self::{

@@ -14,7 +14,7 @@ const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 pub(super) type Result<T> = std::result::Result<T, String>;
 
 /// The non-empty fields of a JSON object, keyed by normalized name (lowercased, with underscores removed).
-pub(super) struct Object(BTreeMap<String, (String, Json)>);
+pub(in crate::agent::consul) struct Object(BTreeMap<String, (String, Json)>);
 
 impl Object {
     pub(super) fn parse(body: &[u8]) -> Result<Self> {
@@ -22,7 +22,7 @@ impl Object {
         Self::new(json.map_err(|error| format!("the body is not valid JSON: {error}"))?)
     }
 
-    pub(super) fn new(json: Json) -> Result<Self> {
+    pub(in crate::agent::consul) fn new(json: Json) -> Result<Self> {
         let Json::Object(members) = json else {
             return Err("expected a JSON object".into());
         };
@@ -34,14 +34,14 @@ impl Object {
         ))
     }
 
-    pub(super) fn take<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>> {
+    pub(in crate::agent::consul) fn take<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>> {
         let Some((name, value)) = self.0.remove(key) else {
             return Ok(None);
         };
         serde_json::from_value(value).map_err(|error| format!("{name}: {}", truncate(&error.to_string())))
     }
 
-    pub(super) fn take_text(&mut self, key: &str) -> Result<Option<String>> {
+    pub(in crate::agent::consul) fn take_text(&mut self, key: &str) -> Result<Option<String>> {
         match self.take::<String>(key)? {
             Some(text) if text.len() > TEXT_MAX_BYTES => Err(format!("{key}: exceeds {TEXT_MAX_BYTES} bytes")),
             text => Ok(text),
@@ -50,7 +50,7 @@ impl Object {
 
     /// Removes the field `key` and parses it as a duration: either a string such as "1m30s" or a number of nanoseconds.
     /// Zero means unset.
-    pub(super) fn take_duration(&mut self, key: &str) -> Result<Option<Duration>> {
+    pub(in crate::agent::consul) fn take_duration(&mut self, key: &str) -> Result<Option<Duration>> {
         let duration = match self.take(key)? {
             None => return Ok(None),
             Some(Json::String(text)) => parse_duration(&text).ok(),
@@ -90,7 +90,7 @@ impl Object {
     }
 
     /// Fails if a remaining field would have an effect in Consul.
-    pub(super) fn finish(self) -> Result<()> {
+    pub(in crate::agent::consul) fn finish(self) -> Result<()> {
         match self.0.into_iter().find(|(key, (_, value))| has_effect(key, value)) {
             Some((_, (name, _))) => Err(format!("{}: unsupported field", truncate(&name))),
             None => Ok(()),

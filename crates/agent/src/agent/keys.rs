@@ -1,0 +1,166 @@
+//! Reads and writes stored keys through the nodes' etcd API. The agent keeps no copy of them.
+
+use std::{sync::LazyLock, time::Duration};
+
+use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
+use roster_client::Client;
+use tokio::runtime::Handle;
+use tonic::{Request, metadata::MetadataValue, transport::Channel};
+
+use super::{
+    error::{Error, Result},
+    memory::{self, Reservation},
+};
+use crate::{
+    budget::Budget,
+    model::{KeyRange, LeaseId},
+    mount::etcd::lease_from_etcd,
+    wire::{
+        etcd::{
+            KeyValue, LeaseGrantRequest, RangeRequest, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+            kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+        },
+        etcd_errors::mark_definite_errors,
+    },
+};
+
+/// The size limit for decoding a response. It exceeds the size of any response that a node sends.
+const DECODE_MAX_BYTES: usize = 64 << 20;
+const PAGE_KEYS: i64 = 2_000;
+/// The maximum size of a listing. As JSON, it still fits into a response.
+const LISTING_MAX_BYTES: usize = 64 << 20;
+/// The maximum number of open watches. Each takes a stream, and a node limits the streams of a connection.
+const WATCHES_MAX: usize = 1_000;
+
+/// The stored keys, as far as the token of a client can access them.
+#[derive(Clone)]
+pub(super) struct KeyStore {
+    pub(super) client: Client,
+}
+
+/// The keys of some ranges at one revision.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) kvs: Vec<KeyValue>,
+    pub(super) revision: i64,
+    reservations: Vec<Reservation>,
+}
+
+pub(super) fn range_request(range: &KeyRange) -> RangeRequest {
+    RangeRequest {
+        key: range.start.clone(),
+        range_end: range.end.clone(),
+        skip_count: true,
+        ..Default::default()
+    }
+}
+
+fn stub(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES)
+}
+
+impl KeyStore {
+    /// Reads all pages of the requests.
+    pub(super) async fn list(&self, requests: Vec<RangeRequest>) -> Result<Listing> {
+        let (mut listing, mut bytes) = (Listing::default(), 0);
+        for mut request in requests {
+            loop {
+                (request.revision, request.limit) = (listing.revision, PAGE_KEYS);
+                let send = |channel, request| mark_definite_errors(async move { stub(channel).range(request).await });
+                let (page, _) = self.client.call_idempotent(request.clone(), send).await?;
+                if listing.revision == 0 {
+                    listing.revision = page.header.unwrap_or_default().revision;
+                }
+                let page_bytes = page.encoded_len() + size_of_val(page.kvs.as_slice());
+                bytes += page_bytes;
+                if bytes > LISTING_MAX_BYTES {
+                    let limit = LISTING_MAX_BYTES >> 20;
+                    return Err(Error::Invalid(format!(
+                        "the keys exceed {limit} MiB: use a longer prefix"
+                    )));
+                }
+                let reservation = memory::reserve_response(page_bytes);
+                listing
+                    .reservations
+                    .push(reservation.map_err(|error| Error::Failed(error.to_string()))?);
+                let next = page
+                    .kvs
+                    .last()
+                    .filter(|_| page.more)
+                    .map(|last| [&last.key[..], &[0]].concat());
+                listing.kvs.extend(page.kvs);
+                let Some(next) = next else { break };
+                request.key = next;
+            }
+        }
+        Ok(listing)
+    }
+
+    /// Reads one key, linearizably.
+    pub(super) async fn get(&self, key: &KeyRange) -> Result<Option<KeyValue>> {
+        Ok(self.list(vec![range_request(key)]).await?.kvs.pop())
+    }
+
+    /// Runs a transaction that is safe to repeat.
+    pub(super) async fn run_idempotent(&self, txn: TxnRequest) -> Result<TxnResponse> {
+        let send = |channel, request| mark_definite_errors(async move { stub(channel).txn(request).await });
+        Ok(self.client.call_idempotent(txn, send).await?.0)
+    }
+
+    /// Runs a transaction at most once.
+    pub(super) async fn run_once(&self, txn: TxnRequest) -> Result<TxnResponse> {
+        let send = |channel, request| mark_definite_errors(async move { stub(channel).txn(request).await });
+        Ok(self.client.call_once(txn, send).await?)
+    }
+
+    /// Grants a lease, whose TTL may exceed a day. A retry may leave an unused lease behind.
+    pub(super) async fn grant(&self, ttl: Duration) -> Result<LeaseId> {
+        let ttl = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
+        let send = |channel, request| {
+            mark_definite_errors(async move { LeaseClient::new(channel).lease_grant(request).await })
+        };
+        let (response, _) = self
+            .client
+            .call_idempotent(LeaseGrantRequest { ttl, id: 0 }, send)
+            .await?;
+        lease_from_etcd(response.id).ok_or_else(|| Error::Failed("the cluster granted no lease".into()))
+    }
+
+    /// Waits until a key in `ranges` has changed after `revision`, or that revision turns out to be compacted. Returns
+    /// `None` if the watch fails.
+    pub(super) async fn wait_for_change(&self, ranges: &[KeyRange], revision: i64) -> Option<()> {
+        static WATCHES: LazyLock<Budget> = LazyLock::new(|| Budget::new(WATCHES_MAX));
+        let _share = WATCHES.try_acquire(None, 1).ok()?;
+        let create = |range: &KeyRange| WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+                key: range.start.clone(),
+                range_end: range.end.clone(),
+                start_revision: revision + 1,
+                ..Default::default()
+            })),
+        };
+        let send = |channel, mut request: Request<Vec<WatchRequest>>| {
+            request.metadata_mut().remove("grpc-timeout");
+            // This makes the node end the stream when it loses the quorum.
+            request
+                .metadata_mut()
+                .insert("hasleader", MetadataValue::from_static("true"));
+            let request = request.map(|creates| stream::iter(creates).chain(stream::pending()));
+            mark_definite_errors(async move { WatchClient::new(channel).watch(request).await })
+        };
+        // The adapter's runtime has its own connection, so watches can't use up the streams that other calls need.
+        let client = self.client.with_runtime(Handle::current());
+        let creates: Vec<_> = ranges.iter().map(create).collect();
+        let (mut responses, _) = client.call_idempotent(creates, send).await.ok()?;
+        loop {
+            let response = responses.message().await.ok()??;
+            if !response.events.is_empty() || response.compact_revision > 0 {
+                return Some(());
+            }
+            if response.canceled {
+                return None;
+            }
+        }
+    }
+}

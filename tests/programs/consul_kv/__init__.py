@@ -1,0 +1,1 @@
+"""Consul's KV store, transactions and sessions."""

@@ -1,0 +1,139 @@
+"""Sessions and locks while nodes and agents fail."""
+
+import json
+import os
+import random
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+
+import pytest
+
+from prove.checks import poll
+from prove.runner import REPO_ROOT
+
+from .client import Client, start_agent
+
+pytestmark = pytest.mark.full
+
+TTL_S = 10
+CALL_FAILURES = (OSError, HTTPException, AssertionError)
+
+
+class Contenders:
+    """Clients that take turns holding a lock, and record the periods in which they were entitled to it."""
+
+    def __init__(self, addresses):
+        self.clients = [Client(address, timeout_s=3) for address in addresses]
+        self.periods, self.stop, self.crashes = [], threading.Event(), threading.Semaphore(0)
+        self.started_ns = time.monotonic_ns()
+
+    def now(self):
+        return time.monotonic_ns() - self.started_ns
+
+    def run(self, number):
+        rng, session = random.Random(number), None
+        while not self.stop.wait(rng.random() / 50):
+            client = rng.choice(self.clients)
+            with suppress(*CALL_FAILURES):
+                behavior = rng.choice(["release", "delete"])
+                session = session or client.session(TTL=f"{TTL_S}s", LockDelay="0s", Behavior=behavior)
+                valid_until = self.now() + TTL_S * 10**9
+                renewal = client.call("PUT", f"session/renew/{session}")
+                if renewal.status == 404:
+                    session = None
+                elif renewal.json() and client.put(f"lock?acquire={session}", str(number)):
+                    # A release that timed out could still arrive, so a session is only used for one turn.
+                    used, session = session, None
+                    self.hold(number, rng, client, used, valid_until)
+
+    def hold(self, number, rng, client, session, valid_until):
+        start = self.now()
+        # The key's session isn't checked, because that would hide a lock that was granted twice.
+        token = client.entry("lock")["ModifyIndex"]
+        self.stop.wait(rng.random() / 10)
+        crashes = self.crashes.acquire(blocking=False)
+        until = valid_until if crashes else min(valid_until, self.now())
+        period = {"client": number, "lock": "lock", "token": token, "ttl_ms": TTL_S * 1000}
+        self.periods.append({**period, "from": start, "until": until})
+        if not crashes:
+            client.call("PUT", rng.choice([f"kv/lock?release={session}", f"session/destroy/{session}"]))
+
+    def wait_for_turns(self):
+        goal = len(self.periods) + 20
+        poll("the lock changes hands", lambda: len(self.periods) >= goal, 120)
+
+
+def check_history(path, periods):
+    """Runs the fault injector's checkers, of which K6 is the one for mutual exclusion."""
+    events = [{"run": {"harness": "consul", "seed": 1, "nodes": 3, "replay": "scripts/test programs"}}]
+    events += [{"log": {"node": "n1", "index": 0, "term": 1, "payload": {"membership": {}}}}]
+    events += [{"lock_held": period} for period in periods]
+    path.write_text("".join(json.dumps(event) + "\n" for event in events))
+    checker = Path(os.environ["CARGO_TARGET_DIR"], "debug/examples/faults")
+    return subprocess.run([checker, "check", path], capture_output=True, text=True)
+
+
+def test_locks_exclude_each_other_under_faults(harness, tmp_path):
+    subprocess.run(["cargo", "build", "--workspace", "--locked", "--example", "faults"], cwd=REPO_ROOT, check=True)
+    cluster = harness.new_cluster("faults", proxied=True).start()
+    agents = [start_agent(harness, cluster, name=name)[0] for name in ("host1", "host2")]
+    contenders = Contenders(agent.address("consul") for agent in agents)
+    faults = [
+        lambda leader: leader.kill(),
+        lambda leader: cluster.proxy.isolate(leader.name, [other.name for other in cluster.others(leader.name)]),
+        lambda leader: leader.pause(),
+        lambda leader: (contenders.crashes.release(), leader.kill()),
+        lambda leader: (agents[0].close(), leader.kill()),
+    ]
+    with ThreadPoolExecutor(6) as pool:
+        running = [pool.submit(contenders.run, number) for number in range(6)]
+        try:
+            for inject in faults:
+                contenders.wait_for_turns()
+                inject(cluster.leader())
+                contenders.wait_for_turns()
+                cluster.heal()
+        finally:
+            contenders.stop.set()
+        for task in running:
+            task.result()
+    cluster.assert_same_state()
+    report = check_history(tmp_path / "history.jsonl", contenders.periods)
+    assert report.returncode == 0, report.stdout + report.stderr
+
+    first, second, *_ = contenders.periods
+    overlap = check_history(tmp_path / "overlap.jsonl", [{**first, "until": second["from"] + 10**7}, second])
+    assert overlap.returncode == 1 and "two clients held" in overlap.stdout
+
+
+def test_sessions_outlive_a_restart_but_not_their_agent(harness):
+    cluster = harness.new_cluster("sessions").start()
+    (restarted, client), (lost, other) = (start_agent(harness, cluster, name=name) for name in ("host1", "host2"))
+    kept, orphan, unchecked = client.session(), other.session(), other.session(Checks=[])
+    restarted.close()
+    lost.close()
+    cluster.leader().kill()
+    restarted.start()
+    created_at, unrenewed = time.monotonic(), client.session(TTL=f"{TTL_S}s")
+    poll("a session expires", lambda: not client.has_session(unrenewed), 90, 0.5)
+    assert time.monotonic() - created_at >= 2 * TTL_S
+    assert [client.has_session(session) for session in (kept, orphan, unchecked)] == [True, False, True]
+
+
+def test_without_quorum_only_stale_reads_succeed(harness):
+    cluster = harness.new_cluster("quorum").start()
+    _, client = start_agent(harness, cluster)
+    session = client.session(TTL="1h")
+    assert client.put(f"lock?acquire={session}", "held")
+    for server in cluster.others(cluster.leader().name):
+        server.kill()
+    calls = [("PUT", f"kv/lock?acquire={session}", "held"), ("PUT", f"session/renew/{session}"), ("GET", "kv/lock")]
+    assert [client.call(*call).status for call in calls] == [500] * 3
+    stale = client.call("GET", "kv/lock?stale&raw")
+    assert (stale.body, stale.headers["X-Consul-KnownLeader"]) == (b"held", "false")
+    assert int(stale.headers["X-Consul-LastContact"]) > 0
