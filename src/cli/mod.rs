@@ -20,6 +20,7 @@ mod etcd;
 mod explain;
 mod failure;
 mod health;
+mod import;
 mod init;
 mod instance;
 mod kv;
@@ -142,6 +143,12 @@ enum Command {
     /// Commands authenticate with the token from --token-file, ROSTER_TOKEN_FILE or ROSTER_TOKEN.
     #[command(subcommand)]
     Auth(auth::AuthCommand),
+    /// Copies keys and services from etcd or Consul
+    ///
+    /// An import only reads the source, and ends with a comparison. It can be interrupted and repeated, and by default
+    /// changes nothing in Roster that others have written. It needs an admin token if the cluster requires tokens.
+    #[command(subcommand)]
+    Import(Box<import::ImportCommand>),
     /// Saves and inspects backups
     ///
     /// To restore a backup, start a new cluster with empty data directories and `roster server --restore FILE`.
@@ -290,6 +297,7 @@ impl Command {
             Self::Lease(args) => block_on(args.run(session)),
             Self::Cluster(args) => block_on(args.run(session)),
             Self::Auth(command) => block_on(command.run(session)),
+            Self::Import(command) => block_on(command.run(session)),
             Self::Health(args) => block_on(args.run(session)),
             // Benchmarks use one thread per CPU.
             Self::Bench(workload) => {

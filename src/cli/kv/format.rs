@@ -16,7 +16,7 @@ use crate::{
 const CELL_MAX_CHARS: usize = 80;
 
 /// Returns bytes as one line of text, with escapes for control characters and for anything that isn't UTF-8.
-pub(super) fn text(bytes: &[u8]) -> String {
+pub(in crate::cli) fn text(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks();
     chunks
         .map(|chunk| {

@@ -1,6 +1,6 @@
 //! `roster kv`: reads, writes and watches keys.
 
-mod format;
+pub(super) mod format;
 mod get;
 mod history;
 mod keys;

@@ -1,0 +1,305 @@
+//! Copies and compares keys.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map};
+
+use super::{
+    copier::Copier,
+    journal::Kind,
+    report::Report,
+    source::{Change, Snapshot},
+    target::{Slot, Write, is_rejection, rejection_reason},
+    verdict::{Current, Entry, Verdict, Version, decide, digest},
+};
+use crate::{
+    cli::failure::Failure,
+    model::{
+        KeyRange,
+        limits::{KEY_MAX_BYTES, TXN_OPERATIONS_MAX, VALUE_MAX_BYTES},
+    },
+    wire::etcd::KeyAttributes,
+};
+
+/// The size of a transaction with several keys. Its comparisons repeat the keys, and it must still fit into a request.
+const BATCH_MAX_BYTES: usize = 768 << 10;
+/// The number of times that a batch is read again because its keys have changed in Roster.
+const ATTEMPTS_MAX: usize = 16;
+/// The prefixes of Roster's own keys: the mount that shows all instances, and the sessions of agents.
+const OWN_PREFIXES: [&[u8]; 2] = [b"/roster/", b"/consul/sessions/"];
+
+impl Copier<'_> {
+    /// Copies the keys of a snapshot, and deletes the earlier copies that it lacks.
+    pub(super) async fn copy_keys(&mut self, snapshot: &Snapshot) -> Result<(), Failure> {
+        let deletions = self.deletions(snapshot);
+        let outdated = snapshot
+            .keys
+            .iter()
+            .filter(|key| self.overwrite || !self.is_copied(key));
+        let changes = Vec::from_iter(deletions.iter().chain(outdated));
+        let mut done = 0;
+        for batch in batches(&changes) {
+            self.copy_batch(batch).await?;
+            done += batch.len();
+            self.progress.update(format!("copied {done} of {} keys", changes.len()));
+        }
+        Ok(())
+    }
+
+    /// Copies changes in their order.
+    pub(super) async fn copy_changes(&mut self, changes: &[Change]) -> Result<(), Failure> {
+        let is_new = |change: &&Change| self.copied(change).unwrap_or_default().source_revision < change.revision;
+        let changes = Vec::from_iter(changes.iter().filter(is_new));
+        for batch in batches(&changes) {
+            self.copy_batch(batch).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn compare_keys(&mut self, snapshot: &Snapshot, report: &mut Report) -> Result<(), Failure> {
+        let deletions = self.deletions(snapshot);
+        let changes = Vec::from_iter(deletions.iter().chain(&snapshot.keys));
+        let mut done = 0;
+        for batch in batches(&changes) {
+            let mut valid = Vec::new();
+            for change in batch {
+                match self.violation(change) {
+                    Some(reason) => report.add(Kind::Key, &change.key, Verdict::Rejected, &reason),
+                    None => valid.push(*change),
+                }
+            }
+            for (Write { change, slot }, verdict) in self.plan_keys(&valid).await? {
+                let has_expired = match change.lease() {
+                    Some(id) if slot.kv.is_none() => self.leases.read_source(id).await?.is_none(),
+                    _ => false,
+                };
+                if !has_expired && verdict != Verdict::Extra {
+                    self.add_to(report, Kind::Key, &change.key, verdict);
+                }
+            }
+            done += batch.len();
+            self.progress
+                .update(format!("compared {done} of {} keys", changes.len()));
+        }
+        Ok(())
+    }
+
+    /// Returns a deletion for each stored key under `prefix` that neither the source nor the import has written.
+    pub(super) async fn extra_keys(&self, snapshot: &Snapshot, prefix: &[u8]) -> Result<Vec<Change>, Failure> {
+        let mut range = KeyRange::with_prefix(prefix);
+        let mut unknown = Vec::new();
+        loop {
+            let page = self.target.list(&range).await?;
+            let keys = page.kvs.iter().map(|kv| &kv.key).filter(|key| {
+                !snapshot.has_key(key) && !is_rosters_own(key) && self.journal.entry(Kind::Key, key).is_none()
+            });
+            unknown.extend(keys.map(|key| deletion(key, snapshot)));
+            match page.kvs.last() {
+                Some(last) if page.more => range.start = [&last.key[..], &[0]].concat(),
+                _ => break,
+            }
+        }
+        let mut extra = Vec::new();
+        for batch in batches(&Vec::from_iter(&unknown)) {
+            let slots = batch.iter().zip(self.target.read(batch).await?);
+            extra.extend(
+                slots
+                    .filter(|(_, slot)| !slot.is_mounted)
+                    .map(|(change, _)| (*change).clone()),
+            );
+        }
+        Ok(extra)
+    }
+
+    /// Deletes keys, whoever has written them. A key that changes meanwhile is left for the comparison to report.
+    pub(super) async fn prune(&mut self, deletions: &[Change]) -> Result<(), Failure> {
+        for batch in batches(&Vec::from_iter(deletions)) {
+            let slots = batch.iter().zip(self.target.read(batch).await?);
+            self.write_keys(&Vec::from_iter(slots.map(|(change, slot)| Write { change, slot })))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_batch(&mut self, batch: &[&Change]) -> Result<(), Failure> {
+        self.leases
+            .copy(batch.iter().filter_map(|change| change.lease()), &mut self.journal)
+            .await?;
+        let mut valid = Vec::new();
+        for change in batch {
+            match self.violation(change) {
+                Some(reason) => self.skip(Kind::Key, &change.key, Verdict::Rejected, &reason),
+                None => valid.push(*change),
+            }
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let mut writes = Vec::new();
+            for (write, verdict) in self.plan_keys(&valid).await? {
+                match verdict {
+                    Verdict::Conflict => self.skip(Kind::Key, &write.change.key, verdict, ""),
+                    _ if verdict.is_write() => writes.push(write),
+                    _ => {}
+                }
+            }
+            if self.write_keys(&writes).await? {
+                return self.journal.flush();
+            }
+        }
+        Err(Failure::Unavailable(
+            "another client keeps writing the same keys in Roster".into(),
+        ))
+    }
+
+    /// Reads the keys in Roster, and decides on each.
+    async fn plan_keys<'c>(&mut self, changes: &[&'c Change]) -> Result<Vec<(Write<'c>, Verdict)>, Failure> {
+        let mut plan = Vec::new();
+        let mut expired = BTreeMap::from([(0, false)]);
+        for (change, slot) in changes.iter().zip(self.target.read(changes).await?) {
+            let current = current(&slot);
+            let entry = self.journal.resolve(Kind::Key, &change.key, current);
+            let mut verdict = decide(version(change), current, entry, self.overwrite);
+            if matches!(verdict, Verdict::Absent | Verdict::Extra) {
+                self.journal.set(Kind::Key, &change.key, None);
+            } else if let (None, Some(copied)) = (&change.content, self.copied(change)) {
+                if let btree_map::Entry::Vacant(unknown) = expired.entry(copied.lease) {
+                    unknown.insert(self.leases.may_have_expired(copied.lease).await?);
+                }
+                if expired[&copied.lease] {
+                    verdict = Verdict::Moved;
+                }
+            }
+            plan.push((Write { change, slot }, verdict));
+        }
+        Ok(plan)
+    }
+
+    /// Makes the writes in their order, and skips those that Roster rejects. Returns false if a key has changed since
+    /// it was read, which may be due to an earlier attempt of the same write.
+    async fn write_keys(&mut self, writes: &[Write<'_>]) -> Result<bool, Failure> {
+        let mut parts = Vec::from_iter(writes.chunk_by(|a, b| !a.slot.is_mounted && !b.slot.is_mounted).rev());
+        while let Some(part) = parts.pop() {
+            let mut announced = Vec::new();
+            for Write { change, .. } in part {
+                let version = version(change);
+                announced.push((
+                    &change.key,
+                    version,
+                    self.journal.entry(Kind::Key, &change.key).cloned(),
+                ));
+                if let Some(version) = version {
+                    self.journal.announce(Kind::Key, &change.key, version);
+                }
+            }
+            self.journal.flush()?;
+            match self.target.write(part).await {
+                Ok(None) => return Ok(false),
+                Ok(Some(revision)) => {
+                    for (key, version, _) in announced {
+                        self.journal
+                            .set(Kind::Key, key, version.map(|it| Entry::confirmed(it, revision)));
+                        self.count_write(Kind::Key, key);
+                    }
+                }
+                Err(error) if is_rejection(&error) => {
+                    for (key, _, previous) in announced {
+                        self.journal.set(Kind::Key, key, previous);
+                    }
+                    match part.split_at(part.len() / 2) {
+                        ([], [only]) => self.skip(
+                            Kind::Key,
+                            &only.change.key,
+                            Verdict::Rejected,
+                            &rejection_reason(&error),
+                        ),
+                        (first, second) => parts.extend([second, first]),
+                    }
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the reason why Roster would reject a change, as far as that is known without trying.
+    fn violation(&self, change: &Change) -> Option<String> {
+        if change.key.len() > KEY_MAX_BYTES {
+            return Some(format!("the key exceeds {KEY_MAX_BYTES} bytes"));
+        }
+        if change.content.as_ref()?.value.len() > VALUE_MAX_BYTES {
+            return Some(format!("the value exceeds {VALUE_MAX_BYTES} bytes"));
+        }
+        self.leases.rejection(change.lease()?)
+    }
+
+    fn deletions(&self, snapshot: &Snapshot) -> Vec<Change> {
+        let deleted = self
+            .journal
+            .entries(Kind::Key)
+            .filter(|(key, _)| !snapshot.has_key(key));
+        deleted.map(|(key, _)| deletion(key, snapshot)).collect()
+    }
+
+    fn copied(&self, change: &Change) -> Option<Version> {
+        self.journal.entry(Kind::Key, &change.key)?.copied
+    }
+
+    fn is_copied(&self, change: &Change) -> bool {
+        let Some(entry) = self.journal.entry(Kind::Key, &change.key) else {
+            return false;
+        };
+        version(change).is_some_and(|version| entry.is_settled_at(version))
+    }
+}
+
+/// Splits changes into transactions, in which no key occurs twice. A revision is only split if it is too large for one.
+fn batches<'a, 'c>(mut changes: &'a [&'c Change]) -> Vec<&'a [&'c Change]> {
+    let mut batches = Vec::new();
+    while !changes.is_empty() {
+        let mut keys = BTreeSet::new();
+        let mut bytes = 0;
+        let fitting = changes.iter().take(TXN_OPERATIONS_MAX).take_while(|change| {
+            bytes += change.size_bytes();
+            bytes <= BATCH_MAX_BYTES && keys.insert(&change.key)
+        });
+        let mut count = fitting.count().max(1);
+        if let Some(next) = changes.get(count)
+            && let Some(last) = changes[..count].iter().rposition(|it| it.revision != next.revision)
+        {
+            count = last + 1;
+        }
+        batches.push(&changes[..count]);
+        changes = &changes[count..];
+    }
+    batches
+}
+
+fn is_rosters_own(key: &[u8]) -> bool {
+    OWN_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+fn deletion(key: &[u8], snapshot: &Snapshot) -> Change {
+    Change {
+        key: key.into(),
+        revision: snapshot.revision,
+        content: None,
+    }
+}
+
+fn version(change: &Change) -> Option<Version> {
+    change.content.as_ref().map(|content| Version {
+        digest: value_digest(&content.value, content.attributes.as_ref()),
+        source_revision: change.revision,
+        lease: content.lease,
+    })
+}
+
+fn current(slot: &Slot) -> Option<Current> {
+    slot.kv.as_ref().map(|kv| Current {
+        digest: value_digest(&kv.value, kv.attributes.as_ref()),
+        revision: kv.mod_revision,
+        lease: kv.lease,
+        is_rendered: slot.is_mounted,
+    })
+}
+
+fn value_digest(value: &[u8], attributes: Option<&KeyAttributes>) -> u64 {
+    digest(&[&attributes.map_or(0, |it| it.flags).to_be_bytes(), value])
+}

@@ -1,0 +1,363 @@
+//! The steps of an import: copy, follow, copy the rest, and compare.
+//!
+//! A step may be abandoned at any point, because the journal is ahead of every write. Recovering from an outage, a
+//! signal and `kill -9` is therefore the same: synchronize again.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use futures_util::TryStreamExt as _;
+use roster_api::{error::Reason, time::format_duration};
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use super::{
+    copier::Copier,
+    journal::{Journal, Kind},
+    leases::Leases,
+    report::{Progress, Report},
+    source::{Change, Snapshot, Source},
+    target::Target,
+    verdict::Verdict,
+};
+use crate::cli::{failure::Failure, output::Output, signals::Signals};
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The time without progress after which an import gives up, unless it is following.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The interval at which a following import looks for leases without keys, which cause no events.
+const LEASE_LIST_INTERVAL: Duration = Duration::from_secs(1);
+const LEASE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which a following import takes a snapshot, which clears the journal of keys that have expired.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_hours(1);
+
+#[derive(Default)]
+pub(super) struct Options {
+    pub(super) prefix: Vec<u8>,
+    /// The namespace of the instances, or `None` to copy only keys.
+    pub(super) namespace: Option<String>,
+    pub(super) service_ttl: Duration,
+    pub(super) dry_run: bool,
+    pub(super) follow: bool,
+    pub(super) overwrite: bool,
+    pub(super) prune: bool,
+    /// True to compact the revisions whose changes weren't copied one by one.
+    pub(super) compact: bool,
+}
+
+pub(super) struct Import<'a> {
+    source: Arc<dyn Source>,
+    copier: Copier<'a>,
+    options: Options,
+}
+
+impl<'a> Import<'a> {
+    pub(super) fn new(
+        source: Arc<dyn Source>,
+        target: Target,
+        journal: Journal,
+        options: Options,
+        output: &'a mut Output,
+    ) -> Self {
+        let copier = Copier {
+            leases: Arc::new(Leases::new(
+                Arc::clone(&source),
+                target.clone(),
+                &journal,
+                options.dry_run,
+            )),
+            target,
+            journal,
+            progress: Progress::new(output),
+            overwrite: options.overwrite,
+            writes: 0,
+            skipped: Default::default(),
+        };
+        Self {
+            source,
+            copier,
+            options,
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), Failure> {
+        let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;
+        let report = if self.options.dry_run {
+            unless_interrupted(&mut signals, self.retry(PATIENCE, Self::preview)).await?
+        } else {
+            self.copy(&mut signals).await?
+        };
+        // A closed pipe must not hide a failed comparison.
+        let printed = report.print(self.copier.progress.output);
+        self.judge(&report).and(printed)
+    }
+
+    async fn copy(&mut self, signals: &mut Signals) -> Result<Report, Failure> {
+        let _renewals = self.copier.leases.keep_alive();
+        let journal = self.copier.journal.path().display();
+        self.copier.progress.print(format!("copying; the journal is {journal}"));
+        let patience = if self.options.follow { Duration::MAX } else { PATIENCE };
+        let warnings = unless_interrupted(signals, self.retry(patience, Self::synchronize))
+            .await?
+            .warnings;
+        // From now on, clients may move over, and their writes must stay.
+        self.copier.overwrite = false;
+        if self.options.follow {
+            for warning in warnings {
+                self.copier.progress.print(warning);
+            }
+            self.copier
+                .progress
+                .print("following; press Ctrl-C after the switch".into());
+            tokio::select! {
+                Err(failure) = self.follow() => return Err(failure),
+                _ = signals.next() => {}
+            }
+        }
+        self.copier
+            .progress
+            .print("copying the last changes, and comparing".into());
+        unless_interrupted(signals, self.retry(PATIENCE, Self::finish)).await
+    }
+
+    async fn preview(&mut self) -> Result<Report, Failure> {
+        let snapshot = self.snapshot().await?;
+        self.copy_leases(&snapshot.keys).await?;
+        self.compare(&snapshot).await
+    }
+
+    async fn snapshot(&self) -> Result<Snapshot, Failure> {
+        let snapshot = self.source.snapshot(self.copier.target.key_bytes_max).await?;
+        let position = self.copier.journal.position();
+        if self.source.has_history() && snapshot.revision < position {
+            return Err(Failure::Other(format!(
+                "the source has gone back from revision {position} to {}, so it has lost data or is another cluster; \
+                 to import it anyway, delete {}",
+                snapshot.revision,
+                self.copier.journal.path().display()
+            )));
+        }
+        Ok(snapshot)
+    }
+
+    /// Takes a snapshot of the source, and brings Roster to that state.
+    async fn synchronize(&mut self) -> Result<Snapshot, Failure> {
+        let snapshot = self.snapshot().await?;
+        // This fails without an admin token, before anything is written.
+        self.copier.target.raise_above(self.copier.journal.position()).await?;
+        self.copier.leases.renew(false).await?;
+        self.copier.leases.take_lapse();
+        self.copier.leases.take_rejections();
+        self.copy_leases(&snapshot.keys).await?;
+        let is_replayed = self.replay(snapshot.revision).await?;
+        self.copier.target.raise_above(snapshot.revision).await?;
+        if !is_replayed && self.options.compact {
+            self.copier.target.compact_through(snapshot.revision).await?;
+        }
+        self.copier.copy_keys(&snapshot).await?;
+        if let Some(namespace) = &self.options.namespace {
+            self.copier
+                .copy_instances(&snapshot, namespace, self.options.service_ttl)
+                .await?;
+        }
+        self.copier.leases.save(&mut self.copier.journal);
+        self.copier.journal.save_position(snapshot.revision)?;
+        Ok(snapshot)
+    }
+
+    /// Copies each change from the journal's position to `end`. Returns false if the source can't tell them all.
+    async fn replay(&mut self, end: i64) -> Result<bool, Failure> {
+        let start = self.copier.journal.position();
+        if start == end || start == 0 || !self.source.has_history() {
+            return Ok(start == end);
+        }
+        let mut updates = self.source.watch(start).await?;
+        while let Some(mut update) = updates.try_next().await? {
+            update.changes.retain(|change| change.revision <= end);
+            self.advance(&update.changes, update.revision.min(end)).await?;
+            if update.revision >= end {
+                return Ok(true);
+            }
+        }
+        self.copier
+            .progress
+            .print("the source has compacted changes that weren't copied yet; copying its current state".into());
+        Ok(false)
+    }
+
+    async fn follow(&mut self) -> Result<Infallible, Failure> {
+        loop {
+            self.print_position();
+            if let Err(failure) = self.follow_changes().await {
+                self.pause_after(failure).await?;
+            }
+            self.retry(Duration::MAX, Self::synchronize).await?;
+        }
+    }
+
+    /// Copies changes as they happen, until a new snapshot is needed.
+    async fn follow_changes(&mut self) -> Result<(), Failure> {
+        let mut updates = self.source.watch(self.copier.journal.position()).await?;
+        let started_at = Instant::now();
+        let mut listed_at = started_at;
+        let mut saved_at = started_at;
+        while let Some(update) = updates.try_next().await? {
+            self.advance(&update.changes, update.revision).await?;
+            if self.copier.leases.take_lapse() || started_at.elapsed() >= SNAPSHOT_INTERVAL {
+                break;
+            }
+            if listed_at.elapsed() >= LEASE_LIST_INTERVAL {
+                self.copy_leases(&[]).await?;
+                listed_at = Instant::now();
+            }
+            if saved_at.elapsed() >= LEASE_SAVE_INTERVAL {
+                self.copier.leases.save(&mut self.copier.journal);
+                saved_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn advance(&mut self, changes: &[Change], revision: i64) -> Result<(), Failure> {
+        let writes_before = self.copier.writes;
+        self.copier.copy_changes(changes).await?;
+        let is_raised = !changes.is_empty() && self.copier.writes - writes_before == changes.len();
+        if !is_raised && revision > self.copier.journal.position() {
+            self.copier.target.raise_above(revision).await?;
+        }
+        self.copier.journal.save_position(revision)?;
+        self.print_position();
+        Ok(())
+    }
+
+    fn print_position(&mut self) {
+        let revision = self.copier.journal.position();
+        self.copier
+            .progress
+            .update(format!("copied up to revision {revision} of the source"));
+    }
+
+    async fn copy_leases(&mut self, keys: &[Change]) -> Result<(), Failure> {
+        let mut ids = self.source.lease_ids().await?;
+        ids.extend(keys.iter().filter_map(Change::lease));
+        self.copier.leases.copy(ids, &mut self.copier.journal).await
+    }
+
+    async fn finish(&mut self) -> Result<Report, Failure> {
+        let snapshot = self.synchronize().await?;
+        if self.options.prune {
+            let extra = self.copier.extra_keys(&snapshot, &self.options.prefix).await?;
+            self.copier.prune(&extra).await?;
+        }
+        let mut report = self.compare(&snapshot).await?;
+        let revision = self.source.revision().await?;
+        if revision > snapshot.revision {
+            self.copier.target.raise_above(revision).await?;
+            report.warnings.push(format!(
+                "the source is still being written, and has reached revision {revision}; import again for the rest"
+            ));
+        }
+        if !snapshot.instances.is_empty() {
+            report.warnings.push(format!(
+                "nothing checks the copied instances; they expire in {} unless their programs register with Roster",
+                format_duration(self.options.service_ttl)
+            ));
+        }
+        self.copier.leases.renew(true).await?;
+        self.copier.journal.flush()?;
+        Ok(report)
+    }
+
+    /// Reads everything back from Roster, and compares it with a snapshot.
+    async fn compare(&mut self, snapshot: &Snapshot) -> Result<Report, Failure> {
+        let mut report = Report::default();
+        self.copier.compare_keys(snapshot, &mut report).await?;
+        let verdict = if self.options.prune {
+            Verdict::Delete
+        } else {
+            Verdict::Extra
+        };
+        for extra in self.copier.extra_keys(snapshot, &self.options.prefix).await? {
+            report.add(Kind::Key, &extra.key, verdict, "");
+        }
+        if let Some(namespace) = &self.options.namespace {
+            self.copier.compare_instances(snapshot, namespace, &mut report).await?;
+        }
+        for (id, reason) in self.copier.leases.take_rejections() {
+            report.add(Kind::Lease, format!("{id:x}").as_bytes(), Verdict::Rejected, &reason);
+        }
+        report.source_revision = snapshot.revision;
+        report.writes = self.copier.writes;
+        report.leases = self.copier.leases.count();
+        report.warnings.clone_from(&snapshot.warnings);
+        Ok(report)
+    }
+
+    fn judge(&self, report: &Report) -> Result<(), Failure> {
+        // Clients move over while the import follows, so their changes are expected.
+        let is_conflict = |verdict| verdict == Verdict::Conflict || (verdict == Verdict::Newer && !self.options.follow);
+        let reason = if report.has(is_conflict) {
+            "others have written to Roster; --overwrite replaces their changes"
+        } else if report.has(|verdict| verdict == Verdict::Rejected) {
+            "Roster rejects some of the data"
+        } else if report.has(Verdict::is_write) && !self.options.dry_run {
+            "Roster changed during the comparison; run the import again"
+        } else {
+            return Ok(());
+        };
+        Err(Failure::Other(format!("the two sides differ: {reason}")))
+    }
+
+    /// Repeats a step while either side is unavailable, until it has written nothing for `patience`.
+    async fn retry<T>(
+        &mut self,
+        patience: Duration,
+        step: impl AsyncFn(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let mut failing_since = None;
+        loop {
+            let writes_before = self.copier.writes;
+            let failure = match step(self).await {
+                Ok(result) => return Ok(result),
+                Err(failure) => failure,
+            };
+            if self.copier.writes > writes_before {
+                failing_since = None;
+            }
+            if failing_since.get_or_insert_with(Instant::now).elapsed() > patience {
+                return Err(failure);
+            }
+            self.pause_after(failure).await?;
+        }
+    }
+
+    /// Waits before the next attempt, or returns the failure if it is permanent.
+    async fn pause_after(&mut self, failure: Failure) -> Result<(), Failure> {
+        let is_temporary = match &failure {
+            Failure::Unavailable(_) => true,
+            Failure::Call(error) => {
+                matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Aborted)
+                    || error.reason() == Some(Reason::Overloaded)
+            }
+            _ => false,
+        };
+        if !is_temporary {
+            return Err(failure);
+        }
+        self.copier
+            .progress
+            .print(format!("{}; trying again", failure.message()));
+        sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+}
+
+async fn unless_interrupted<T>(
+    signals: &mut Signals,
+    step: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::select! {
+        result = step => result,
+        _ = signals.next() => Err(Failure::Other("the import was interrupted: run it again to continue".into())),
+    }
+}

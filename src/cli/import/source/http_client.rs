@@ -1,0 +1,88 @@
+//! Sends GET requests to a source that speaks HTTP.
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response, StatusCode, header::HOST};
+use http_body_util::{BodyExt as _, Empty, LengthLimitError, Limited};
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+
+use super::connection::{Connections, connection_failure};
+use crate::cli::failure::Failure;
+
+const RESPONSE_MAX_BYTES: usize = 1 << 30;
+/// The length up to which an error quotes the response.
+const QUOTE_MAX_BYTES: usize = 300;
+
+type Sender = SendRequest<Empty<Bytes>>;
+
+pub(super) struct HttpClient {
+    pub(super) connections: Connections,
+    pub(super) headers: HeaderMap,
+    /// The idle connections to each server. There are no more than there have been concurrent requests.
+    idle: Vec<Mutex<Vec<Sender>>>,
+}
+
+impl HttpClient {
+    pub(super) fn new(connections: Connections, headers: HeaderMap) -> Self {
+        Self {
+            idle: connections.urls.iter().map(|_| Mutex::default()).collect(),
+            connections,
+            headers,
+        }
+    }
+
+    /// Returns a response with status 200, or an empty one with status 404. `path` must be percent-encoded.
+    pub(super) async fn get(&self, path: &str) -> Result<Response<Bytes>, Failure> {
+        self.connections.call(|server| self.attempt(server, path)).await
+    }
+
+    async fn attempt(&self, server: usize, path: &str) -> Result<Response<Bytes>, Failure> {
+        let host = self.connections.urls[server].authority().map_or("", |it| it.as_str());
+        let request = Request::get(path).header(HOST, host).body(Empty::new());
+        let mut request = request.map_err(|error| Failure::Other(error.to_string()))?;
+        request.headers_mut().extend(self.headers.clone());
+        let mut sender = self.sender(server).await?;
+        let response = sender.send_request(request).await;
+        let (head, body) = response.map_err(|error| connection_failure(&error))?.into_parts();
+        let body = match Limited::new(body, RESPONSE_MAX_BYTES).collect().await {
+            Ok(body) => body.to_bytes(),
+            Err(error) if error.is::<LengthLimitError>() => {
+                return Err(Failure::Other("the response exceeds 1 GiB; use --prefix".into()));
+            }
+            Err(error) => return Err(connection_failure(&*error)),
+        };
+        self.idle[server].lock().push(sender);
+        let status = head.status;
+        if status == StatusCode::OK || (status == StatusCode::NOT_FOUND && body.is_empty()) {
+            return Ok(Response::from_parts(head, body));
+        }
+        let quote = String::from_utf8_lossy(&body[..body.len().min(QUOTE_MAX_BYTES)]);
+        let message = format!("{path} returned {status}: {}", quote.trim());
+        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            return Err(Failure::Unavailable(message));
+        }
+        Err(Failure::Other(message))
+    }
+
+    async fn sender(&self, server: usize) -> Result<Sender, Failure> {
+        let idle = self.idle[server].lock().pop();
+        if let Some(mut sender) = idle
+            && sender.ready().await.is_ok()
+        {
+            return Ok(sender);
+        }
+        let stream = self
+            .connections
+            .connector
+            .open(self.connections.urls[server].clone())
+            .await;
+        let stream = TokioIo::new(stream.map_err(|error| connection_failure(&error))?);
+        let (sender, connection) = http1::handshake(stream)
+            .await
+            .map_err(|error| connection_failure(&error))?;
+        // The task ends when the sender is dropped.
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+}

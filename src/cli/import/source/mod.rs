@@ -1,0 +1,133 @@
+//! The systems from which an import reads. A source never writes, and doesn't call Roster.
+//!
+//! A source returns `Failure::Unavailable` if a later attempt may succeed. Any other error ends the import.
+
+pub(super) mod connection;
+pub(super) mod consul;
+pub(super) mod etcd;
+mod http_client;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+
+use crate::{
+    cli::failure::Failure,
+    model::StoredKey,
+    wire::{
+        etcd::{KeyAttributes, KeyOrigin},
+        v1,
+    },
+};
+
+#[tonic::async_trait]
+pub(super) trait Source: Send + Sync {
+    /// Checks the connection and the credentials.
+    async fn identify(&self) -> Result<Identity, Failure>;
+
+    async fn revision(&self) -> Result<i64, Failure>;
+
+    /// Reads everything. Fails if the keys would take more than `max_bytes` in Roster.
+    async fn snapshot(&self, max_bytes: usize) -> Result<Snapshot, Failure>;
+
+    /// Returns true if revisions never decrease, and [`Source::watch`] can replay past changes.
+    fn has_history(&self) -> bool {
+        false
+    }
+
+    /// Returns the changes after `revision`. The stream ends when only a new snapshot can tell what has changed.
+    async fn watch(&self, revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure>;
+
+    /// Returns the leases to copy even if no key uses them.
+    async fn lease_ids(&self) -> Result<Vec<i64>, Failure> {
+        Ok(Vec::new())
+    }
+
+    /// Returns a lease, or `None` if it has ended.
+    async fn lease(&self, _id: i64) -> Result<Option<Lease>, Failure> {
+        Ok(None)
+    }
+}
+
+pub(super) struct Identity {
+    /// The kind and id of the cluster. Two clusters with default settings may have the same.
+    pub(super) name: String,
+    pub(super) urls: String,
+    pub(super) etcd_cluster_id: Option<u64>,
+}
+
+/// The value of a key, and what belongs to it.
+#[derive(Clone, Debug)]
+pub(super) struct Content {
+    pub(super) value: Bytes,
+    /// The lease's id in etcd's API, or 0.
+    pub(super) lease: i64,
+    pub(super) origin: Option<KeyOrigin>,
+    pub(super) attributes: Option<KeyAttributes>,
+}
+
+/// The state of a key from a revision of the source on.
+#[derive(Clone, Debug)]
+pub(super) struct Change {
+    pub(super) key: Vec<u8>,
+    pub(super) revision: i64,
+    /// `None` if the key doesn't exist.
+    pub(super) content: Option<Content>,
+}
+
+impl Change {
+    pub(super) fn size_bytes(&self) -> usize {
+        StoredKey::size_of(&self.key, self.content.as_ref().map_or(0, |it| it.value.len()))
+    }
+
+    pub(super) fn lease(&self) -> Option<i64> {
+        self.content.as_ref().map(|it| it.lease).filter(|id| *id != 0)
+    }
+}
+
+/// All changes up to a revision, in order.
+#[derive(Default)]
+pub(super) struct Changes {
+    pub(super) revision: i64,
+    pub(super) changes: Vec<Change>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Lease {
+    pub(super) ttl: Duration,
+    /// The time until the lease expires, rounded down.
+    pub(super) remaining: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Snapshot {
+    pub(super) revision: i64,
+    /// The keys, in ascending order.
+    pub(super) keys: Vec<Change>,
+    pub(super) instances: Vec<v1::Instance>,
+    /// The services that can't become instances, each with the reason.
+    pub(super) invalid_instances: BTreeMap<String, String>,
+    /// Sentences about data that doesn't move.
+    pub(super) warnings: Vec<String>,
+    size_bytes: usize,
+}
+
+impl Snapshot {
+    pub(super) fn has_key(&self, key: &[u8]) -> bool {
+        self.keys.binary_search_by(|it| it.key.as_slice().cmp(key)).is_ok()
+    }
+
+    fn push(&mut self, key: Change, max_bytes: usize) -> Result<(), Failure> {
+        self.size_bytes += key.size_bytes();
+        if self.size_bytes > max_bytes {
+            return Err(Failure::Other(format!(
+                "the source's keys exceed Roster's limit of {} MiB: increase total-key-bytes with `roster cluster \
+                 settings`, or use --prefix",
+                max_bytes >> 20
+            )));
+        }
+        self.keys.push(key);
+        Ok(())
+    }
+}
