@@ -34,7 +34,7 @@ const OPERATIONS_MAX: usize = 8;
 
 fn unsupported<T>(reason: &str) -> Result<T, Status> {
     Err(Status::unimplemented(format!(
-        "this transaction is not supported in a mount: {reason}"
+        "this transaction is not supported in a mount: {reason}; use one transaction per key, or keys outside the mounts"
     )))
 }
 

@@ -218,8 +218,8 @@ impl WatchSession {
         let watch = Watcher::new(&request, filter, instance_watch, share, revision);
         let position = watch.position;
         self.watches.insert(id, watch);
-        // Clients resume from this revision, inclusive. A new cluster is at revision 0, which clients would interpret
-        // as "from now", so send at least 1.
+        // Clients resume from this revision, inclusive. In log format 1, a cluster starts at revision 0, which clients
+        // would interpret as "from now", so send at least 1.
         self.send(revision.max(Revision(1)), id, response).await?;
         let oldest = self.call.compact_revision();
         if position.next() < oldest {

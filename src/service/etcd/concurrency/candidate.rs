@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use prost::Message;
 use tokio::{runtime::Handle, time::timeout};
 use tonic::{Request, Response, Status};
@@ -49,7 +50,9 @@ pub(super) async fn campaign<T: Message + Default + 'static>(
     let operations = vec![put(key, value, lease), read_own, read_oldest(queue.range.clone())];
     let mut response = client.txn(None, operations).await?;
     let oldest = pop_key(&mut response).ok_or_else(unexpected_outcome)?;
-    let own = pop_key(&mut response).ok_or_else(unexpected_outcome)?;
+    let mut own = pop_key(&mut response).ok_or_else(unexpected_outcome)?;
+    // A waiter must not keep a value in memory that a later call overwrites.
+    own.value = Bytes::new();
     if own.create_revision == oldest.create_revision {
         return Ok(Response::new(to_response(response.header, own)));
     }
