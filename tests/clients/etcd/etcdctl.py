@@ -62,6 +62,7 @@ def etcdctl_finds_all_members(harness):
     expected = {cluster[name].client_address: (id, ids[cluster.leader().name]) for name, id in ids.items()}
     assert_equal(actual, expected, "member and leader by endpoint")
     assert_equal(etcdctl(address, "endpoint", "health", "--cluster").count("is healthy"), 3, "healthy endpoints")
+    assert_equal(etcdctl(address, "endpoint", "status", "--cluster").count("3.5.13"), 3, "statuses by URL")
 
 
 @check("etcdctl-second-port")
@@ -84,4 +85,5 @@ def etcdctl_connects_with_tls(harness):
     etcdctl(endpoint, *ca, "put", "/roster/default/web/a", json.dumps({"address": HOST}))
     assert_equal(list(instances(cluster["n2"], "web")), ["a"], "instances")
     require(endpoint in etcdctl(endpoint, *ca, "member", "list"), f"member list lacks {endpoint}")
+    etcdctl(endpoint, *ca, "endpoint", "status")
     cluster.close()

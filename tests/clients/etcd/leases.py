@@ -53,6 +53,6 @@ def leases_are_those_of_roster(harness):
     assert_equal(lease.id, 7, "the chosen id")
     request(server, "DELETE", f"/v1/leases/{7 ^ LEASE_BIT}").ok()
     assert_equal((lease.refresh()[0].TTL, ports(client, "leased")), (0, [1]), "TTL and ports after Roster revoked it")
-    assert_equal([client.lease(ttl).ttl for ttl in (-1, 0, 1, 10**6)], [1, 1, 1, 86_400], "granted TTLs")
-    for id in (LEASE_BIT + 10**9, -1):
+    assert_equal([client.lease(ttl).ttl for ttl in (-1, 0, 1, 10**7)], [1, 1, 1, 49 * 86_400], "granted TTLs")
+    for id in (LEASE_BIT, -1):
         expect_error(f"lease id {id}", lambda id=id: client.lease(60, lease_id=id))

@@ -13,7 +13,7 @@ from prove.cluster import child_env
 from ..etcd_keys import Keys
 from ..support import request, url
 
-VALUE_MAX_BYTES = 512 << 10
+VALUE_MAX_BYTES = 1536 << 10
 KEY_MAX_BYTES = 4 << 10
 
 
@@ -93,15 +93,15 @@ def any_key_and_value_is_readable(harness):
 @check("keys-large-values")
 def large_values_shorten_previews_and_pages(harness):
     server, keys = shared_node(harness)
-    for number in range(34):
+    for number in range(13):
         keys.put(f"large/{number:02}", "x" * VALUE_MAX_BYTES)
     values = [found["value"] for found in get(server, "/v1/keys", prefix="large/")["keys"]]
-    assert_equal(values, [{"size": VALUE_MAX_BYTES, "text": "x" * 128, "binary": None}] * 32 + [None] * 2, "previews")
-    for digit in "0123456789":
+    assert_equal(values, [{"size": VALUE_MAX_BYTES, "text": "x" * 128, "binary": None}] * 11 + [None] * 2, "previews")
+    for digit in "0123":
         keys.put("large", digit * VALUE_MAX_BYTES)
     found = pages(server, "/v1/key/versions", key="large")
     texts = [version["value"]["text"] for page in found for version in page["versions"]]
-    require(texts == [digit * VALUE_MAX_BYTES for digit in "9876543210"], "the versions have wrong values")
+    require(texts == [digit * VALUE_MAX_BYTES for digit in "3210"], "the versions have wrong values")
     assert_equal(len(found), 2, "pages")
 
 

@@ -13,7 +13,7 @@ from prove.logs import OPEN_CLUSTER_LOGS
 from ..support import start_tls_cluster
 from .support import TIMEOUT_S, fails, kv, put, run, start, wait_for_text
 
-KEY_MAX_BYTES, VALUE_MAX_BYTES = 4 << 10, 512 << 10
+KEY_MAX_BYTES, VALUE_MAX_BYTES = 4 << 10, 1536 << 10
 
 
 def names(cluster, *arguments) -> list[str]:
@@ -54,10 +54,10 @@ def lists_have_all_pages(harness):
     assert_equal(names(cluster, "many"), ["many0"], "keys after the delete")
     require(names(cluster, "many/", "--rev", revision) == many, "the list at an old revision differs")
     # Together, these values don't fit into one response.
-    for number in range(34):
+    for number in range(12):
         put(cluster, f"large/{number}", input=b"x" * VALUE_MAX_BYTES)
     sizes = [len(key["value"]) for key in kv(cluster, "get", "--prefix", "large/")["keys"]]
-    assert_equal(sizes, [VALUE_MAX_BYTES] * 34, "sizes of the values")
+    assert_equal(sizes, [VALUE_MAX_BYTES] * 12, "sizes of the values")
     kv(cluster, "delete", "--prefix", "large/")
 
 

@@ -205,7 +205,7 @@ impl Text {
                 match INVALID_STARTS.iter().find(continues) {
                     None => return State::Off,
                     Some(start) if start.bytes.len() > offset + 1 => {
-                        self.role = Role::Authority(&start.bytes[..=offset])
+                        self.role = Role::Authority(&start.bytes[..=offset]);
                     }
                     Some(start) => {
                         *byte = start.replacement;
