@@ -102,6 +102,7 @@ def test_failover(harness, protocol):
 
         first.close()
         poll("node2 takes over", lambda: second.status("primary"), 120, 0.5)
+        poll("node2 accepts writes", lambda: second.sql("SELECT 1 WHERE NOT pg_is_in_recovery()"), 60, 0.5)
         assert second.sql("INSERT INTO orders VALUES (2); SELECT id FROM orders ORDER BY id") == [(1,), (2,)]
         assert cluster.cli("kv", "get", leader_key) == "node2"
         if protocol == "consul":

@@ -64,7 +64,8 @@ async fn dashboard_alerts_and_docs_match_the_metrics() {
     let served = metric_names(&samples);
 
     let docs = read_file("docs/reference/metrics.md");
-    let documented = metric_names(&docs);
+    let (of_nodes, _) = docs.split_once("## The agent").expect("the page has both parts");
+    let documented = metric_names(of_nodes);
     let [alerts, dashboard] =
         ["alerts.yml", "dashboard.json"].map(|name| read_file(&format!("cluster/observability/{name}")));
     let dashboard_json: serde_json::Value = serde_json::from_str(&dashboard).expect("the dashboard is JSON");

@@ -1,4 +1,4 @@
-"""Runs py-consul's own tests for agent, health, catalog and status, from the archive that scripts/setup downloads."""
+"""Runs py-consul's own tests for services, keys and sessions, from the archive that scripts/setup downloads."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EXPECTED_FAILURES = {
         "catalog_gateway_services",
     ],
     "there are no ACLs": ["agent_token_set"],
-    "operators don't manage the agent's process through the API": ["agent_leave", "agent_metrics", "agent_reload"],
+    "operators don't manage the agent's process through the API": ["agent_leave", "agent_reload"],
 }
 
 
@@ -40,7 +40,7 @@ class Plugin:
     @pytest.fixture
     def consul_instance(self, monkeypatch):
         """Yields a new agent of an empty registry."""
-        with own_agent(self.harness, self.cluster, "--enable-script-checks") as agent:
+        with own_agent(self.harness, self.cluster, "--enable-script-checks", "--keys") as agent:
             port, http_check = agent.ports["consul"], consul.Check.http
 
             # Some tests make the agent probe itself, at its port inside the container.
@@ -50,6 +50,10 @@ class Plugin:
             monkeypatch.setattr(consul.Check, "http", with_actual_port)
             monkeypatch.setenv("no_proxy", "*")
             yield SimpleNamespace(port=port, version=consul.Consul(port=port).agent.self()["Config"]["Version"])
+            client = consul.Consul(port=port)
+            for session in client.session.list()[1]:
+                client.session.destroy(session["ID"])
+            client.kv.delete("", recurse=True)
         for instance in api(self.cluster, "GET", "instances")["instances"]:
             api(self.cluster, "DELETE", "services/{service}/{id}".format(**instance["key"]))
 
@@ -97,8 +101,9 @@ def library_tests_pass(harness):
     directory, name = harness.new_dir("py-consul"), f"py_consul-{consul.__version__}"
     with tarfile.open(Path(os.environ["ROSTER_CACHE"], f"{name}.tar.gz")) as archive:
         archive.extractall(directory, [member for member in archive if member.name.startswith(f"{name}/tests/")])
-    files = [f"{directory}/{name}/tests/api/test_{area}.py" for area in ("agent", "health", "catalog", "status")]
-    files.append(f"{directory}/{name}/tests/test_aio.py::TestAsyncioConsul::test_agent_services")
+    areas = ("agent", "health", "catalog", "status", "kv", "session", "txn")
+    files = [f"{directory}/{name}/tests/api/test_{area}.py" for area in areas]
+    files.append(f"{directory}/{name}/tests/test_aio.py")
     with (
         closing(harness.new_cluster("library-tests").start()) as cluster,
         open(directory / "pytest.log", "w") as log,

@@ -15,6 +15,7 @@ from ..support import example
 EXAMPLES = [
     ("docs/use/agent.md", "protocols"),
     ("docs/use/consul.md", "consul"),
+    ("docs/use/consul-kv.md", "keys"),
     ("docs/use/agent.md", "dns"),
     ("docs/use/mounts.md", "mounts"),
 ]

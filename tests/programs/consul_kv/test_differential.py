@@ -74,6 +74,10 @@ class Side:
         reply = self.client.call(*call)
         if call[1] == "session/create" and reply.status == 200:
             self.sessions.append(reply.json()["ID"])
+        if call[1] == "txn" and any(item["KV"]["Verb"] in ("set", "cas", "lock") for item in call[2]):
+            # If such an operation changes nothing, Consul 1.7 returns an index that the key doesn't have. Later
+            # versions return the key's, as Roster does. The list below still compares the stored indexes.
+            reply.body = re.sub(rb',\s*"ModifyIndex":\s*\d+', b"", reply.body)
         return call, self.normalize(reply), self.normalize(self.client.call("GET", f"kv/{self.prefix}?recurse"))
 
     def normalize(self, reply):
@@ -102,6 +106,6 @@ def test_random_calls_have_consuls_results(harness):
         roster, consul = (Side(client, seed) for client in clients)
         for number in range(CALLS_PER_ROUND):
             (call, *actual), (_, *expected) = roster.step(), consul.step()
-            assert actual == expected, f"seed {seed}, call {number}: {call}"
+            assert actual == expected, f"seed {seed}, call {number}: {call}\nRoster: {actual}\nConsul: {expected}"
             statuses.add(actual[0][0])
     assert statuses == {200, 404, 409, 500}

@@ -1,12 +1,13 @@
 """The tests with the fixture `kv` also run against a real Consul."""
 
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from clients.agent import Agent
-from clients.support import lock_out_anonymous_callers
+from clients.support import lock_out_anonymous_callers, read_pages
 from prove.checks import poll
 
 from ..outside import start_consul
@@ -189,3 +190,6 @@ def test_metrics_count_responses(roster):
     after = metrics()
     assert int(after[name]) == before + 1
     assert after["roster_agent_ready"] == "1" and int(after['roster_agent_connections{protocol="consul"}']) >= 1
+    texts = (" ".join(after), read_pages("docs/reference/metrics.md"))
+    served, documented = (set(re.findall(r"roster_agent_\w+", text)) for text in texts)
+    assert served == documented
