@@ -274,3 +274,13 @@ def test_roster_run_rejects_unusable_headers(cluster, check, header, error):
     )
     assert result.returncode != 0
     assert error in result.stderr
+
+
+def test_saved_script_needs_its_flag(harness):
+    cluster = harness.new_cluster("scripts", size=1).start()
+    agent = Agent(harness, cluster.endpoints, "--enable-script-checks").start()
+    Api.of(agent).put("agent/check/register", {"Name": "disk", "Args": ["true"], "Interval": "1h"})
+    agent.close()
+    agent.process.spawn([part for part in agent.process.popen.args if part != "--enable-script-checks"])
+    assert agent.process.wait(20) != 0
+    assert 'the script check "disk"' in agent.process.output()

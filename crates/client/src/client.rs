@@ -194,6 +194,16 @@ impl Client {
         Ok(self.call(CallKind::WriteOnce, message, send).await?.response)
     }
 
+    /// Like [`Client::call_idempotent`], for a write that has a `request_id`.
+    #[doc(hidden)]
+    pub async fn call_deduplicated<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        message: Q,
+        send: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<R, Error> {
+        Ok(self.call(CallKind::Write, message, send).await?.response)
+    }
+
     /// Tries the nodes in turn until one responds or the deadline passes.
     pub(crate) async fn call<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,

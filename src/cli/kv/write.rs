@@ -242,7 +242,7 @@ impl ConditionArgs {
             compare,
             success: vec![operation(write)],
             failure: Vec::from_iter(self.if_revision.map(read)),
-            min_revision: Default::default(),
+            ..Default::default()
         };
         let mut response = etcd::write(
             client,

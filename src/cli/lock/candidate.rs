@@ -135,7 +135,7 @@ async fn create(client: &Client, put: PutRequest) -> Result<i64, Failure> {
         compare: vec![compare_create_revision(&put.key, 0)],
         failure: vec![operation(Request::RequestRange(etcd::key_only_request(&put.key)))],
         success: vec![operation(Request::RequestPut(put))],
-        min_revision: Default::default(),
+        ..Default::default()
     };
     let mut response =
         etcd::call_idempotent(client, request, |mut kv, request| async move { kv.txn(request).await }).await?;

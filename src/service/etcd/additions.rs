@@ -46,6 +46,7 @@ pub(super) fn origin_for_log(origin: etcd::KeyOrigin) -> internal::KeyOrigin {
 pub(super) fn has_addition(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
     request.min_revision != 0
+        || !request.request_id.is_empty()
         || request
             .compare
             .iter()

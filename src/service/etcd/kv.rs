@@ -148,9 +148,9 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
             Some(Operation::RequestPut(put)) => (Role::Write, KeyRange::new(&put.key, &[])),
             Some(Operation::RequestRange(read)) => (Role::Read, KeyRange::new(&read.key, &read.range_end)),
             Some(Operation::RequestDeleteRange(delete)) => (Role::Write, KeyRange::new(&delete.key, &delete.range_end)),
-            Some(Operation::RequestTxn(nested)) if nested.min_revision != 0 => {
+            Some(Operation::RequestTxn(nested)) if nested.min_revision != 0 || !nested.request_id.is_empty() => {
                 return Err(Status::invalid_argument(
-                    "a nested transaction must not have a min_revision",
+                    "a nested transaction must not have a min_revision or a request_id",
                 ));
             }
             Some(Operation::RequestTxn(_)) => continue,

@@ -282,6 +282,7 @@ fn take_txn(request: &mut TxnRequest) -> internal::Txn {
         success: take_branch(&mut request.success),
         failure: take_branch(&mut request.failure),
         min_revision: request.min_revision.cast_unsigned(),
+        request_id: mem::take(&mut request.request_id),
     }
 }
 

@@ -48,6 +48,8 @@ class Plugin:
                 return http_check(url.replace(":8500", f":{port}"), *arguments, **options)
 
             monkeypatch.setattr(consul.Check, "http", with_actual_port)
+            # The asynchronous tests assume that two requests take less than 20 ms.
+            monkeypatch.setattr(asyncio, "sleep", lambda delay, sleep=asyncio.sleep: sleep(delay and max(delay, 1)))
             monkeypatch.setenv("no_proxy", "*")
             yield SimpleNamespace(port=port, version=consul.Consul(port=port).agent.self()["Config"]["Version"])
             client = consul.Consul(port=port)

@@ -56,7 +56,7 @@ fn txn(lease: LeaseId) -> internal::Txn {
         }],
         failure: writes[1..].into(),
         success: writes.into(),
-        min_revision: Default::default(),
+        ..Default::default()
     }
 }
 

@@ -137,3 +137,29 @@ def test_without_quorum_only_stale_reads_succeed(harness):
     stale = client.call("GET", "kv/lock?stale&raw")
     assert (stale.body, stale.headers["X-Consul-KnownLeader"]) == (b"held", "false")
     assert int(stale.headers["X-Consul-LastContact"]) > 0
+
+
+def test_writes_in_flight_are_applied_once(harness):
+    cluster = harness.new_cluster("in-flight").start()
+    _, client = start_agent(harness, cluster)
+    created, stop = [], threading.Event()
+
+    def create_keys(writer):
+        while not stop.is_set():
+            key = f"{writer}/{len(created)}"
+            assert client.put(f"{key}?cas=0")
+            created.append(key)
+
+    with ThreadPoolExecutor(16) as pool:
+        running = [pool.submit(create_keys, writer) for writer in range(16)]
+        try:
+            for _ in range(3):
+                goal = len(created) + 100
+                poll("keys are created", lambda goal=goal: len(created) >= goal, 60)
+                cluster.leader().kill()
+                cluster.heal()
+        finally:
+            stop.set()
+        for task in running:
+            task.result()
+    assert client.call("GET", "kv/?keys").json() == sorted(created)

@@ -108,10 +108,11 @@ impl KeyStore {
         Ok(self.client.call_idempotent(txn, send).await?.0)
     }
 
-    /// Runs a transaction at most once.
-    pub(super) async fn run_once(&self, txn: TxnRequest) -> Result<TxnResponse> {
+    /// Runs a transaction at most once, even if it has to be sent again after a failover.
+    pub(super) async fn run_once(&self, mut txn: TxnRequest) -> Result<TxnResponse> {
+        txn.request_id = roster_client::request_id();
         let send = |channel, request| mark_definite_errors(async move { stub(channel).txn(request).await });
-        Ok(self.client.call_once(txn, send).await?)
+        Ok(self.client.call_deduplicated(txn, send).await?)
     }
 
     /// Grants a lease, whose TTL may exceed a day. A retry may leave an unused lease behind.

@@ -54,10 +54,10 @@ impl Command {
             Self::BatchDeregister(batch) => of_batch(batch.first().map(|it| &it.key)),
             Self::GrantOwnedLease { owner, .. } => id.scoped_to(&["owner", &owner.0.to_string()]),
             Self::RevokeLease { lease_id } => id.scoped_to(&["lease", &lease_id.to_string()]),
-            // These commands don't need a scoped request id: transactions have no request id, and the others require at
-            // least cluster-wide write access.
-            Self::Txn(_)
-            | Self::Compact(_)
+            // Only agents give transactions an id, which is random.
+            Self::Txn(_) => id.scoped_to(&["keys"]),
+            // These commands don't need a scoped request id, because they require at least cluster-wide write access.
+            Self::Compact(_)
             | Self::GrantLease { .. }
             | Self::SetFormat(_)
             | Self::ChangeSettings(_)

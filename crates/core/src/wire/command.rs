@@ -145,7 +145,8 @@ impl WriteRequest {
             Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
             Self::Drain(request) => &mut request.request_id,
             Self::Undrain(request) => &mut request.request_id,
-            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Txn(_) | Self::Compact(_) => return String::new(),
+            Self::Txn(request) => &mut request.request_id,
+            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Compact(_) => return String::new(),
         })
     }
 

@@ -164,6 +164,7 @@ impl Validator {
             success,
             failure,
             min_revision,
+            request_id: _,
         } = txn;
         if depth > TXN_DEPTH_MAX {
             return self.reject(path, format_args!("is nested more than {TXN_DEPTH_MAX} levels deep"));

@@ -347,7 +347,7 @@ fn txn(lease_id: i64) -> WriteRequest {
         compares: compares.into(),
         success: success.map(to_write).into(),
         failure: failure.map(to_write).into(),
-        min_revision: Default::default(),
+        ..Default::default()
     })
 }
 
@@ -520,7 +520,7 @@ fn collect_declared_fields(message: &MessageDescriptor, declared: &mut BTreeSet<
 #[test]
 fn golden_logs_replay_to_same_states() {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden");
-    let current_dir = golden.join(format!("v{}-format{FORMAT}", env!("CARGO_PKG_VERSION")));
+    let current_dir = golden.join(concat!("v", env!("CARGO_PKG_VERSION")));
     let actual = GoldenFiles::generate();
     if env::var("UPDATE_GOLDEN").is_ok() {
         actual.save(&current_dir);
@@ -576,7 +576,7 @@ fn golden_files_cover_every_field() {
         .difference(&used)
         .filter(|field| !UNUSED_FIELDS.contains(&field.as_str()))
         // The log stores a hash of the request id, not the `request_id` field itself.
-        .filter(|field| !field.ends_with("Request.request_id"))
+        .filter(|field| !field.ends_with("Request.request_id") && !field.ends_with("Txn.request_id"))
         .collect();
     assert!(missing.is_empty(), "add these fields to `batches`: {missing:#?}");
 }

@@ -26,7 +26,7 @@ pub(super) fn txn_to_wire(txn: &Txn, with_previous: bool) -> etcd::TxnRequest {
         compare: txn.compares.iter().map(compare_to_wire).collect(),
         success: txn.success.iter().map(convert).collect(),
         failure: txn.failure.iter().map(convert).collect(),
-        min_revision: Default::default(),
+        ..Default::default()
     }
 }
 

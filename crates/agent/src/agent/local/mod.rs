@@ -105,6 +105,17 @@ impl LocalState {
             );
             return Err(to_error(io::Error::other(reason)));
         }
+        let script = hosts
+            .values()
+            .flat_map(Host::all_checks)
+            .find(|(_, check)| check.spec.kind.is_script());
+        if let Some((_, check)) = script.filter(|_| !config.enable_script_checks) {
+            let reason = format!(
+                "it contains the script check {:?}: start with --enable-script-checks, and deregister it first",
+                check.spec.id
+            );
+            return Err(to_error(io::Error::other(reason)));
+        }
         let mut configured = BTreeMap::new();
         for Registration { definition, checks, .. } in &config.services {
             let invalid = |reason| StartError::InvalidService(format!("invalid service {:?}: {reason}", definition.id));

@@ -45,7 +45,7 @@ impl Call<'_> {
             success: vec![RequestOp { request: Some(put) }],
             ..Default::default()
         };
-        if let Err(error) = self.store.run_idempotent(txn).await {
+        if let Err(error) = self.store.run_once(txn).await {
             // If this fails as well, the lease expires.
             drop(self.store.client.revoke_lease(session.lease.as_i64()).await);
             return Err(error);
