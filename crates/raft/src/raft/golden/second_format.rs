@@ -29,7 +29,7 @@ pub(super) fn writes() -> Vec<WriteRequest> {
         }),
         WriteRequest::SetFormat(internal::SetFormat {
             format: 2,
-            version: "0.1.0".into(),
+            version: "0.2.0".into(),
         }),
         WriteRequest::Register(v1::RegisterRequest {
             instance: Some(annotated),
