@@ -42,6 +42,10 @@ fn active_format(node: &Node) -> u32 {
 /// Polls all members for the newest log format that they support. Upgrades to a newer format once every member has
 /// supported that format for at least `format_delay`.
 async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
+    // A node of a new cluster only learns the format from its first snapshot.
+    if active_format(node) >= node.raft().newest_format() {
+        return None;
+    }
     let term = node.raft().leadership().borrow().lead?.term;
     let format_max = match node.hub().view().state.settings().format_max {
         0 => u32::MAX,
