@@ -9,7 +9,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={PROTO_DIR}");
     println!("cargo:rerun-if-changed=build.rs");
     let path = PathBuf::from(env::var("OUT_DIR")?).join("method_paths.txt");
-    let protos = ["roster/v1/roster.proto", "etcd/rpc.proto", "envoy/xds.proto"];
+    let protos = [
+        "roster/v1/roster.proto",
+        "etcd/rpc.proto",
+        "etcd/lock.proto",
+        "etcd/election.proto",
+        "envoy/xds.proto",
+    ];
     let mut lines = String::new();
     for file in protox::compile(protos, [PROTO_DIR])?.file {
         for service in &file.service {

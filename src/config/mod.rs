@@ -21,7 +21,7 @@ use crate::{
     },
     mount::{MountConfig, Mounts},
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
-    transport::{Tls, TlsConfig, TlsError},
+    transport::TlsConfig,
     wire::{config_file, text::parse_duration},
 };
 
@@ -395,12 +395,6 @@ impl Settings {
 }
 
 impl Config {
-    /// Reads the certificates, if the node uses TLS. Blocks on disk I/O.
-    pub(crate) fn load_tls(&self) -> Result<Option<Tls>, TlsError> {
-        let load = |tls| Tls::load_with_client_ca(tls, self.client_ca.as_deref());
-        self.tls.as_ref().map(load).transpose()
-    }
-
     /// Returns true if this node can only join a running cluster, and takes no part in forming a new one.
     pub(crate) fn is_join_only(&self) -> bool {
         !self.join.is_empty() && self.initial_cluster.iter().all(|(name, _)| *name != self.name)

@@ -5,6 +5,7 @@
 mod admin_socket;
 mod alarms;
 mod bootstrap;
+mod certificates;
 mod dev;
 mod disk;
 mod error;
@@ -91,7 +92,7 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
             config.check_initial_cluster()?;
             config.restore.as_deref().map(Backup::read).transpose()?;
         }
-        config.load_tls()?;
+        certificates::load_tls(&config)?;
         return Ok(());
     }
     let log_json = settings.log_json.unwrap_or(false);

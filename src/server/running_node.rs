@@ -14,6 +14,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     admin_socket, alarms,
     bootstrap::{Bootstrap, checks::check_peer_cluster_ids},
+    certificates::load_tls,
     disk,
     error::ServerError,
     listener::{self, BoundPort, ClientQuotas},
@@ -121,7 +122,7 @@ impl RunningNode {
         if DataDir::is_removed(&config.data_dir) {
             return Err(ServerError::Removed);
         }
-        let tls = config.load_tls()?;
+        let tls = load_tls(config)?;
         let (listeners, addresses) = bind(config).await?;
         let storage = NodeStorage::open(config).await?;
         let (data_dir, has_log) = (storage.data_dir.clone(), storage.has_log);

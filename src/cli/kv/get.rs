@@ -17,7 +17,7 @@ use crate::{
 };
 
 const PAGE_KEYS: usize = 5_000;
-/// A page size that is small enough to fit in one response even if every key's value has the maximum size.
+/// A page size that always fits in one response of release 967fb615, whose nodes don't shorten pages themselves.
 const SMALL_PAGE_KEYS: usize = 16;
 
 /// Prints the value of a key, or lists the keys with a prefix

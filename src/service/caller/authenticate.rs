@@ -65,7 +65,7 @@ impl Caller {
         let identity = match (connection.origin, credential) {
             (Origin::AdminSocket | Origin::Node, _) => Identity::Trusted,
             (Origin::Client(_), None) if let Some(name) = connection.certificate_name() => {
-                let token = rules.tokens().find(|token| token.name.as_str() == name).cloned();
+                let token = rules.token_named(name).cloned();
                 token.map_or(Identity::UnknownCertificate, Identity::Token)
             }
             (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),

@@ -36,6 +36,10 @@ impl AccessRules {
         self.by_secret.get(secret_hash)
     }
 
+    pub fn token_named(&self, name: &str) -> Option<&Arc<Token>> {
+        self.by_name.get(&TokenName::parse(name).ok()?)
+    }
+
     /// Returns the tokens, ordered by name.
     pub fn tokens(&self) -> impl Iterator<Item = &Arc<Token>> {
         self.by_name.values()

@@ -197,7 +197,7 @@ impl Draft {
             }
             Verb::Get | Verb::GetOrEmpty => {}
             Verb::Set | Verb::Cas | Verb::Lock | Verb::Unlock | Verb::CheckIndex | Verb::CheckSession => {
-                entry.value.clear()
+                entry.value.clear();
             }
         }
         vec![(key.clone(), entry)]

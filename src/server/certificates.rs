@@ -1,0 +1,12 @@
+//! Loads the certificates that a node's configuration names.
+
+use crate::{
+    config::Config,
+    transport::{Tls, TlsError},
+};
+
+/// Returns `None` if the node doesn't use TLS. Blocks on disk I/O.
+pub(super) fn load_tls(config: &Config) -> Result<Option<Tls>, TlsError> {
+    let load = |tls| Tls::load_with_client_ca(tls, config.client_ca.as_deref());
+    config.tls.as_ref().map(load).transpose()
+}
