@@ -3,7 +3,7 @@
 import pytest
 
 from clients.agent import start_cluster
-from programs.importing import EtcdClient, Import, differences, until
+from programs.importing import EtcdClient, Import, differences, repeating, until
 from prove.cluster import free_port
 
 
@@ -89,15 +89,31 @@ def test_killed_import_continues_with_a_torn_journal(source, roster, new_import)
     assert roster.dump("c/") == source.dump("c/")
 
 
-def test_keys_return_if_their_copied_lease_has_ended(source, roster, new_import):
+@pytest.mark.full
+def test_keys_return_if_their_copied_lease_has_expired(source, roster, new_import):
+    lease = source.grant(3)
+    with repeating(lambda: source.renew(lease), 0.2):
+        source.put("d/lock", lease=lease)
+        job = new_import("d/")
+        job.run()
+        until("the copy expires", lambda: not roster.get("d/lock"))
+        assert job.run("--dry-run")["keys"] == {"to create": 1}
+        assert job.run()["keys"] == {"equal": 1}
+
+
+def test_revocations_and_deletions_in_roster_stay(source, roster, new_import):
     lease = source.grant(600)
-    source.put("d/lock", lease=lease)
-    job = new_import("d/")
+    source.put("r/lock", lease=lease)
+    source.put("r/config")
+    job = new_import("r/")
     job.run()
     roster.revoke(lease)
-    assert job.run("--dry-run")["keys"] == {"to create": 1}
-    job.run()
-    assert roster.get("d/lock").lease == lease
+    roster.delete("r/config")
+    source.put("r/config", "changed")
+    assert differences(job.run(code=1)) == {"r/lock": "changed in Roster", "r/config": "in conflict"}
+    assert roster.dump("r/") == {}
+    job.run("--overwrite")
+    assert roster.dump("r/") == source.dump("r/")
 
 
 def test_mounted_keys_become_instances(source, cluster, roster, new_import):

@@ -195,3 +195,37 @@ def test_way_back_with_kv_export(harness, consul, cluster, job):
     kv(consul, "delete", "-recurse", "config/")
     kv(consul, "import", "-", stdin=exported)
     assert consul_keys(consul, "config/") == {"config/a": (b"1", 5), "config/c": (b"3", 0)}
+
+
+def test_consul_without_its_data_deletes_nothing(harness, consul, cluster, roster, job, tmp_path):
+    for number in range(50):
+        call(consul, "PUT", f"kv/k/{number}")
+    job.run("--journal", tmp_path / "journal")
+    empty = Import(harness, cluster, "consul", start_consul(harness)[0])
+    assert "has gone back" in empty.error("--journal", tmp_path / "journal")
+    assert roster.count("k/") == 50
+
+
+def test_keys_with_a_slash_are_neither_copied_nor_pruned(consul, roster, job):
+    roster.put("/registry/secret")
+    roster.put("extra")
+    call(consul, "PUT", "txn", [{"KV": {"Verb": "set", "Key": "/hidden"}}])
+    call(consul, "PUT", "kv/%ff")
+    assert job.run("--prune", code=1)["keys"] == {"rejected": 2}
+    assert roster.get("/registry/secret") and not roster.get("extra")
+
+
+def test_program_continues_from_its_copy(harness, consul, cluster, job):
+    services = [{"Name": name, "Address": "127.0.0.1", "Check": {"TTL": "1h"}} for name in ("up", "resting", "gone")]
+    for service in services:
+        call(consul, "PUT", "agent/service/register", service)
+        call(consul, "PUT", f"agent/check/pass/service:{service['Name']}")
+    call(consul, "PUT", "agent/service/maintenance/resting?enable=true")
+    job.run()
+    agent = Agent(harness, cluster.endpoints).start().address("consul")
+    for service in services[:2]:
+        call(agent, "PUT", "agent/service/register", service)
+    call(agent, "PUT", "agent/service/deregister/gone")
+    assert [len(call(agent, "GET", f"health/service/{it['Name']}?passing")) for it in services] == [1, 0, 0]
+    call(agent, "PUT", "agent/service/maintenance/resting?enable=false")
+    assert call(agent, "GET", "health/service/resting?passing")

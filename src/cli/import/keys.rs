@@ -54,7 +54,15 @@ impl Copier<'_> {
         Ok(())
     }
 
+    /// Returns true if the snapshot lacks keys or instances that have been copied.
+    pub(super) fn would_delete(&self, snapshot: &Snapshot) -> bool {
+        !self.deletions(snapshot).is_empty() || self.journal.entries(Kind::Instance).count() > snapshot.instances.len()
+    }
+
     pub(super) async fn compare_keys(&mut self, snapshot: &Snapshot, report: &mut Report) -> Result<(), Failure> {
+        for (key, reason) in &snapshot.invalid_keys {
+            report.add(Kind::Key, key.as_bytes(), Verdict::Rejected, reason);
+        }
         let deletions = self.deletions(snapshot);
         let changes = Vec::from_iter(deletions.iter().chain(&snapshot.keys));
         let mut done = 0;
@@ -121,7 +129,11 @@ impl Copier<'_> {
 
     async fn copy_batch(&mut self, batch: &[&Change]) -> Result<(), Failure> {
         self.leases
-            .copy(batch.iter().filter_map(|change| change.lease()), &mut self.journal)
+            .copy(
+                batch.iter().filter_map(|change| change.lease()),
+                &mut self.journal,
+                self.overwrite,
+            )
             .await?;
         let mut valid = Vec::new();
         for change in batch {
@@ -184,9 +196,8 @@ impl Copier<'_> {
                     version,
                     self.journal.entry(Kind::Key, &change.key).cloned(),
                 ));
-                if let Some(version) = version {
-                    self.journal.announce(Kind::Key, &change.key, version);
-                }
+                self.journal
+                    .announce(Kind::Key, &change.key, version.unwrap_or(Version::DELETED));
             }
             self.journal.flush()?;
             match self.target.write(part).await {

@@ -119,8 +119,14 @@ impl Leases {
         tasks
     }
 
-    /// Grants those of the source's leases that Roster lacks, and starts renewing them.
-    pub(super) async fn copy(&self, ids: impl IntoIterator<Item = i64>, journal: &mut Journal) -> Result<(), Failure> {
+    /// Grants those of the source's leases that Roster lacks, and starts renewing them. Without `overwrite`, that
+    /// excludes the copies that a client has revoked: their keys would take back locks that others hold by now.
+    pub(super) async fn copy(
+        &self,
+        ids: impl IntoIterator<Item = i64>,
+        journal: &mut Journal,
+        overwrite: bool,
+    ) -> Result<(), Failure> {
         let mut ids = BTreeSet::from_iter(ids);
         ids.retain(|id| !self.state.lock().held.contains_key(id));
         let mut missing = BTreeMap::new();
@@ -130,6 +136,7 @@ impl Leases {
         while let Some(lease) = results.try_next().await? {
             missing.extend(lease);
         }
+        missing.retain(|id, lease| overwrite || !lease.is_some_and(|lease| self.note_revocation(*id, lease, journal)));
         if missing.is_empty() {
             return Ok(());
         }
@@ -143,6 +150,23 @@ impl Leases {
         journal.flush()?;
         let grants = stream::iter(missing).map(|(id, lease)| self.grant(id, lease));
         grants.buffer_unordered(CONCURRENT_CALLS).try_collect().await
+    }
+
+    /// Returns true, and remembers it, if the copy of a lease has ended before it could expire.
+    fn note_revocation(&self, id: i64, lease: Lease, journal: &Journal) -> bool {
+        // A copy is renewed after a quarter of its TTL, so it may end that much earlier than the source's lease.
+        let margin = lease.ttl.min(SHORT_TTL_MAX).as_secs().div_ceil(4);
+        let deadline = journal.deadlines().get(&id).filter(|deadline| **deadline != NEVER);
+        let is_revoked = deadline.is_some_and(|deadline| unix_seconds() + margin < *deadline);
+        if is_revoked {
+            self.hold(id, lease, Instant::now(), Duration::ZERO);
+            self.state
+                .lock()
+                .held
+                .entry(id)
+                .and_modify(|held| held.is_revoked = true);
+        }
+        is_revoked
     }
 
     /// Starts renewing a lease if Roster has it. Returns its id and its state at the source if it must be granted.

@@ -129,7 +129,9 @@ impl<'a> Import<'a> {
     async fn snapshot(&self) -> Result<Snapshot, Failure> {
         let snapshot = self.source.snapshot(self.copier.target.key_bytes_max).await?;
         let position = self.copier.journal.position();
-        if self.source.has_history() && snapshot.revision < position {
+        // Consul's index also falls when it forgets old deletions, so only that and missing data are suspicious.
+        let has_lost_data = || self.source.has_history() || self.copier.would_delete(&snapshot);
+        if snapshot.revision < position && has_lost_data() {
             return Err(Failure::Other(format!(
                 "the source has gone back from revision {position} to {}, so it has lost data or is another cluster; \
                  to import it anyway, delete {}",
@@ -240,13 +242,19 @@ impl<'a> Import<'a> {
     async fn copy_leases(&mut self, keys: &[Change]) -> Result<(), Failure> {
         let mut ids = self.source.lease_ids().await?;
         ids.extend(keys.iter().filter_map(Change::lease));
-        self.copier.leases.copy(ids, &mut self.copier.journal).await
+        self.copier
+            .leases
+            .copy(ids, &mut self.copier.journal, self.copier.overwrite)
+            .await
     }
 
     async fn finish(&mut self) -> Result<Report, Failure> {
         let snapshot = self.synchronize().await?;
         if self.options.prune {
-            let extra = self.copier.extra_keys(&snapshot, &self.options.prefix).await?;
+            let extra = self.extra_keys(&snapshot).await?;
+            self.copier
+                .progress
+                .print(format!("pruning {} keys that are only in Roster", extra.len()));
             self.copier.prune(&extra).await?;
         }
         let mut report = self.compare(&snapshot).await?;
@@ -268,6 +276,12 @@ impl<'a> Import<'a> {
         Ok(report)
     }
 
+    async fn extra_keys(&self, snapshot: &Snapshot) -> Result<Vec<Change>, Failure> {
+        let mut extra = self.copier.extra_keys(snapshot, &self.options.prefix).await?;
+        extra.retain(|change| self.source.can_hold(&change.key));
+        Ok(extra)
+    }
+
     /// Reads everything back from Roster, and compares it with a snapshot.
     async fn compare(&mut self, snapshot: &Snapshot) -> Result<Report, Failure> {
         let mut report = Report::default();
@@ -277,7 +291,7 @@ impl<'a> Import<'a> {
         } else {
             Verdict::Extra
         };
-        for extra in self.copier.extra_keys(snapshot, &self.options.prefix).await? {
+        for extra in self.extra_keys(snapshot).await? {
             report.add(Kind::Key, &extra.key, verdict, "");
         }
         if let Some(namespace) = &self.options.namespace {

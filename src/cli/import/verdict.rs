@@ -17,6 +17,15 @@ pub(super) struct Version {
     pub(super) lease: i64,
 }
 
+impl Version {
+    /// Stands for a pending deletion. No key in Roster has this lease.
+    pub(super) const DELETED: Self = Self {
+        digest: 0,
+        source_revision: 0,
+        lease: -1,
+    };
+}
+
 /// A key or instance in Roster.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Current {
@@ -114,11 +123,15 @@ pub(super) fn decide(
     let copied = entry.and_then(|entry| entry.copied);
     let is_own = entry.zip(current).is_some_and(|(entry, current)| entry.owns(&current));
     let is_copied = source == copied;
+    // A copy that has no lease and no pending deletion can't disappear by itself.
+    let is_lasting = entry
+        .zip(copied)
+        .is_some_and(|(entry, copied)| copied.lease == 0 && entry.is_settled_at(copied));
     match (source, current) {
         (None, None) => Verdict::Absent,
         (None, Some(_)) if copied.is_none() => Verdict::Extra,
         (None, Some(_)) if is_own || overwrite => Verdict::Delete,
-        (Some(_), None) if !is_copied || overwrite => Verdict::Create,
+        (Some(_), None) if !(is_copied || is_lasting) || overwrite => Verdict::Create,
         (Some(_), Some(_)) if is_own && is_copied => Verdict::Equal,
         (Some(_), Some(_)) if is_own || overwrite => Verdict::Update,
         (Some(source), Some(current)) if (source.digest, source.lease) == (current.digest, current.lease) => {
@@ -169,6 +182,7 @@ mod tests {
             (Some(2), Some((3, 11)), Some(&entry), [Conflict, Update]),
             (Some(1), Some((3, 11)), Some(&entry), [Newer, Update]),
             (Some(1), None, Some(&entry), [Newer, Create]),
+            (Some(2), None, Some(&entry), [Conflict, Create]),
         ] {
             let verdict = |overwrite| decide(source.map(version), roster.map(current), entry, overwrite);
             assert_eq!([false, true].map(verdict), expected, "{source:?} {roster:?} {entry:?}");

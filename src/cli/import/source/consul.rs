@@ -122,6 +122,17 @@ impl Consul {
         let (mut pairs, index): (Vec<Pair>, _) = self.get(&format!("{}&recurse", self.keys_path)).await?;
         snapshot.revision = snapshot.revision.max(index);
         pairs.sort_by(|a, b| a.key.cmp(&b.key));
+        pairs.retain(|pair| {
+            let reason = if !self.can_hold(pair.key.as_bytes()) {
+                "Roster's agent serves no keys that start with a slash"
+            } else if pair.key.contains(char::REPLACEMENT_CHARACTER) {
+                "the key is not UTF-8, so Consul doesn't return its name"
+            } else {
+                return true;
+            };
+            snapshot.invalid_keys.insert(pair.key.clone(), reason);
+            false
+        });
         let locked = pairs.iter().filter(|pair| pair.session.is_some()).count();
         if locked > 0 {
             // Without its session, nothing would ever delete a key that should end with it.
@@ -203,6 +214,10 @@ impl Source for Consul {
         }
         *self.indexes.lock() = indexes;
         Ok(snapshot)
+    }
+
+    fn can_hold(&self, key: &[u8]) -> bool {
+        !key.starts_with(b"/")
     }
 
     async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {

@@ -36,6 +36,11 @@ pub(super) trait Source: Send + Sync {
         false
     }
 
+    /// Returns false for a key that only the programs of other systems can use.
+    fn can_hold(&self, _key: &[u8]) -> bool {
+        true
+    }
+
     /// Returns the changes after `revision`. The stream ends when only a new snapshot can tell what has changed.
     async fn watch(&self, revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure>;
 
@@ -105,6 +110,8 @@ pub(super) struct Snapshot {
     pub(super) revision: i64,
     /// The keys, in ascending order.
     pub(super) keys: Vec<Change>,
+    /// The keys that can't be copied, each with the reason.
+    pub(super) invalid_keys: BTreeMap<String, &'static str>,
     pub(super) instances: Vec<v1::Instance>,
     /// The services that can't become instances, each with the reason.
     pub(super) invalid_instances: BTreeMap<String, String>,
