@@ -25,6 +25,8 @@ REGISTRATIONS = {
     "long-id": {"ID": "i" * 400},
     "odd #name/1": {},
     "tagged": {"TaggedAddresses": {"grpc": {"Address": "grpc://h:1", "Port": 1}}},
+    "brackets": {"Address": "[::1]"},
+    "absolute": {"Address": "db.example."},
     "heavy": {"Weights": {"Passing": 65_535, "Warning": 0}},
     "meta": {
         "Meta": {"check": "mine", "k" * 128: "a\tb", "empty": ""},

@@ -10,6 +10,7 @@ from clients.agent import Agent
 from clients.support import lock_out_anonymous_callers, read_pages
 from prove.checks import poll
 
+from ..etcd.client import Client as EtcdClient
 from ..outside import start_consul
 from .client import Client, operation, start_agent
 
@@ -116,6 +117,33 @@ def test_transaction_replaces_a_tree_or_nothing(kv):
     _, result = kv.call("PUT", "txn", replace).json()["Results"]
     assert kv.call("GET", "kv/tree/?recurse").json() == [result["KV"]]
     assert result["KV"]["CreateIndex"] == result["KV"]["ModifyIndex"]
+
+
+@pytest.mark.parametrize("size", [600_000, 8_000_000])
+def test_oversized_value_has_the_error_that_terraform_expects(roster, size):
+    reply = roster.call("PUT", "kv/state", bytes(size))
+    assert reply.status == 413 and b"too large" in reply.body
+
+
+def test_transaction_deletes_large_values(roster):
+    for number in range(34):
+        roster.put(f"large/{number}", bytes(512 << 10))
+    roster.call("PUT", "txn", [operation("delete", f"large/{number}") for number in range(34)]).json()
+    assert roster.call("GET", "kv/large/?keys").status == 404
+
+
+def test_put_of_the_same_value_removes_a_lease(roster, cluster):
+    etcd = EtcdClient(cluster["n1"].client_address)
+    etcd.call("Put", key=b"leased", value=b"same", lease=etcd.grant())
+    assert roster.put("leased", "same")
+    assert etcd.call("Range", key=b"leased").kvs[0].lease == 0
+
+
+def test_session_ends_with_its_key(roster, cluster):
+    session = roster.session()
+    assert roster.put(f"orphan?acquire={session}")
+    cluster.cli("kv", "delete", f"/consul/sessions/{session}")
+    poll("the lock is free", lambda: "Session" not in roster.entry("orphan"), 30)
 
 
 def test_largest_transaction_runs(roster):

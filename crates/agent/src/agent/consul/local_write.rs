@@ -1,5 +1,7 @@
 //! Authorizes and applies the writes of a host's own services and checks under `/v1/agent`.
 
+use std::sync::Arc;
+
 use super::{input, params::Params, token::Access};
 use crate::{
     agent::{
@@ -7,7 +9,7 @@ use crate::{
         error::{Error, Result},
         local::{CheckSpec, CheckStatus, ExistingChecks},
     },
-    model::Role,
+    model::{Instance, Role},
     wire::text::truncate,
 };
 
@@ -39,7 +41,27 @@ impl LocalWrite<'_> {
 
     pub(super) async fn deregister_service(&self, id: &str) -> Result<()> {
         self.authorize_service(Some(id))?;
-        self.context.local.deregister(self.host, id).await
+        match self.imported_copy(id)? {
+            Some(copy) => self.context.backend.remove(&[copy]).await,
+            None => self.context.local.deregister(self.host, id).await,
+        }
+    }
+
+    /// Returns the record that `roster import` has made for a service that isn't registered with this agent yet.
+    fn imported_copy(&self, id: &str) -> Result<Option<Arc<Instance>>> {
+        let is_local = self
+            .context
+            .local
+            .with_host(self.host, |host| host.services.contains_key(id));
+        let Some(snapshot) = self.context.backend.view.snapshot().ok().filter(|_| !is_local) else {
+            return Ok(None);
+        };
+        let mut entries = snapshot.on_node(&self.context.config.namespace, self.host);
+        let Some(copy) = entries.find(|entry| entry.is_imported() && entry.id() == id) else {
+            return Ok(None);
+        };
+        self.access.require(Role::Write, copy.name())?;
+        Ok(snapshot.instance(copy.instance.key()).cloned())
     }
 
     /// Sets the maintenance mode of a service, or else of the host.
@@ -48,6 +70,14 @@ impl LocalWrite<'_> {
             return Err(Error::Invalid("the `enable` parameter is required".into()));
         }
         self.authorize_service(id)?;
+        if let Some(id) = id
+            && let Some(copy) = self.imported_copy(id)?
+        {
+            let key = copy.key();
+            return Err(Error::Invalid(format!(
+                "the service is an imported copy: register it with this agent first, or run `roster drain {key}`"
+            )));
+        }
         let reason = truncate(params.first("reason").unwrap_or_default());
         let reason = params.flag("enable")?.then(|| reason.into());
         self.context.local.set_maintenance(self.host, id, reason).await

@@ -22,10 +22,15 @@ use std::{
     time::Duration,
 };
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use http_body_util::BodyExt as _;
+use hyper::{
+    body::{Body as _, Incoming},
+    server::conn::http1,
+    service::service_fn,
+};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
@@ -140,12 +145,10 @@ impl Caller {
         } else {
             REQUEST_MAX_BYTES
         };
-        let Ok(Ok(body)) = timeout(READ_TIMEOUT, to_bytes(Body::new(body), max_bytes)).await else {
-            let limits = format!("at most {max_bytes} bytes within {} s", READ_TIMEOUT.as_secs());
-            return text_response(
-                StatusCode::BAD_REQUEST,
-                format!("cannot read the request body: expected {limits}"),
-            );
+        let body = match read_body(body, max_bytes).await {
+            Ok(body) => body,
+            Err(Error::TooLarge(reason)) if !is_for_keys => return text_response(StatusCode::BAD_REQUEST, reason),
+            Err(error) => return error_response(&error),
         };
         self.eviction_guard.lock().take();
         if is_for_keys {
@@ -313,6 +316,35 @@ impl Caller {
         let leader = members.iter().find(|member| member.name == leader);
         let leader = leader.map(|member| member.peer_address.clone()).unwrap_or_default();
         Ok((leader, members.into_iter().map(|member| member.peer_address).collect()))
+    }
+}
+
+/// Reads a request's body. One that is too large is read to its end, so that the client gets to see the error.
+async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes> {
+    let (mut bytes, mut length) = (Vec::new(), body.size_hint().lower());
+    let read = async {
+        let mut received = 0;
+        while let Some(frame) = body.frame().await {
+            let data = frame.ok()?.into_data().unwrap_or_default();
+            received += data.len() as u64;
+            length = length.max(received);
+            if length <= max_bytes as u64 {
+                bytes.extend_from_slice(&data);
+            }
+        }
+        Some(())
+    };
+    let result = timeout(READ_TIMEOUT, read).await;
+    match result {
+        // Terraform splits its state if the error says "too large".
+        _ if length > max_bytes as u64 => Err(Error::TooLarge(format!(
+            "the request body is too large: expected at most {max_bytes} bytes"
+        ))),
+        Ok(Some(())) => Ok(bytes.into()),
+        _ => Err(Error::Invalid(format!(
+            "cannot read the request body within {} s",
+            READ_TIMEOUT.as_secs()
+        ))),
     }
 }
 

@@ -143,6 +143,7 @@ pub(super) fn node<'a>(node: NodeRef<'a>, datacenter: &'a str) -> Node<'a> {
 
 pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
     let (instance, extras) = (entry.instance, entry.extras());
+    let address = extras.map_or(instance.spec.host(), |extras| extras.spell(instance.spec.host()));
     let uses_node_address = entry
         .annotation
         .is_some_and(|it| it.uses_node_address && it.node.address == instance.spec.host());
@@ -150,7 +151,7 @@ pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
         id: entry.id(),
         service: entry.name(),
         tags: entry.tags(),
-        address: if uses_node_address { "" } else { instance.spec.host() },
+        address: if uses_node_address { "" } else { address },
         tagged_addresses: extras.map(|it| &it.tagged_addresses).filter(|it| !it.is_empty()),
         meta: entry.metadata(),
         port: instance.spec.ports.first().map_or(0, |port| port.number),
@@ -185,7 +186,11 @@ pub(super) fn local_service<'a>(
         id,
         service: name,
         tags: overridden.map_or_else(|| tags.iter().map(String::as_str).collect(), Entry::tags),
-        address: if service.has_default_address { "" } else { address },
+        address: if service.has_default_address {
+            ""
+        } else {
+            extras.spell(address)
+        },
         tagged_addresses: Some(&extras.tagged_addresses).filter(|it| !it.is_empty()),
         meta: metadata
             .iter()

@@ -6,6 +6,7 @@ use std::{
 };
 
 use prost::Message as _;
+use roster_api::input::address::normalize_host;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -199,6 +200,19 @@ pub(in crate::agent) struct Extras {
     pub(in crate::agent) enable_tag_override: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::agent) locality: Option<Locality>,
+    /// The address as it was registered, if it has brackets or a final dot, which the record lacks.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(in crate::agent) spelled_address: Option<String>,
+}
+
+impl Extras {
+    /// Returns `host` in the spelling of the registration.
+    pub(in crate::agent) fn spell<'a>(&'a self, host: &'a str) -> &'a str {
+        let spelled = self.spelled_address.as_deref();
+        spelled
+            .filter(|spelled| normalize_host(spelled) == host)
+            .unwrap_or(host)
+    }
 }
 
 /// The parts of a Consul service that its record can't express.

@@ -97,6 +97,11 @@ impl<'a> Entry<'a> {
         self.annotation.is_some_and(|it| it.is_external)
     }
 
+    /// Returns true for a copy that `roster import` has made. The catalog's own records are permanent.
+    pub(in crate::agent) fn is_imported(self) -> bool {
+        self.is_external() && self.instance.lease.is_some()
+    }
+
     /// Returns true if the record stands for a node, and not for a service.
     pub(in crate::agent) fn is_node(self) -> bool {
         self.is_external() && self.name() == NODES_SERVICE

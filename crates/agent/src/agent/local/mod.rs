@@ -7,6 +7,7 @@ mod check;
 mod host;
 mod reconcile;
 mod store;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -193,7 +194,7 @@ impl LocalState {
     ) -> Result<()> {
         let Registration {
             definition,
-            checks,
+            mut checks,
             has_default_address,
         } = registration;
         let validity = definition.validate(&self.namespace, &self.identity.node_of(host));
@@ -202,6 +203,11 @@ impl LocalState {
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;
+        if let Ok(snapshot) = self.backend.view.snapshot()
+            && let Some(copy) = snapshot.consul_entry(&key).filter(|entry| entry.is_imported())
+        {
+            takeover::inherit_statuses(copy, &mut checks);
+        }
         let new_checks = start_checks(checks, old.as_ref());
         // A check without a result keeps its initial status.
         let _ = timeout(
@@ -227,6 +233,12 @@ impl LocalState {
             let record = snapshot.instance(&key).map(Arc::as_ref);
             let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
             service.has_default_address = has_default_address;
+            if let Some(copy) = snapshot
+                .consul_entry(&key)
+                .filter(|it| old.is_none() && it.is_imported())
+            {
+                service.maintenance = takeover::maintenance(copy);
+            }
             service.cluster_id.get_or_insert_with(|| snapshot.cluster_id.clone());
             if record.is_none() {
                 // The record doesn't exist yet, so the first write builds it from the definition anyway. Clear the

@@ -80,17 +80,23 @@ pub(super) fn take_definition(object: &mut Object, name: String, default_address
         tagged_addresses.insert(tag, address);
     }
     let locality = object.take("locality")?.map(parse_locality).transpose();
+    let address = object.take_text("address")?;
+    let metadata: BTreeMap<String, Option<String>> = object.take("meta")?.unwrap_or_default();
     Ok(ServiceDefinition {
         id: object.take_name("id")?.unwrap_or_else(|| name.clone()),
         name,
-        address: normalize_host(object.take_text("address")?.as_deref().unwrap_or(default_address)).into(),
+        address: normalize_host(address.as_deref().unwrap_or(default_address)).into(),
         port: take_port(object)?,
         weight: weights.map(Weights::record_weight),
         tags: object.take("tags")?.unwrap_or_default(),
-        metadata: object.take("meta")?.unwrap_or_default(),
+        metadata: metadata
+            .into_iter()
+            .map(|(key, value)| (key, value.unwrap_or_default()))
+            .collect(),
         extras: Extras {
             weights: weights.filter(|weights| *weights != Weights::of_record(weights.record_weight(), None)),
             tagged_addresses,
+            spelled_address: address.filter(|address| normalize_host(address) != address),
             enable_tag_override: object.take_flag("enabletagoverride")?,
             locality: locality.map_err(|error| format!("Locality: {error}"))?,
         },

@@ -5,11 +5,7 @@
 //! condition that those keys are unchanged and have no lock delay. A locked key is put with its session's lease, which
 //! fails if the session has ended. So the cluster decides each lock.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    time::Duration,
-};
+use std::{collections::BTreeSet, mem, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
@@ -27,8 +23,8 @@ use crate::{
     wire::{
         Reason,
         etcd::{
-            Compare, DeleteRangeRequest, KeyAttributes, KeyOrigin, KeyValue, PutRequest, RequestOp, ResponseOp,
-            TxnRequest, TxnResponse, compare::CompareTarget, request_op::Request, response_op::Response,
+            Compare, DeleteRangeRequest, KeyAttributes, KeyOrigin, KeyValue, PutRequest, RangeRequest, RequestOp,
+            ResponseOp, TxnRequest, TxnResponse, compare::CompareTarget, request_op::Request, response_op::Response,
         },
     },
 };
@@ -121,8 +117,6 @@ async fn attempt(store: &KeyStore, operations: &[Operation], conflicts: Conflict
 /// The state that an attempt is based on.
 struct Read {
     draft: Draft,
-    /// The lease of each key, which needn't be that of a session.
-    leases: BTreeMap<Vec<u8>, i64>,
     revision: i64,
 }
 
@@ -134,7 +128,6 @@ impl Read {
         let mut parts = nested_responses(response);
         let [keys, sessions, delays] = [(); 3].map(|()| parts.next().unwrap_or_default());
         let keys = key_values(keys);
-        let leases = keys.iter().map(|kv| (kv.key.clone(), kv.lease)).collect();
         let sessions = key_values(sessions);
         let delays = locked.into_iter().zip(nested_responses(delays));
         let draft = Draft {
@@ -150,18 +143,13 @@ impl Read {
                 .collect(),
             index: UNCOMMITTED,
         };
-        Ok(Self {
-            draft,
-            leases,
-            revision,
-        })
+        Ok(Self { draft, revision })
     }
 
     fn request(operations: &[Operation], locked: &BTreeSet<&str>) -> TxnRequest {
-        let keys = operations
-            .iter()
-            .filter(|it| it.verb != Verb::DeleteTree)
-            .flat_map(reads);
+        // If a key is read twice, the later result counts, so the reads with values come last.
+        let mut keys = Vec::from_iter(operations.iter().filter(|it| it.verb != Verb::DeleteTree));
+        keys.sort_by_key(|it| it.verb.needs_value());
         let locks = operations.iter().filter(|it| it.verb == Verb::Lock);
         let sessions = locks.map(|lock| operation(Request::RequestRange(range_request(&session_key(&lock.session)))));
         let delay = |key: &&str| {
@@ -179,7 +167,7 @@ impl Read {
         };
         TxnRequest {
             success: vec![
-                group(keys.collect()),
+                group(keys.into_iter().flat_map(reads).collect()),
                 group(sessions.collect()),
                 group(locked.iter().map(delay).collect()),
                 nested(grants),
@@ -195,7 +183,7 @@ impl Read {
                 ..equals(key, CompareTarget::Mod)
             },
             Conflicts::NewHolder => Compare {
-                lease: self.leases.get(key.as_bytes()).copied().unwrap_or(0),
+                lease: self.draft.entries.get(key).map_or(0, |entry| entry.lease),
                 ..equals(key, CompareTarget::Lease)
             },
         }
@@ -238,7 +226,7 @@ fn put(key: &str, entry: &Entry, is_recreated: bool) -> RequestOp {
     operation(Request::RequestPut(PutRequest {
         key: key.into(),
         value: entry.value.to_vec(),
-        lease: entry.lock.as_ref().map_or(0, |lock| lock.lease),
+        lease: entry.lease,
         attributes: Some(KeyAttributes {
             flags: entry.flags,
             lock_index: entry.lock_index,
@@ -264,7 +252,10 @@ fn reads(Operation { key, verb, .. }: &Operation) -> Vec<RequestOp> {
     let ranges = ranges(key, verb.takes_prefix());
     ranges
         .iter()
-        .map(range_request)
+        .map(|range| RangeRequest {
+            keys_only: !verb.needs_value(),
+            ..range_request(range)
+        })
         .map(Request::RequestRange)
         .map(operation)
         .collect()

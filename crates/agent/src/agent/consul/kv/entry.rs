@@ -22,6 +22,8 @@ pub(super) struct Entry {
     pub(super) flags: u64,
     pub(super) lock_index: u64,
     pub(super) lock: Option<Lock>,
+    /// The key's lease in etcd's API, or 0. Without a lock, another protocol has set it.
+    pub(super) lease: i64,
     pub(super) create_index: i64,
     pub(super) modify_index: i64,
 }
@@ -63,6 +65,7 @@ impl Entry {
                 holder,
                 lease: kv.lease,
             }),
+            lease: kv.lease,
             create_index: kv.create_revision,
             modify_index: kv.mod_revision,
         };

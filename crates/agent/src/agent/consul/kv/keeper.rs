@@ -115,7 +115,8 @@ impl Kept {
             }
         };
         tokio::select! {
-            () = self.follow() => return,
+            // Somebody may have deleted only the key, so revoke the lease in either case.
+            () = self.follow() => {}
             () = check_failure, if has_checks => {}
         }
         while let Err(error) = self.store.client.revoke_lease(self.session.lease.as_i64()).await
@@ -125,18 +126,14 @@ impl Kept {
         }
     }
 
-    /// Renews the session unless it has a TTL. Returns when it no longer exists.
+    /// Renews the session unless it has a TTL. Returns when its key no longer exists.
     async fn follow(&self) {
         loop {
-            let exists = match self.session.ttl() {
-                None => renew(&self.store, &self.session).await,
-                Some(_) => self
-                    .store
-                    .get(&session_key(&self.session.id))
-                    .await
-                    .map(|kv| kv.is_some()),
+            let exists = async {
+                let has_lease = self.session.ttl().is_some() || renew(&self.store, &self.session).await?;
+                Ok(has_lease && self.store.get(&session_key(&self.session.id)).await?.is_some())
             };
-            match exists {
+            match exists.await {
                 Ok(true) => sleep(RENEW_INTERVAL).await,
                 Err(error) if self.should_retry(&error) => sleep(RETRY_INTERVAL).await,
                 Ok(false) | Err(_) => return,

@@ -176,7 +176,7 @@ fn validate(operation: &Operation) -> Result<()> {
     match operation.value.len() {
         0..=VALUE_MAX_BYTES => Ok(()),
         bytes => Err(Error::TooLarge(format!(
-            "the value has {bytes} bytes; at most {VALUE_MAX_BYTES} are allowed"
+            "the value is too large: it has {bytes} bytes; at most {VALUE_MAX_BYTES} are allowed"
         ))),
     }
 }

@@ -34,6 +34,14 @@ impl Verb {
         )
     }
 
+    /// Returns true if the verb returns the current value, or compares it with a new one.
+    pub(super) fn needs_value(self) -> bool {
+        matches!(
+            self,
+            Self::Set | Self::Cas | Self::Lock | Self::Get | Self::GetOrEmpty | Self::GetTree
+        )
+    }
+
     pub(super) fn takes_prefix(self) -> bool {
         matches!(self, Self::DeleteTree | Self::GetTree)
     }
@@ -173,6 +181,7 @@ impl Draft {
             value: operation.value.clone(),
             flags: operation.flags,
             lock_index,
+            lease: lock.as_ref().map_or(0, |lock| lock.lease),
             lock,
             ..*current
         };
