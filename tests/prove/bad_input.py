@@ -137,7 +137,7 @@ def bad_sizes(harness):
     entries = {f"k{i:02}": "v" for i in range(65)}
     cases = [
         ("instance.tags", bad_instance(tags=[f"t{i}" for i in range(65)])),
-        ("instance.tags[1]", bad_instance(tags=["ok", "t" * 65])),
+        ("instance.tags[1]", bad_instance(tags=["ok", "t" * 4097])),
         ("instance.metadata", bad_instance(metadata=entries)),
         ("instance.version", bad_instance(version="v" * 300)),
     ]

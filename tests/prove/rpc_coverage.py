@@ -413,7 +413,7 @@ def _test_save_snapshot(node):
 def _test_get_settings(node):
     response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))
     assert_equal(
-        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 1), "settings"
+        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 2), "settings"
     )
 
 

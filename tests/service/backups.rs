@@ -121,7 +121,7 @@ async fn offline_backup_leaves_the_directory_unchanged() {
     let roster = |args: &[&str]| run_roster("127.0.0.1:1", args);
     let save = || roster(&["snapshot", "save", path_str(&file), "--data-dir", path_str(&data_dir)]).assert_success();
     // While the node runs, the command uses its admin socket.
-    assert!(save().out.starts_with("saved 20 instances at revision 20"));
+    assert!(save().out.starts_with("saved 20 instances at revision 21"));
     assert!(
         roster(&["snapshot", "inspect", path_str(&data_dir)])
             .err
@@ -131,7 +131,7 @@ async fn offline_backup_leaves_the_directory_unchanged() {
     put(&mut cluster.nodes[0].registry().await, new_instance("web", "last", 0)).await;
     cluster.nodes[0].kill();
     let before = read_tree(&data_dir);
-    assert!(save().out.starts_with("saved 21 instances at revision 21"));
+    assert!(save().out.starts_with("saved 21 instances at revision 22"));
     assert!(before == read_tree(&data_dir));
     let list = |path| {
         roster(&["snapshot", "inspect", path_str(path), "--list", "-o", "json"])

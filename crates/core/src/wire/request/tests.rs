@@ -181,7 +181,7 @@ fn invalid_instance_fields_are_reported_by_path() {
         (|i| i.zone = "a\u{7f}".into(), "instance.zone"),
         (|i| i.version = "1\n2".into(), "instance.version"),
         (|i| i.tags = vec![String::new()], "instance.tags[0]"),
-        (|i| i.tags = vec!["a".into(), "x".repeat(65)], "instance.tags[1]"),
+        (|i| i.tags = vec!["a".into(), "x".repeat(4_097)], "instance.tags[1]"),
         (|i| i.tags = (0..65).map(|n| n.to_string()).collect(), "instance.tags"),
         (
             |i| drop(i.metadata.insert(String::new(), "v".into())),
@@ -345,7 +345,7 @@ fn update_ignores_unset_fields() {
         weight: Some(70_000),
         version: Some("\0".into()),
         add_tags: vec![String::new()],
-        remove_tags: vec!["ok".into(), "x".repeat(65)],
+        remove_tags: vec!["ok".into(), "x".repeat(4_097)],
         set_metadata: [("k".to_owned(), "x".repeat(5_000))].into(),
         remove_metadata: vec!["x".repeat(65)],
         expected_mod_revision: Some(-4),
