@@ -48,18 +48,14 @@ class Api:
         return [entry["Service"]["ID"] for entry in self.get(f"health/service/{query}")]
 
     def statuses(self, path):
-        return {
-            check["CheckID"]: check["Status"] for check in self.get(f"health/{path}")
-        }
+        return {check["CheckID"]: check["Status"] for check in self.get(f"health/{path}")}
 
     def status(self, check_id):
         return self.get("agent/checks")[check_id]["Status"]
 
     def resolve(self, name, kind="A"):
         host, port = self.dns_address.split(":")
-        response = dns.query.udp(
-            dns.message.make_query(name, kind), host, TIMEOUT_S, int(port)
-        )
+        response = dns.query.udp(dns.message.make_query(name, kind), host, TIMEOUT_S, int(port))
         return [str(record) for records in response.answer for record in records]
 
 
@@ -109,9 +105,7 @@ class Backend(ThreadingHTTPServer):
 class BackendHandler(BaseHTTPRequestHandler):
     def respond(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
-        self.server.requests[self.path] = SimpleNamespace(
-            method=self.command, headers=self.headers, body=body
-        )
+        self.server.requests[self.path] = SimpleNamespace(method=self.command, headers=self.headers, body=body)
         self.send_response(self.server.statuses.get(self.path, 200))
         self.send_header("Location", "/target")
         self.end_headers()

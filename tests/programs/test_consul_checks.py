@@ -53,9 +53,7 @@ def test_https_check_sends_its_request(apis, tls_backend):
         "Method": "POST",
     }
     check |= {"Header": {"X-Probe": ["1", "2"], "Host": ["shop"]}, "Body": "ping"}
-    api.register(
-        "tls", Checks=[{**check, "TLSSkipVerify": True}, {**check, "Status": "passing"}]
-    )
+    api.register("tls", Checks=[{**check, "TLSSkipVerify": True}, {**check, "Status": "passing"}])
     eventually(
         lambda: api.statuses("checks/tls"),
         {"service:tls:1": "passing", "service:tls:2": "critical"},
@@ -72,15 +70,11 @@ def test_https_check_sends_its_request(apis, tls_backend):
     )
 
 
-@pytest.mark.parametrize(
-    ("status", "expected"), [(302, ("GET", "")), (307, ("POST", "ping"))]
-)
+@pytest.mark.parametrize(("status", "expected"), [(302, ("GET", "")), (307, ("POST", "ping"))])
 def test_redirect_is_followed(apis, backend, status, expected):
     api, _ = apis
     backend.statuses["/old"] = status
-    api.register(
-        f"moved{status}", Check=backend.check("/old", Method="POST", Body="ping")
-    )
+    api.register(f"moved{status}", Check=backend.check("/old", Method="POST", Body="ping"))
     eventually(lambda: api.status(f"service:moved{status}"), "passing")
     assert (
         backend.requests["/target"].method,
@@ -104,10 +98,7 @@ def test_status_429_is_a_warning_with_its_own_weight(apis, backend):
         {"service:busy": "warning", "service:idle": "passing"},
     )
     assert reader.ids("load?passing") == ["idle"]
-    weights = {
-        it.split()[2]: int(it.split()[1])
-        for it in reader.resolve("load.service.consul", "SRV")
-    }
+    weights = {it.split()[2]: int(it.split()[1]) for it in reader.resolve("load.service.consul", "SRV")}
     assert weights["2"] == 5 * weights["1"] > 0
 
 
@@ -178,9 +169,7 @@ def test_aliases_and_agent_health_follow_a_service(apis):
     assert api.call("GET", "agent/health/service/name/unknown").status == 404
 
 
-def test_certificates_are_verified_and_secrets_stay_local(
-    harness, cluster, tls_backend, tmp_path, monkeypatch
-):
+def test_certificates_are_verified_and_secrets_stay_local(harness, cluster, tls_backend, tmp_path, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
     agent = Agent(harness, cluster.endpoints, "--log", "debug").start()
     api = Api.of(agent)
@@ -195,9 +184,7 @@ def test_certificates_are_verified_and_secrets_stay_local(
     )
     expected = [("passing", ""), ("critical", "tls certificate not trusted")]
     eventually(
-        lambda: [
-            (it["Status"], it["Output"]) for it in api.get("health/checks/secret")
-        ],
+        lambda: [(it["Status"], it["Output"]) for it in api.get("health/checks/secret")],
         expected,
     )
     visible = f"{native_api(cluster, 'GET', 'instances')} {api.get('agent/checks')} {agent.process.output()}"
@@ -224,9 +211,7 @@ def test_probes_report_why_they_do_not_pass(harness, cluster, backend):
         "warning: http 500",
     ]
     eventually(
-        lambda: [
-            f"{it['Status']}: {it['Output']}" for it in api.get("health/checks/reasons")
-        ],
+        lambda: [f"{it['Status']}: {it['Output']}" for it in api.get("health/checks/reasons")],
         expected,
     )
 
@@ -247,9 +232,7 @@ def test_roster_run_has_the_http_options(harness, cluster, tls_backend):
         "ping",
     ]
     command = [harness.binary, "run", "ran", "--id", "a", *flags, "--", "sleep", "600"]
-    harness.new_process("run").spawn(
-        command, child_env(ROSTER_ENDPOINTS=cluster.endpoints)
-    )
+    harness.new_process("run").spawn(command, child_env(ROSTER_ENDPOINTS=cluster.endpoints))
     eventually(lambda: statuses(cluster, "ran"), {"a": "UP"})
     seen = tls_backend.requests["/target"]
     assert (seen.method, seen.body) == ("POST", "ping")
@@ -269,9 +252,7 @@ def test_roster_run_has_the_http_options(harness, cluster, tls_backend):
 )
 def test_roster_run_rejects_unusable_headers(cluster, check, header, error):
     flags = ["--check", check, "--check-header", header]
-    result = run_cli(
-        cluster.binary, cluster.endpoints, "run", "bad", *flags, "--", "true"
-    )
+    result = run_cli(cluster.binary, cluster.endpoints, "run", "bad", *flags, "--", "true")
     assert result.returncode != 0
     assert error in result.stderr
 

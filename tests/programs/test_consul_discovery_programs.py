@@ -28,9 +28,7 @@ def kill_leader(cluster):
 
 
 def consul_env(api):
-    return env_without_proxy(
-        CONSUL_HTTP_ADDR=api.client_address, CHECKPOINT_DISABLE="1"
-    )
+    return env_without_proxy(CONSUL_HTTP_ADDR=api.client_address, CHECKPOINT_DISABLE="1")
 
 
 def consul(api, *arguments):
@@ -54,18 +52,14 @@ def test_traefik_routes_by_long_rules(harness, cluster):
         start_agent(harness, cluster, name="edge"),
     )
     address = f"127.0.0.1:{free_port()}"
-    paths = " || ".join(
-        f"PathPrefix(`/shop/department-{number}/`)" for number in range(40)
-    )
+    paths = " || ".join(f"PathPrefix(`/shop/department-{number}/`)" for number in range(40))
     tags = [
         f"traefik.http.routers.shop.rule=Host(`127.0.0.1`) && ({paths})",
         "traefik.enable=true",
     ]
 
     def responding_ports(department):
-        return {
-            try_get(f"http://{address}/shop/department-{department}/") for _ in range(4)
-        }
+        return {try_get(f"http://{address}/shop/department-{department}/") for _ in range(4)}
 
     with Backend() as first, Backend() as second:
         api.register(
@@ -80,9 +74,7 @@ def test_traefik_routes_by_long_rules(harness, cluster):
             f"--providers.consulcatalog.endpoint.address={reader.client_address}",
             "--global.checknewversion=false",
         ]
-        harness.new_process("traefik").spawn(
-            [program("traefik"), *flags], env_without_proxy()
-        )
+        harness.new_process("traefik").spawn([program("traefik"), *flags], env_without_proxy())
         eventually(lambda: responding_ports(39), {first.server_port}, TRAEFIK_TIMEOUT_S)
         assert responding_ports(40) == {None}
 
@@ -96,9 +88,7 @@ def test_traefik_routes_by_long_rules(harness, cluster):
             Check=second.check("/health"),
         )
         first.statuses["/health"] = 503
-        eventually(
-            lambda: responding_ports(39), {second.server_port}, TRAEFIK_TIMEOUT_S
-        )
+        eventually(lambda: responding_ports(39), {second.server_port}, TRAEFIK_TIMEOUT_S)
 
 
 def test_services_and_catalog_commands(harness, cluster, tmp_path):
@@ -112,9 +102,7 @@ def test_services_and_catalog_commands(harness, cluster, tmp_path):
         "-tag=primary",
         "-tagged-address=wan=10.0.0.1:5432",
     )
-    assert api.get("agent/service/pg/1")["TaggedAddresses"] == {
-        "wan": {"Address": "10.0.0.1", "Port": 5432}
-    }
+    assert api.get("agent/service/pg/1")["TaggedAddresses"] == {"wan": {"Address": "10.0.0.1", "Port": 5432}}
     kill_leader(cluster)
 
     with Backend() as backend:
@@ -144,17 +132,13 @@ def test_services_and_catalog_commands(harness, cluster, tmp_path):
 
     assert consul(api, "catalog", "datacenters") == ["dc1"]
     assert consul(api, "catalog", "services", "-node=host1") == ["consul", "db", "web"]
-    assert ["db", "primary"] in [
-        line.split() for line in consul(api, "catalog", "services", "-tags")
-    ]
+    assert ["db", "primary"] in [line.split() for line in consul(api, "catalog", "services", "-tags")]
     for flag, node in {
         "-service=mail": "outside",
         "-node-meta=rack=7": "host1",
         "-filter=Node!=host1": "outside",
     }.items():
-        assert [
-            line.split()[0] for line in consul(api, "catalog", "nodes", flag)[1:]
-        ] == [node]
+        assert [line.split()[0] for line in consul(api, "catalog", "nodes", flag)[1:]] == [node]
     consul(api, "services", "deregister", "-id=pg/1")
     consul(api, "services", "deregister", file)
     assert consul(api, "catalog", "services") == ["consul", "mail"]
@@ -173,23 +157,13 @@ def test_watches_see_changes_after_a_failover(harness, cluster):
     }
     watches = {flags: harness.new_process("watch") for flags in expected}
     for flags, process in watches.items():
-        process.spawn(
-            [program("consul"), "watch", *flags.split(), "cat"], consul_env(reader)
-        )
-    eventually(
-        lambda: all("[" in process.output() for process in watches.values()), True
-    )
+        process.spawn([program("consul"), "watch", *flags.split(), "cat"], consul_env(reader))
+    eventually(lambda: all("[" in process.output() for process in watches.values()), True)
 
     kill_leader(cluster)
-    api.register(
-        "web", ID="web/1", Tags=["blue"], Check={"TTL": "1h", "Status": "passing"}
-    )
+    api.register("web", ID="web/1", Tags=["blue"], Check={"TTL": "1h", "Status": "passing"})
     api.put("agent/check/warn/service:web/1")
     eventually(
-        lambda: [
-            flags
-            for flags, text in expected.items()
-            if text not in watches[flags].output()
-        ],
+        lambda: [flags for flags, text in expected.items() if text not in watches[flags].output()],
         [],
     )

@@ -70,22 +70,16 @@ def test_new_output_causes_no_write(cluster, api, result):
 
 def test_checks_that_exceed_the_record_still_count(cluster, api):
     metadata = {f"k{number}": "v" * 4_000 for number in range(15)}
-    api.register(
-        "large", Meta=metadata, Checks=[{**PASSING, "Notes": "n" * 1_000}] * 10
-    )
+    api.register("large", Meta=metadata, Checks=[{**PASSING, "Notes": "n" * 1_000}] * 10)
     api.put("agent/check/fail/service:large:3")
     assert statuses(cluster, "large") == {"large:host1": "DOWN"}
     assert api.statuses("checks/large") == {"service:large": "critical"}
 
 
 def test_annotation_cannot_pose_as_another_service(cluster, api):
-    forged = json.dumps(
-        {"id": "a", "name": "bank", "node": {"name": "n", "address": "10.6.6.6"}}
-    )
+    forged = json.dumps({"id": "a", "name": "bank", "node": {"name": "n", "address": "10.6.6.6"}})
     for instance_id, text in {"a:n": forged, "b:n": "{"}.items():
-        add_instance(
-            cluster, f"forger/{instance_id}", "10.6.6.6", annotations={"consul": text}
-        )
+        add_instance(cluster, f"forger/{instance_id}", "10.6.6.6", annotations={"consul": text})
     assert "bank" not in api.get("catalog/services?consistent")
     assert api.ids("forger") == ["a", "b"]
 
@@ -100,10 +94,7 @@ def test_agent_takes_over_a_service_of_the_catalog(cluster, api):
     [instance_id] = instances(cluster, "moved")
     api.register("moved", ID="pg/1", Check={"TTL": "1h"})
     assert statuses(cluster, "moved") == {instance_id: "DOWN"}
-    assert (
-        b"not registered through the catalog"
-        in api.call("PUT", "catalog/register", body).body
-    )
+    assert b"not registered through the catalog" in api.call("PUT", "catalog/register", body).body
     api.put("catalog/deregister", {"Node": "host1", "ServiceID": "pg/1"})
     eventually(lambda: api.ids("moved"), ["pg/1"])
 
@@ -140,9 +131,7 @@ def test_restarted_agent_keeps_everything_without_a_write(harness, cluster):
 
 
 def test_datacenter_and_node_meta_can_be_set(harness, cluster, api):
-    east = start_agent(
-        harness, cluster, "--datacenter", "East", "--node-meta", "rack=7", name="host2"
-    )
+    east = start_agent(harness, cluster, "--datacenter", "East", "--node-meta", "rack=7", name="host2")
     for agent, name in ((api, "a"), (east, "b")):
         agent.register("spread", ID=name)
     assert east.ids("spread?dc=east&near=_agent") == ["b", "a"]
@@ -188,9 +177,7 @@ def test_filters_are_bounded(api, text, error):
 )
 def test_rejected_catalog_registration_writes_nothing(cluster, api, fields, error):
     before = native_api(cluster, "GET", "services/consul.nodes")["instances"]
-    response = api.call(
-        "PUT", "catalog/register", {"Node": "rejected", "Address": "h", **fields}
-    )
+    response = api.call("PUT", "catalog/register", {"Node": "rejected", "Address": "h", **fields})
     assert (response.status, error in response.body.decode()) == (400, True)
     assert native_api(cluster, "GET", "services/consul.nodes")["instances"] == before
 
@@ -206,21 +193,11 @@ def test_grants_of_a_callers_token_apply(harness):
     team.put("agent/check/warn/service:app-web")
 
     readable = ["app-web", "shared"]
-    assert (
-        list(team.get("catalog/services"))
-        == list(team.get("agent/services"))
-        == readable
-    )
+    assert list(team.get("catalog/services")) == list(team.get("agent/services")) == readable
     assert list(api.get(f"catalog/node/host1?token={secret}")["Services"]) == readable
-    assert "service:private" not in team.statuses("state/any") | team.get(
-        "agent/checks"
-    )
-    assert (
-        replace(api, headers={"Authorization": f"bearer {secret}"}).ids("PRIVATE") == []
-    )
-    assert replace(api, headers={"X-Consul-Token": "left-over-from-consul"}).ids(
-        "private"
-    ) == ["private"]
+    assert "service:private" not in team.statuses("state/any") | team.get("agent/checks")
+    assert replace(api, headers={"Authorization": f"bearer {secret}"}).ids("PRIVATE") == []
+    assert replace(api, headers={"X-Consul-Token": "left-over-from-consul"}).ids("private") == ["private"]
 
     before = api.get("health/state/any")
     for request in [

@@ -42,17 +42,14 @@ def test_registration_is_read_back(apis, name):
     # A critical check makes the agent use the metadata key `check`.
     api.register(name, Check={"TTL": "1h"}, **fields)
     eventually(
-        lambda: [
-            pick(it["Service"], fields)
-            for it in reader.get(f"health/service/{quote(name)}")
-        ],
+        lambda: [pick(it["Service"], fields) for it in reader.get(f"health/service/{quote(name)}")],
         [fields],
     )
     [entry] = reader.get(f"catalog/service/{quote(name)}")
     assert {key: entry[f"Service{key}"] for key in fields} == fields
     assert name in reader.get("catalog/services")
     local = api.get(f"agent/service/{quote(fields['ID'])}")
-    assert (pick(local, fields), local["Address"]) == (fields, "")
+    assert (pick(local, fields), local["Address"]) == (fields, fields.get("Address", ""))
     api.put(f"agent/service/deregister/{quote(fields['ID'])}")
     eventually(lambda: reader.ids(quote(name)), [])
 
@@ -106,9 +103,7 @@ def test_catalog_keeps_nodes_services_and_checks(apis):
     assert [pick(it, check) for it in entry["Checks"]] == [check]
     assert reader.ids("db?node-meta=rack:8") == []
 
-    api.put(
-        "catalog/register", {**node, "Address": "10.1.0.2", "Check": {"Name": "disk"}}
-    )
+    api.put("catalog/register", {**node, "Address": "10.1.0.2", "Check": {"Name": "disk"}})
     assert api.statuses("node/rack/7") == {"disk": "critical", "ping": "passing"}
     assert api.resolve("db.service.consul") == []
     api.put("catalog/deregister", {"Node": "rack/7", "CheckID": "disk"})
@@ -116,9 +111,7 @@ def test_catalog_keeps_nodes_services_and_checks(apis):
     assert api.resolve("db.service.consul") == ["10.1.0.2"]
 
     api.put("catalog/register", {**node, "Service": {"ID": "db", "Service": "renamed"}})
-    assert [
-        it["Service"] for it in api.get("catalog/node-services/rack/7")["Services"]
-    ] == ["renamed"]
+    assert [it["Service"] for it in api.get("catalog/node-services/rack/7")["Services"]] == ["renamed"]
     api.put("catalog/deregister", {"Node": "rack/7", "ServiceID": "db"})
     assert api.get("catalog/node/rack/7")["Services"] == {}
     api.put("catalog/deregister", {"Node": "rack/7"})
@@ -137,9 +130,7 @@ def test_concurrent_registrations_agree_on_their_node(apis):
     with ThreadPoolExecutor() as pool:
         list(pool.map(register, range(3)))
     address = apis[0].get("catalog/node/busy?consistent")["Node"]["Address"]
-    assert [it["Address"] for it in apis[0].get("catalog/service/racing")] == [
-        address
-    ] * 3
+    assert [it["Address"] for it in apis[0].get("catalog/service/racing")] == [address] * 3
 
 
 FILTERS = {
@@ -176,9 +167,7 @@ INVALID_FILTERS = [
 
 def test_filters_select_entries(apis):
     api, reader = apis
-    api.register(
-        "filtered", ID="a", Port=1, Tags=["blue", "v1.2"], Meta={"env": "prod"}
-    )
+    api.register("filtered", ID="a", Port=1, Tags=["blue", "v1.2"], Meta={"env": "prod"})
     api.register(
         "filtered",
         ID="b",
@@ -189,16 +178,11 @@ def test_filters_select_entries(apis):
     )
     api.register("filtered", ID="c", Port=3)
     eventually(lambda: reader.ids("filtered"), ["a", "b", "c"])
-    assert {
-        text: "".join(reader.ids(f"filtered?filter={quote(text)}")) for text in FILTERS
-    } == FILTERS
+    assert {text: "".join(reader.ids(f"filtered?filter={quote(text)}")) for text in FILTERS} == FILTERS
     assert list(api.get("agent/services?filter=Meta.env==test")) == ["b"]
     assert list(api.get("agent/checks?filter=ServiceName==filtered")) == ["service:b"]
     for text in INVALID_FILTERS:
-        assert (
-            reader.call("GET", f"health/service/none?filter={quote(text)}").status
-            >= 400
-        ), text
+        assert reader.call("GET", f"health/service/none?filter={quote(text)}").status >= 400, text
 
 
 def test_dns_answers_for_nodes_aliases_and_addresses(apis):
@@ -224,6 +208,4 @@ def test_dns_answers_for_nodes_aliases_and_addresses(apis):
         expected,
     )
     assert api.resolve("consul", "NS") == ["host1.node.dc1.consul."]
-    assert [
-        record.split()[2] for record in reader.resolve("_named._tcp.consul", "SRV")
-    ] == ["8080"]
+    assert [record.split()[2] for record in reader.resolve("_named._tcp.consul", "SRV")] == ["8080"]
