@@ -45,7 +45,7 @@ stage_lints() { scripts/check --lints; }
 define_stage rust default 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python default 3 "earlier releases, slow and lost disks, the client libraries, and the test tools"
+define_stage python default 4 "earlier releases, slow and lost disks, the client libraries, the adapters, and the test tools"
 stage_python() { run_pytest -m 'not full' tests; }
 
 define_stage readme default 1 "the README's examples"
@@ -98,7 +98,7 @@ stage_clients() { scripts/test-clients; }
 define_stage integrations full 1 "Prometheus, HAProxy, Caddy, systemd and Docker"
 stage_integrations() { scripts/test-clients integrations; }
 
-define_stage programs full 10 "Patroni, Kubernetes, Traefik and Consul's commands; imports; comparisons with Consul"
+define_stage programs full 13 "Patroni, Kubernetes, Traefik and Consul's commands; imports; comparisons with Consul"
 stage_programs() { run_pytest -m full tests/programs; }
 
 define_stage runbooks full 2 "the runbooks, and a day of operations under load"
