@@ -106,8 +106,9 @@ def test_locks_exclude_each_other_under_faults(harness, tmp_path):
     report = check_history(tmp_path / "history.jsonl", contenders.periods)
     assert report.returncode == 0, report.stdout + report.stderr
 
+    # The checker tolerates 10 ms, so it must find an overlap of 20 ms.
     first, second, *_ = contenders.periods
-    overlap = check_history(tmp_path / "overlap.jsonl", [{**first, "until": second["from"] + 10**7}, second])
+    overlap = check_history(tmp_path / "overlap.jsonl", [{**first, "until": second["from"] + 2 * 10**7}, second])
     assert overlap.returncode == 1 and "two clients held" in overlap.stdout
 
 
