@@ -155,7 +155,8 @@ def large_login(harness):
     """etcd's Authenticate needs no token, so it must not accept messages that are slow to decode."""
     login = harness.healthy_cluster().leader().node.channel.unary_unary("/etcdserverpb.Auth/Authenticate")
     codes = [login.future(field(1, b"") * count, timeout=10).code() for count in (10, 10_000)]
-    assert_equal(codes, [grpc.StatusCode.OK, grpc.StatusCode.OUT_OF_RANGE], "results of a small and a large login")
+    expected = [grpc.StatusCode.OK, grpc.StatusCode.RESOURCE_EXHAUSTED]
+    assert_equal(codes, expected, "results of a small and a large login")
 
 
 @check("security-queued-scans")
