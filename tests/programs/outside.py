@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 import urllib.request
 from pathlib import Path
 
@@ -14,8 +15,10 @@ DIRECTORIES = {
     "consul": "consul/bin",
     "etcd": "etcd-server/usr/bin",
     "kube-apiserver": "kubernetes-server/bin",
+    "prometheus": "prometheus/bin",
     "traefik": "traefik/bin",
 }
+JARS = Path("/usr/share/java")
 
 
 def program(name):
@@ -36,6 +39,44 @@ def start_consul(harness, node="host1"):
     address = f"127.0.0.1:{ports['http']}"
     poll("Consul is ready", lambda: try_get(f"http://{address}/v1/health/node/{node}"), 60)
     return address, f"127.0.0.1:{ports['dns']}"
+
+
+def java(harness, *libraries):
+    """Returns the command that runs Java with ZooKeeper and other libraries, or skips the test if one is missing."""
+    jars = [JARS / f"{name}.jar" for name in ("zookeeper", "slf4j-simple", *libraries)]
+    for jar in jars:
+        if not jar.exists():
+            pytest.skip(f"{jar} is missing: run scripts/setup --full")
+    # ZooKeeper and Curator resolve the machine's name, which is slow if DNS doesn't know it.
+    hosts = harness.new_dir("java") / "hosts"
+    hosts.write_text(f"127.0.0.1 localhost {socket.gethostname()}\n")
+    properties = [f"-Djdk.net.hosts.file={hosts}", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"]
+    tuning = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m"]
+    return ["java", *tuning, *properties, "-cp", ":".join(map(str, jars))]
+
+
+def start_zookeeper(harness):
+    """Starts a real ZooKeeper, and returns its address."""
+    directory, port = harness.new_dir("zookeeper"), free_port()
+    settings = {"dataDir": directory, "clientPortAddress": "127.0.0.1", "clientPort": port, "tickTime": 2000}
+    settings |= {"forceSync": "no", "admin.enableServer": "false", "4lw.commands.whitelist": "*"}
+    config = directory / "zoo.cfg"
+    config.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+    arguments = ["-Dznode.container.checkIntervalMs=1000", "org.apache.zookeeper.server.ZooKeeperServerMain", config]
+    process = harness.new_process("zookeeper")
+    process.spawn([*java(harness), *arguments], child_env())
+
+    def is_serving():
+        assert process.alive, process.output()
+        try:
+            with socket.create_connection(("127.0.0.1", port), 5) as connection, connection.makefile("rb") as response:
+                connection.sendall(b"srvr")
+                return b"Mode: standalone" in response.read()
+        except OSError:
+            return False
+
+    poll("ZooKeeper is ready", is_serving, 60, 0.2)
+    return f"127.0.0.1:{port}"
 
 
 def try_get(url):
