@@ -1,4 +1,4 @@
-"""Runs two PostgreSQL servers under Patroni, with its default settings, on etcd's API and on Consul's."""
+"""Runs two PostgreSQL servers under Patroni, with its default settings, on the APIs of etcd, Consul and ZooKeeper."""
 
 import json
 import os
@@ -73,11 +73,17 @@ class Member:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("protocol", ["etcd3", "consul"])
+@pytest.mark.parametrize("protocol", ["etcd3", "consul", "zookeeper"])
 def test_failover(harness, protocol):
     cluster = harness.new_cluster("patroni").start()
     if protocol == "etcd3":
         store, leader_key = {"hosts": cluster.endpoints}, "/service/pg/leader"
+    elif protocol == "zookeeper":
+        agents = [start_agent(harness, cluster, name=name)[0] for name in ("host1", "host2")]
+        store = {"hosts": [agent.address("zookeeper") for agent in agents]}
+        leader_key = "/zookeeper/nodes/service/pg/leader"
+        # Patroni picks an agent at random. This makes it use the first one.
+        agents[1].close()
     else:
         _, consul = start_agent(harness, cluster)
         store, leader_key = {"host": consul.address, "register_service": True}, "service/pg/leader"
@@ -88,6 +94,9 @@ def test_failover(harness, protocol):
         second = members.enter_context(closing(Member(harness, "node2", {protocol: store})))
         poll("node2 follows", lambda: second.status("replica"), 120, 0.5)
 
+        if protocol == "zookeeper":
+            agents[1].start()
+            agents[0].close()
         cluster.leader().kill()
         before = first.status("primary")
 

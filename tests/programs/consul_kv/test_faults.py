@@ -1,21 +1,17 @@
 """Sessions and locks while nodes and agents fail."""
 
-import json
-import os
 import random
-import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPException
-from pathlib import Path
 
 import pytest
 
 from prove.checks import poll
-from prove.runner import REPO_ROOT
 
+from ..lock_history import assert_mutual_exclusion
 from .client import Client, start_agent
 
 pytestmark = pytest.mark.full
@@ -68,18 +64,7 @@ class Contenders:
         poll("the lock changes hands", lambda: len(self.periods) >= goal, 120)
 
 
-def check_history(path, periods):
-    """Runs the fault injector's checkers, of which K6 is the one for mutual exclusion."""
-    events = [{"run": {"harness": "consul", "seed": 1, "nodes": 3, "replay": "scripts/test programs"}}]
-    events += [{"log": {"node": "n1", "index": 0, "term": 1, "payload": {"membership": {}}}}]
-    events += [{"lock_held": period} for period in periods]
-    path.write_text("".join(json.dumps(event) + "\n" for event in events))
-    checker = Path(os.environ["CARGO_TARGET_DIR"], "debug/examples/faults")
-    return subprocess.run([checker, "check", path], capture_output=True, text=True)
-
-
 def test_locks_exclude_each_other_under_faults(harness, tmp_path):
-    subprocess.run(["cargo", "build", "--workspace", "--locked", "--example", "faults"], cwd=REPO_ROOT, check=True)
     cluster = harness.new_cluster("faults", proxied=True).start()
     agents = [start_agent(harness, cluster, name=name)[0] for name in ("host1", "host2")]
     contenders = Contenders(agent.address("consul") for agent in agents)
@@ -103,13 +88,7 @@ def test_locks_exclude_each_other_under_faults(harness, tmp_path):
         for task in running:
             task.result()
     cluster.assert_same_state()
-    report = check_history(tmp_path / "history.jsonl", contenders.periods)
-    assert report.returncode == 0, report.stdout + report.stderr
-
-    # The checker tolerates 10 ms, so it must find an overlap of 20 ms.
-    first, second, *_ = contenders.periods
-    overlap = check_history(tmp_path / "overlap.jsonl", [{**first, "until": second["from"] + 2 * 10**7}, second])
-    assert overlap.returncode == 1 and "two clients held" in overlap.stdout
+    assert_mutual_exclusion(tmp_path, contenders.periods)
 
 
 def test_sessions_outlive_a_restart_but_not_their_agent(harness):

@@ -1,0 +1,1 @@
+"""ZooKeeper's clients, recipes and frameworks."""
