@@ -12,11 +12,11 @@ SESSION_TIMEOUT_S = 20
 class Deployment(ExitStack):
     """A context manager that closes its clients. Without a preset, the agents have the default mounts."""
 
-    def __init__(self, harness, preset=None, **options):
+    def __init__(self, harness, preset=None, cluster=None):
         super().__init__()
         self.harness = harness
         self.config = preset and f'[[mounts]]\npreset = "{preset}"\n'
-        self.cluster = harness.new_cluster("zookeeper", **options).start()
+        self.cluster = cluster or harness.new_cluster("zookeeper").start()
         self.agents = [self.start_agent(name, self.cluster.endpoints) for name in ("host1", "host2")]
         self.clients = []
 

@@ -98,6 +98,14 @@ def contention(deployment, history):
                 task.result()
 
 
+def start_cluster(harness):
+    """Starts nodes that all advertise the address of n1, so that an agent of n1 can't discover the others."""
+    cluster = harness.new_cluster("faults", proxied=True)
+    for server in cluster:
+        server.flags["client_advertise_addr"] = cluster["n1"].client_address
+    return cluster.start()
+
+
 def isolate(cluster, server):
     cluster.proxy.isolate(server.name, [other.name for other in cluster.others(server.name)])
 
@@ -137,11 +145,11 @@ def crash_holder(deployment, history):
 
 def cut_off_holder(deployment, history):
     """Isolates the only node of the holder's only agent. The holder must notice before its session expires."""
-    leader = deployment.cluster.leader()
-    agent = deployment.start_agent("host3", leader.client_address)
+    node = deployment.cluster["n1"]
+    agent = deployment.start_agent("host3", node.client_address)
     with connect(agent, timeout_s=SESSION_TIMEOUT_S) as client:
         with Contender(history, CONTENDERS + 1, client).holding(WAIT_S):
-            isolate(deployment.cluster, leader)
+            isolate(deployment.cluster, node)
             history.wait_for_turns()
         # A client that reconnects to its session would consider itself the holder again.
         assert client.states in (["SUSPENDED"], ["SUSPENDED", "LOST"])
@@ -150,7 +158,7 @@ def cut_off_holder(deployment, history):
 
 def test_locks_exclude_each_other_under_faults(harness, tmp_path):
     history = History()
-    with Deployment(harness, proxied=True) as deployment, contention(deployment, history):
+    with Deployment(harness, cluster=start_cluster(harness)) as deployment, contention(deployment, history):
         fail_leaders(deployment.cluster, history)
         fail_agents(deployment, history)
         crash_holder(deployment, history)
