@@ -47,7 +47,7 @@ def kitex_registers_and_resolves(harness):
 
     register(server, "echo", "native", 80, weight=7)
     native = {"network": "tcp", "address": f"{HOST}:80", "weight": 7, "tags": {}}
-    expected = [tagged, plain | {"weight": 100, "tags": {}}, native]
+    expected = [tagged, plain, native]
     assert_equal(values(client, start), {start + found["address"]: found for found in expected}, "resolved instances")
     assert_equal(client.delete(start + plain["address"]), True, "deregistration")
     assert_equal(len(instances(server, "echo")), 2, "remaining instances")
@@ -78,7 +78,7 @@ def kratos_registers_and_watches(harness):
     client.put(f"{start}/{id}", json.dumps(bare), client.lease(15))
     register(server, "helloworld", "native", 80)
     native = {"id": "native", "name": "helloworld", "version": "", "metadata": {}, "endpoints": [f"http://{HOST}:80"]}
-    assert_equal(values(client, start), {f"{start}/{id}": bare | {"metadata": {}}, f"{start}/native": native}, "values")
+    assert_equal(values(client, start), {f"{start}/{id}": bare, f"{start}/native": native}, "values")
 
 
 @check("frameworks-go-zero")

@@ -29,14 +29,9 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let Some(mounts) = parse_mounts(toml) else {
         return Verdict::Rejected;
     };
-    let adapters = [
-        Adapter::Etcd,
-        Adapter::Zookeeper,
-        Adapter::RedisHash,
-        Adapter::RedisZset,
-    ];
+    let others = [Adapter::Etcd, Adapter::Zookeeper].map(|adapter| mounts.for_adapter(adapter));
     let mut verdict = Verdict::Rejected;
-    for mount in adapters.into_iter().flat_map(|adapter| mounts.for_adapter(adapter)) {
+    for mount in others.into_iter().flatten().chain(mounts.for_redis()) {
         let Ok(spec) = mount.parse_record(path, value.as_bytes()) else {
             continue;
         };
@@ -59,7 +54,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
             ..*sample
         };
         let _message = mount.message("register", &record);
-        let _value = mount.value_of(&record);
+        assert!(mount.value_of(&record) == value || !mount.is_as_written(&record));
         assert_eq!(mount.entry(path, [record.into()].iter()).all().len(), 1);
         verdict = Verdict::Accepted;
     }
@@ -81,6 +76,15 @@ publish = { channel = "{event}:{service}", message = "{value}" }"#,
         r#"/prod/web-v1/a
 ["grpc://h:1","http://[::1]:2"]
 mounts = [{ adapter = "zookeeper", path = "/{namespace}/{service}-{version}/{id}", value = "{endpoints}" }]"#,
+        r#"/services/web/a
+{"name":"web","address":"h","port":1,"enabled":false,"payload":{"metadata":{"k":1}},"uriSpec":[{}]}
+mounts = [{ preset = "spring-cloud-zookeeper" }]"#,
+        r#"/d/a.B/providers/tri%3A%2F%2Fh%3A1%2Fa.B%3Fversion%3D1%26side%3Dprovider
+h
+mounts = [{ preset = "dubbo", root = "/d" }]"#,
+        r#"all
+{"n": "web", "at": [{"h": "h", "x": 1}, true, 2]}
+mounts = [{ adapter = "redis-set", path = "all", value = { n = "{service}", at = [{ h = "{host}" }, true] } }]"#,
         r#"s:web
 h:1|z|x
 mounts = [{ adapter = "redis-zset", path = "s:{service}", value = "{host}:{port}|{zone}|{_}", namespace = "a" }]"#,

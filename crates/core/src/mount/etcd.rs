@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Adapter, Mount, Mounts, PathRecords};
+use super::{Adapter, Mount, Mounts, PathRecords, template::Placeholder};
 use crate::{
     model::{Instance, InstanceKey, KeyRange, LeaseId, Revision, Scope, Selector},
     registry::{Change, State},
@@ -117,7 +117,7 @@ impl KeyRange {
     ) -> impl Iterator<Item = impl FnOnce() -> Event + use<'a>> + use<'a> {
         let changes = &all_changes[..count];
         let mut events = Vec::new();
-        for (mount, _) in self.mounts(mounts) {
+        for (mount, selector) in self.mounts(mounts) {
             let key_of = |record: &Instance| mount.path_of(&record.spec).filter(|key| self.contains(key.as_bytes()));
             // Other records may map to the same key as a changed record. The key isn't deleted while any of them
             // remains.
@@ -132,6 +132,9 @@ impl KeyRange {
             let records = services
                 .iter()
                 .flat_map(|(namespace, service)| state.service_instances(namespace, service));
+            // If the key doesn't name the service, the records of all services may share it.
+            let of_all = (!mount.path_has(Placeholder::Service)).then(|| state.select(&selector, None));
+            let records = records.chain(of_all.into_iter().flatten());
             let mut entries: BTreeMap<String, ServingRecords<'_>> = BTreeMap::new();
             for record in rewind(records, all_changes).filter(|record| changed.contains(&fields(&record.spec))) {
                 if let Some(key) = key_of(record) {

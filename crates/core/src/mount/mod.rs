@@ -6,43 +6,46 @@
 
 mod config;
 pub mod etcd;
+mod fields;
+mod kept;
 mod mounts;
+mod presets;
 pub mod requests;
+mod shape;
 mod template;
 #[cfg(test)]
 mod tests;
+mod url;
+mod validate;
 mod value;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 pub use self::{
-    config::{Adapter, Expire, MountConfig, PublishConfig},
+    config::{Adapter, Expire, MountConfig, PublishConfig, ScoreKind, ValueConfig},
+    kept::{annotate, needs_annotations},
     mounts::Mounts,
-    value::ValueConfig,
 };
 use self::{
+    fields::Fields,
     template::{Placeholder, Template, Timestamps},
-    value::{Fields, ValueFormat},
+    value::ValueFormat,
 };
 use crate::{
-    model::{Instance, InstanceSpec, Namespace, Scope, Selector},
-    wire::text::truncate,
+    model::{Instance, InstanceSpec, Namespace, Scope, Selector, Text, Ttl},
+    wire::text::{parse_duration, truncate},
 };
 
 pub const PATH_MAX_BYTES: usize = 1 << 10;
-const PATH_PLACEHOLDERS: [Placeholder; 7] = [
-    Placeholder::Namespace,
-    Placeholder::Service,
-    Placeholder::Id,
-    Placeholder::Host,
-    Placeholder::Port,
-    Placeholder::Version,
-    Placeholder::Zone,
-];
+/// The maximum length of a path with `{url}`, which lists all methods of an interface.
+const URL_PATH_MAX_BYTES: usize = 16 << 10;
+const HEARTBEAT_TTL_DEFAULT: &str = "90s";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
     config: MountConfig,
+    adapter: Adapter,
+    heartbeat_ttl: Ttl,
     /// The parts of the path between slashes.
     segments: Vec<Template>,
     value: ValueFormat,
@@ -52,14 +55,14 @@ pub struct Mount {
 
 impl Mount {
     fn new(config: MountConfig) -> Result<Self, String> {
-        let default = if config.adapter == Adapter::RedisZset {
-            "{host}:{port}"
-        } else {
-            ""
-        };
+        let adapter = config.adapter.ok_or("`adapter` or `preset` is missing")?;
+        let ttl = parse_duration(config.ttl.as_deref().unwrap_or(HEARTBEAT_TTL_DEFAULT));
+        let ttl_ms = u64::try_from(ttl.map_err(|error| format!("`ttl`: {error}"))?.as_millis());
         let mut mount = Self {
+            adapter,
+            heartbeat_ttl: Ttl::from_ms(ttl_ms.unwrap_or(u64::MAX)).map_err(|_| "`ttl` must be from 1s to 24h")?,
             segments: config.path.split('/').map(Template::parse).collect::<Result<_, _>>()?,
-            value: ValueFormat::new(config.value.as_ref().unwrap_or(&ValueConfig::Text(default.into())))?,
+            value: ValueFormat::new(adapter, &config)?,
             namespace: None,
             config,
         };
@@ -72,44 +75,8 @@ impl Mount {
         Ok(mount)
     }
 
-    fn validate(&self) -> Result<(), String> {
-        let require = |condition: bool, reason: &str| condition.then_some(()).ok_or_else(|| reason.to_owned());
-        let MountConfig { adapter, path, .. } = &self.config;
-        let mut in_path = self.segments.iter().flat_map(Template::placeholders);
-        if let Some(placeholder) = in_path.find(|placeholder| !PATH_PLACEHOLDERS.contains(placeholder)) {
-            return Err(format!("{{{}}} is not allowed in a path", placeholder.name()));
-        }
-        let mut in_key = self.key_segments().iter().flat_map(Template::placeholders);
-        require(
-            in_key.any(|placeholder| placeholder == Placeholder::Service),
-            "the path must contain {service}; a redis-hash path has the form KEY/FIELD, and KEY must contain {service}",
-        )?;
-        let hosts = [Placeholder::Host, Placeholder::Endpoints, Placeholder::Instance];
-        let has_host = hosts.into_iter().any(|placeholder| self.has(placeholder));
-        require(has_host, "the path or the value must contain {host}")?;
-        require(
-            *adapter != Adapter::Etcd || self.path_has(Placeholder::Id) || self.path_has(Placeholder::Host),
-            "an etcd path must contain {id} or {host}",
-        )?;
-        require(
-            *adapter != Adapter::Zookeeper || (path.starts_with('/') && !path.ends_with('/') && !path.contains("//")),
-            "a ZooKeeper path must start with a slash, and have no empty segments",
-        )?;
-        require(
-            *adapter != Adapter::RedisZset || !(self.has(Placeholder::Updated) || self.has(Placeholder::Now)),
-            "the member of a sorted set must not contain {updated} or {now}",
-        )?;
-        require(
-            *adapter == Adapter::RedisHash || (self.config.publish.is_none() && self.config.expire.is_none()),
-            "`publish` and `expire` are only allowed for redis-hash",
-        )?;
-        let publish = self.config.publish.iter();
-        let mut texts = publish.flat_map(|publish| [&publish.channel, &publish.message]);
-        texts.try_for_each(|text| message_pieces(text, "").try_for_each(|piece| piece.map(drop)))
-    }
-
     pub fn adapter(&self) -> Adapter {
-        self.config.adapter
+        self.adapter
     }
 
     /// Returns the configuration as JSON. Mounts with the same text show the same keys and values.
@@ -125,6 +92,69 @@ impl Mount {
         self.config.publish.is_some()
     }
 
+    /// Returns true if the mount generates the messages of this channel.
+    pub fn generates(&self, channel: &str) -> bool {
+        let matches = |text: String| Template::parse(&text).is_ok_and(|it| it.capture(channel).is_some());
+        self.config.publish.as_ref().is_some_and(|publish| {
+            let texts = ["register", "deregister"].map(|event| publish.channel.replace("{event}", event));
+            texts.into_iter().any(matches)
+        })
+    }
+
+    /// Returns what scores stand for, or `None` if each score tells by lying in the past or in the future.
+    pub fn score_kind(&self) -> Option<ScoreKind> {
+        self.config.score
+    }
+
+    /// Returns the time for which a member outlives a score that is a heartbeat.
+    pub fn heartbeat_ttl(&self) -> Ttl {
+        self.heartbeat_ttl
+    }
+
+    /// Returns true if the mount has no addresses, and so can only refer to instances that exist.
+    pub fn is_index(&self) -> bool {
+        use Placeholder::{Endpoints, Host, Instance, Url};
+        ![Host, Endpoints, Instance, Url]
+            .into_iter()
+            .any(|placeholder| self.has(placeholder))
+    }
+
+    /// Returns true if the mount is a set of the names of services.
+    pub fn lists_services(&self) -> bool {
+        self.is_index() && !self.has(Placeholder::Id)
+    }
+
+    /// Returns true if readers get the very bytes that were written for this record.
+    pub fn is_as_written(&self, instance: &Instance) -> bool {
+        self.value.as_written(&instance.spec).is_some()
+    }
+
+    /// Returns true if a record is serving, or if its value tells this mount's readers that it isn't.
+    pub fn shows(&self, instance: &Instance) -> bool {
+        instance.is_serving() || instance.spec.annotations.get(&self.value.annotations.down).is_some()
+    }
+
+    /// Returns the name of the annotation in which the adapter can keep data for this mount.
+    #[doc(hidden)]
+    pub fn adapter_annotation(&self) -> &str {
+        &self.value.annotations.adapter
+    }
+
+    #[doc(hidden)]
+    pub fn annotations_of_others<'a>(&'a self, spec: &'a InstanceSpec) -> impl Iterator<Item = &'a (Text, Text)> {
+        spec.annotations
+            .iter()
+            .filter(|(name, _)| self.value.annotations.is_of_other_mount(name))
+    }
+
+    fn path_max_bytes(&self) -> usize {
+        if self.path_has(Placeholder::Url) {
+            URL_PATH_MAX_BYTES
+        } else {
+            PATH_MAX_BYTES
+        }
+    }
+
     fn path_has(&self, wanted: Placeholder) -> bool {
         let mut placeholders = self.segments.iter().flat_map(Template::placeholders);
         placeholders.any(|placeholder| placeholder == wanted)
@@ -136,10 +166,11 @@ impl Mount {
 
     /// Returns true if all writes to a path affect the same record, whatever their values.
     pub fn path_determines_id(&self) -> bool {
-        use Placeholder::{Endpoints, Host, Id, Instance, Port};
+        use Placeholder::{Endpoints, Host, Id, Instance, Port, Service};
         let is_only_in_value = |placeholder| self.has(placeholder) && !self.path_has(placeholder);
         let has_address = self.path_has(Host) && (self.path_has(Port) || !self.has(Endpoints));
-        self.path_has(Id) || (has_address && ![Id, Instance, Port].into_iter().any(is_only_in_value))
+        let has_id = self.path_has(Id) || (has_address && ![Id, Instance, Port].into_iter().any(is_only_in_value));
+        has_id && self.path_has(Service)
     }
 
     /// Returns the path segments that make up the key. For a Redis hash, this excludes the last segment, which is the
@@ -208,7 +239,7 @@ impl Mount {
     /// Returns a selector that covers the instances whose paths start with `prefix`, or `None` if there can't be any.
     pub fn selector_for_prefix(&self, prefix: &str) -> Option<Selector> {
         // Allow one extra byte, because the prefix may be a complete path followed by a slash.
-        if prefix.len() > PATH_MAX_BYTES + 1 {
+        if prefix.len() > self.path_max_bytes() + 1 {
             return None;
         }
         let mut selector = Selector::new(self.namespace.clone(), Scope::All);
@@ -236,7 +267,8 @@ impl Mount {
     /// record.
     pub fn path_of(&self, spec: &InstanceSpec) -> Option<String> {
         let is_in_namespace = self.namespace.as_ref().is_none_or(|name| *name == spec.key.namespace);
-        if !is_in_namespace || (spec.ports.is_empty() && self.has(Placeholder::Port)) {
+        let is_excluded = self.config.only_own && self.value.annotations.kept_value(spec).is_none();
+        if !is_in_namespace || is_excluded || (spec.ports.is_empty() && self.has(Placeholder::Port)) {
             return None;
         }
         let render = |segment: &Template| {
@@ -251,7 +283,7 @@ impl Mount {
             (segment.as_literal().is_some() || (is_valid() && is_readable())).then_some(text)
         };
         let segments: Option<Vec<String>> = self.segments.iter().map(render).collect();
-        Some(segments?.join("/")).filter(|path| path.len() <= PATH_MAX_BYTES)
+        Some(segments?.join("/")).filter(|path| path.len() <= self.path_max_bytes())
     }
 
     /// Returns a function that extracts the fields used in a record's path, except for the namespace and the service.
@@ -282,7 +314,8 @@ impl Mount {
     }
 
     pub fn value_of(&self, instance: &Instance) -> String {
-        self.value.render(instance, Timestamps::of(instance))
+        let written = self.value.as_written(&instance.spec);
+        written.map_or_else(|| self.value.render(instance, Timestamps::of(instance)), String::from)
     }
 
     /// Returns true if two records render to the same value, ignoring timestamps.
@@ -305,17 +338,18 @@ impl Mount {
     pub fn parse_record(&self, path: &str, value: &[u8]) -> Result<InstanceSpec, String> {
         let shown = truncate(path);
         let invalid = |reason| format!("invalid path {shown:?} for the mount {}: {reason}", self.config.path);
-        if path.len() > PATH_MAX_BYTES || path.split('/').count() != self.segments.len() {
+        if path.len() > self.path_max_bytes() || path.split('/').count() != self.segments.len() {
             return Err(invalid("it is too long, or has the wrong number of segments".into()));
         }
-        let mut fields = Fields::default();
+        let mut fields = Fields::new(self.value.is_exact);
         for (segment, text) in self.segments.iter().zip(path.split('/')) {
             fields.capture(segment, text).map_err(invalid)?;
         }
-        let result = self.value.parse(value, &mut fields);
-        result.map_err(|reason| format!("invalid value for {shown:?}: {reason}"))?;
+        let invalid_value = |reason| format!("invalid value for {shown:?}: {reason}");
+        let unmapped = self.value.parse(value, &mut fields).map_err(invalid_value)?;
         let spec = fields.into_spec(&self.namespace.clone().unwrap_or_default());
-        let spec = spec.map_err(|reason| format!("invalid instance at {shown:?}: {reason}"))?;
+        let mut spec = spec.map_err(|reason| format!("invalid instance at {shown:?}: {reason}"))?;
+        self.value.keep(value, unmapped, &mut spec).map_err(invalid_value)?;
         match self.path_of(&spec) {
             Some(canonical) if canonical == path => Ok(spec),
             Some(canonical) => Err(invalid(format!("write it as {canonical:?}"))),
@@ -339,20 +373,6 @@ impl Mount {
         };
         let PublishConfig { channel, message } = self.config.publish.as_ref()?;
         Some((render(channel), render(message)))
-    }
-
-    fn overlaps(&self, other: &Self) -> bool {
-        let (own, others) = (self.key_segments(), other.key_segments());
-        let may_collide = match (self.adapter(), other.adapter()) {
-            // A znode can't both represent an instance and have children, so paths of different depths can collide too.
-            (Adapter::Zookeeper, Adapter::Zookeeper) => true,
-            (Adapter::Etcd, Adapter::Etcd)
-            | (Adapter::RedisHash | Adapter::RedisZset, Adapter::RedisHash | Adapter::RedisZset) => {
-                own.len() == others.len()
-            }
-            _ => false,
-        };
-        may_collide && own.iter().zip(others).all(|(own, other)| own.may_overlap(other))
     }
 }
 

@@ -23,7 +23,8 @@ impl Mounts {
             ));
         }
         let mut mounts: Vec<Mount> = Vec::new();
-        for config in [MountConfig::built_in()].into_iter().chain(configs) {
+        let configs: Vec<_> = configs.into_iter().map(MountConfig::expand).collect::<Result<_, _>>()?;
+        for config in [MountConfig::built_in()].into_iter().chain(configs.concat()) {
             let path = config.path.clone();
             let mount = Mount::new(config).map_err(|reason| format!("invalid mount {path:?}: {reason}"))?;
             if let Some(other) = mounts.iter().find(|other| other.overlaps(&mount)) {
@@ -36,6 +37,10 @@ impl Mounts {
 
     pub fn for_adapter(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
         self.0.iter().filter(move |mount| mount.adapter() == adapter)
+    }
+
+    pub fn for_redis(&self) -> impl Iterator<Item = &Mount> {
+        self.0.iter().filter(|mount| mount.adapter().is_redis())
     }
 
     /// Returns true if an etcd key belongs to a mount. Any key outside the mounts is a stored key.

@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, fmt, time::UNIX_EPOCH};
 
+use super::url;
 use crate::model::{Instance, InstanceSpec};
 
 /// A placeholder for a record field in a mount's templates.
@@ -19,6 +20,7 @@ pub(super) enum Placeholder {
     Metadata,
     Endpoints,
     Instance,
+    Url,
     Updated,
     Now,
     /// The `{_}` placeholder, which matches any value and discards it.
@@ -26,7 +28,7 @@ pub(super) enum Placeholder {
 }
 
 impl Placeholder {
-    const NAMES: [(&str, Self); 15] = [
+    const NAMES: [(&str, Self); 16] = [
         ("namespace", Self::Namespace),
         ("service", Self::Service),
         ("id", Self::Id),
@@ -39,6 +41,7 @@ impl Placeholder {
         ("metadata", Self::Metadata),
         ("endpoints", Self::Endpoints),
         ("instance", Self::Instance),
+        ("url", Self::Url),
         ("updated", Self::Updated),
         ("now", Self::Now),
         ("_", Self::Ignored),
@@ -88,6 +91,7 @@ impl Placeholder {
             Self::Weight => spec.weight.to_string().into(),
             Self::Version => spec.version.as_str().into(),
             Self::Zone => spec.zone.as_str().into(),
+            Self::Url => url::render(spec),
             Self::Updated => times.updated_s.to_string().into(),
             Self::Now => times.now_s.to_string().into(),
             Self::Tags | Self::Metadata | Self::Endpoints | Self::Instance | Self::Ignored => "".into(),
@@ -236,11 +240,24 @@ impl Template {
         self.prefix().starts_with(text) || (self.as_literal().is_none() && text.starts_with(self.prefix()))
     }
 
+    /// Returns true if every match of this template has fewer colons than any match of `other`.
+    fn has_fewer_colons(&self, other: &Self) -> bool {
+        let colons = |template: &Self| {
+            template
+                .0
+                .iter()
+                .flat_map(|part| literal(Some(part)).matches(':'))
+                .count()
+        };
+        self.placeholders().all(|placeholder| !placeholder.accepts(b':')) && colons(self) < colons(other)
+    }
+
     /// Returns true if some string might match both templates. False positives are possible.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
         match (self.as_literal(), other.as_literal()) {
             (Some(text), _) => other.capture(text).is_some(),
             (_, Some(text)) => self.capture(text).is_some(),
+            _ if self.has_fewer_colons(other) || other.has_fewer_colons(self) => false,
             _ => {
                 let (suffix, other_suffix) = (self.suffix(), other.suffix());
                 self.may_start_with(other.prefix())

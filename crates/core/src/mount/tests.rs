@@ -73,7 +73,11 @@ fn built_in_mount_reads_its_own_values() {
 fn nothing_is_dropped_silently() {
     let mount = etcd_mount("/s/{service}/{host}:{port}", "{ port = '{port}', net = 'tcp' }");
     for (path, value, error) in [
-        ("/s/web/h:1", r#"{"colour":"red"}"#, "JSON field \"colour\""),
+        (
+            "/s/web/h:1",
+            &*format!(r#"{{"x":"{}"}}"#, "x".repeat(40_000)),
+            "at most 32768",
+        ),
         ("/s/web/h:1", r#"{"port":2}"#, "two different values"),
         ("/s/web/h:1", r#"{"net":"udp"}"#, "JSON field \"net\""),
         ("/s/web/h:1", "text", "expects JSON"),
@@ -92,6 +96,11 @@ fn invalid_mounts_are_rejected() {
     let zookeeper = |path: &str| format!("{{ adapter = 'zookeeper', path = '{path}', value = '{{host}}' }},");
     for (toml, error) in [
         (zookeeper("/a/{id}"), "must contain {service}"),
+        ("{ preset = 'kurator' }".into(), "expected one of curator"),
+        ("{ preset = 'curator', path = '/a' }".into(), "use `root`"),
+        ("{ preset = 'curator', adapter = 'etcd' }".into(), "has no mount for"),
+        ("{ preset = 'curator', ttl = 5 }".into(), "only allowed for redis-zset"),
+        ("{ path = '/a' }".into(), "`adapter` or `preset`"),
         (zookeeper("a/{service}"), "start with a slash"),
         (zookeeper("/{service}{id}"), "must be separated"),
         (zookeeper("/{service}/{_}"), "not allowed in a path"),
@@ -110,7 +119,7 @@ fn invalid_mounts_are_rejected() {
             "must contain {id} or {host}",
         ),
         (
-            "{ adapter = 'redis-hash', path = 'a/{service}:{host}' }".into(),
+            "{ adapter = 'redis-hash', path = '{service}:{host}' }".into(),
             "KEY/FIELD",
         ),
     ] {
@@ -177,4 +186,72 @@ fn fingerprint_covers_each_field_of_the_path() {
     for other in ["x/v/h:1", "z/x/h:1", "z/v/x:1", "z/v/h:2"] {
         assert_ne!(fields(&spec("z/v/h:1")), fields(&spec(other)));
     }
+}
+
+#[test]
+fn unmapped_members_are_kept_for_their_mount() {
+    let format = "{ at = [{ host = '{host}' }], name = '{service}', t = '{updated}', v = 2 }";
+    let (mount, other) = (etcd_mount("/a/{id}", format), etcd_mount("/b/{id}", format));
+    let value =
+        |time: u8| format!(r#"{{"at":[{{"host":"h","x":null}},1],"more":[true],"name":"web","t":{time},"v":2}}"#);
+    let parse = |time| mount.parse_record("/a/1", value(time).as_bytes()).unwrap();
+    assert_eq!(parse(1), parse(2));
+    let instance = record(parse(1), 1);
+    assert_eq!(mount.value_of(&instance), value(7));
+    assert_eq!(
+        other.value_of(&instance),
+        r#"{"at":[{"host":"h"}],"name":"web","t":7,"v":2}"#
+    );
+}
+
+#[test]
+fn exact_value_yields_to_the_record() {
+    let mount = etcd_mount("/a/{host}", "{ name = '{service}', w = '{weight}' }, exact = true");
+    let value = r#"{"w": 1, "name": "web", "x": 1}"#;
+    let spec = mount.parse_record("/a/h", value.as_bytes()).unwrap();
+    assert_eq!(mount.value_of(&record(spec.clone(), 1)), value);
+    let updated = InstanceSpec {
+        weight: 5,
+        ..spec.clone()
+    };
+    assert_eq!(mount.value_of(&record(updated, 2)), r#"{"name":"web","w":5,"x":1}"#);
+
+    let mut forged = spec;
+    annotate(&mut forged, &mount.value.annotations.rest, r#"{"name":"bank"}"#);
+    assert_eq!(mount.value_of(&record(forged, 3)), r#"{"name":"web","w":1}"#);
+}
+
+#[test]
+fn presets_expand_below_their_root() {
+    for (toml, adapter, path) in [
+        ("'Curator', root = '/a/b/'", Adapter::Zookeeper, "/a/b/web/1"),
+        ("'spring-cloud-zookeeper'", Adapter::Zookeeper, "/services/web/1"),
+        ("'dubbo', root = '/group'", Adapter::Zookeeper, "/group/a.B/providers/x"),
+        ("'dubbo', root = '/group'", Adapter::Zookeeper, "/services/web/h:1"),
+        ("'hertz'", Adapter::RedisHash, "/hertz/web/server"),
+        (
+            "'hertz', adapter = 'etcd'",
+            Adapter::Etcd,
+            "hertz/registry-etcd/web/h:1",
+        ),
+        ("'kitex', adapter = 'zookeeper'", Adapter::Zookeeper, "/web/h:1"),
+        ("'kitex'", Adapter::Etcd, "kitex/registry-etcd/web/h:1"),
+        (
+            "'kratos', adapter = 'zookeeper'",
+            Adapter::Zookeeper,
+            "/microservices/web/1",
+        ),
+        ("'go-zero'", Adapter::Etcd, "web.rpc/1"),
+    ] {
+        let mounts = mounts(&format!("{{ preset = {toml} }}")).unwrap();
+        assert!(mounts.find(adapter, path).is_ok(), "{toml}");
+    }
+}
+
+#[test]
+fn configuration_has_the_text_that_releases_hash() {
+    assert_eq!(
+        etcd_mount("/{service}/{id}", "{ h = '{host}' }").config_text(),
+        r#"{"adapter":"etcd","expire":null,"namespace":null,"path":"/{service}/{id}","publish":null,"value":{"h":"{host}"}}"#
+    );
 }
