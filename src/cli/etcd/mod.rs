@@ -1,13 +1,13 @@
 //! Calls the nodes' etcd API, using the client library for failover. Stored keys have no other gRPC API.
 
-mod watch;
-
 use roster_api::error::WriteOutcome;
 use roster_client::{Client, Error};
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
-pub(super) use self::watch::{KeyWatch, Update};
+use super::failure::Failure;
+pub(super) use crate::agent::key_watch::{KeyWatch, Update};
 use crate::{
+    agent::key_watch::WatchEnded,
     model::{KeyRange, LeaseId},
     mount::etcd::lease_to_etcd,
     wire::{
@@ -59,6 +59,15 @@ pub(super) fn key_only_request(key: &[u8]) -> RangeRequest {
     RangeRequest {
         keys_only: true,
         ..range_request(&one_key(key))
+    }
+}
+
+impl From<WatchEnded> for Failure {
+    fn from(ended: WatchEnded) -> Self {
+        match ended {
+            WatchEnded::Call(error) => error.into(),
+            WatchEnded::Other(reason) => Self::Other(reason),
+        }
     }
 }
 

@@ -197,7 +197,7 @@ async fn wait_for_deletion(client: &Client, key: &[u8], create_revision: i64) ->
         let start = etcd::revision_of(&read).saturating_add(1);
         let mut watch = retry(|| async { Ok(KeyWatch::open(client, keys, start, false).await?) }).await?;
         loop {
-            match watch.next().await {
+            match watch.next().await.map_err(Failure::from) {
                 Ok(Update::Events(events)) if events.iter().any(|it| it.r#type() == EventType::Delete) => return Ok(()),
                 Ok(Update::Events(_) | Update::Interrupted(_) | Update::Resumed(_)) => {}
                 Err(failure @ Failure::Call(_)) => return Err(failure),

@@ -34,7 +34,7 @@ def invalid_commands_change_nothing(harness):
     commands = [
         ("mounts", "HSET", "cache:rejected", A, value_of(A)),
         ("mounts", "ZADD", "scores", later, A),
-        ("colour", "HSET", key, A, value_of(A, colour="blue")),
+        ("at most 32768", "HSET", key, A, value_of(A, colour="blue" * 9000)),
         ("", "HSET", key, A, "not JSON"),
         ("", "HSET", key, A, b"\xff"),
         ("", "HSET", key, A, value_of(B)),
@@ -45,7 +45,7 @@ def invalid_commands_change_nothing(harness):
         ("", "HSET", "services:rejected", A, value_of(A)),
         ("arguments", "HSET", key, A),
         ("", "ZADD", "services:rejected", later, "no-port"),
-        ("", "ZADD", "services:rejected", time.time() - 60, A),
+        ("", "ZADD", "services:rejected", time.time() - 600, A),
         ("", "ZADD", "services:rejected", "nan", A),
         ("", "ZRANGEBYSCORE", "services:rejected", "soon", "+inf"),
         ("", "EXPIRE", key, "soon"),
@@ -60,7 +60,7 @@ def invalid_commands_change_nothing(harness):
             with raises(ResponseError, str(command), text):
                 client.execute_command(*command)
         with raises(ResponseError, "a transaction"):
-            client.pipeline().hset(key, A, value_of(A)).expire(key, 60).execute()
+            client.pipeline().hset(key, A, value_of(A)).expire(key, "soon").execute()
         assert_equal(client.hgetall(key), {}, "fields")
     assert_equal(records(harness.healthy_cluster(), "rejected"), {}, "instances")
     return f"{len(commands)} commands and MULTI"

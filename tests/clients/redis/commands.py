@@ -51,9 +51,7 @@ def hash_fields_are_instances(harness):
         record = records(cluster, service)[A]
         assert_equal((record["address"], record["ports"][0]["number"], record["leaseId"]), ("10.0.0.1", 80, "0"), A)
 
-        value = json.loads(client.hget(key, A))
-        require(abs(value.pop("timestamp") - time.time()) < 60, "the timestamp isn't the time of the last change")
-        assert_equal(value, {"host": "10.0.0.1", "port": 80}, "value")
+        assert_equal(client.hget(key, A), value_of(A), "value")
         assert_equal({f: endpoint(v) for f, v in client.hgetall(key).items()}, {A: A, B: B, C: C}, "HGETALL")
         assert_equal([endpoint(value) for value in client.hvals(key)], client.hkeys(key), "HVALS and HKEYS")
 

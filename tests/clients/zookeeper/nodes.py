@@ -103,7 +103,7 @@ def invalid_requests_change_nothing(harness):
             (f"{path}/child", value_of(A)),
             (path, "not JSON"),
             (path, value_of(B)),
-            (path, value_of(A, colour="blue")),
+            (path, value_of(A, colour="blue" * 9000)),
         ]:
             with raises(BadArgumentsError, f"creating {bad_path} with {value!r}"):
                 client.create(bad_path, value.encode(), ephemeral=True)

@@ -126,12 +126,12 @@ def persistent_watches_fire_repeatedly(harness):
         for mode, connection in enumerate((plain, recursive)):
             connection.send(ADD_WATCH, frame(parent.encode()) + struct.pack("!i", mode))
         add_instance(cluster, "persistent", "a", A)
-        assert_equal(events_so_far(plain), [("CHILD", parent)], "first events")
-        assert_equal(events_so_far(recursive), [("CREATED", f"{parent}/{A}")], "first recursive events")
+        assert_equal(events_so_far(plain), [("CREATED", parent), ("CHILD", parent)], "first events")
+        assert_equal(events_so_far(recursive), [("CREATED", parent), ("CREATED", f"{parent}/{A}")], "first recursive events")
         add_instance(cluster, "persistent-neighbour", "b", B)
         call(cluster, "DELETE", "/v1/services/persistent/a")
-        assert_equal(events_so_far(plain), [("CHILD", parent)], "later events")
-        assert_equal(events_so_far(recursive), [("DELETED", f"{parent}/{A}")], "later recursive events")
+        assert_equal(events_so_far(plain), [("CHILD", parent), ("DELETED", parent)], "later events")
+        assert_equal(events_so_far(recursive), [("DELETED", f"{parent}/{A}"), ("DELETED", parent)], "later recursive events")
 
 
 @check("watches-after-lag", expected_logs={"local data is stale": "the check pauses the agent, possibly for 10 s"})

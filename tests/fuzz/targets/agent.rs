@@ -166,7 +166,14 @@ pub(crate) fn zookeeper_seeds() -> Vec<Vec<u8>> {
     let int = |number: i32| number.to_be_bytes().to_vec();
     let sized = |bytes: &[u8]| [&int(bytes.len().try_into().expect("short seed")), bytes].concat();
     let (path, list) = (sized(b"/services/web/a:1"), [int(1), sized(b"/services")].concat());
+    let multi = |kind: i32, code: i32, rest: &[u8]| {
+        let operation = [int(code), vec![0], int(-1), path.clone(), rest.to_vec()].concat();
+        [int(4), int(kind), operation.repeat(2), int(-1), vec![1], int(-1)].concat()
+    };
     let messages = [
+        multi(14, 13, &int(0)),
+        multi(14, 21, &[0; 20]),
+        multi(22, 4, &[1]),
         [vec![0; 12], int(10_000), vec![0; 8], sized(&[0; 16])].concat(),
         [
             int(1),

@@ -1,7 +1,13 @@
 //! The adapters' interface to the cluster. Reads are served from a local view, and writes return once they are visible
 //! in that view.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{TryStreamExt as _, stream};
 use roster_api::time::{duration_from_proto, duration_to_proto};
@@ -16,7 +22,7 @@ use super::{
 };
 use crate::{
     model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Ttl},
-    mount::requests,
+    mount::{needs_annotations, requests},
     wire::{
         Reason,
         v1::{self, renew_result::Outcome},
@@ -31,6 +37,8 @@ pub(super) const WRITE_CONCURRENCY: usize = 32;
 pub(super) struct Backend {
     pub(super) client: Client,
     pub(super) view: View,
+    /// True once the cluster is known to use log format 2.
+    pub(super) is_upgraded: AtomicBool,
 }
 
 /// The result of renewing a lease.
@@ -49,15 +57,47 @@ impl Backend {
     {
         for _ in 1..ATTEMPTS_MAX {
             match attempt(self.view.sync().await?).await {
-                Err(Error::Conflict) => {}
-                Err(error) if matches!(error.reason(), Some(Reason::RevisionMismatch | Reason::LeaseNotFound)) => {}
+                Err(error) if error.is_conflict() => {}
                 result => return result,
             }
         }
         attempt(self.view.sync().await?).await
     }
 
-    /// Writes a record that was parsed by a mount. Fails if the stored record has changed since `snapshot`.
+    async fn has_second_format(&self) -> Result<bool> {
+        if !self.is_upgraded.load(Ordering::Relaxed) && self.client.settings().await?.format >= 2 {
+            self.is_upgraded.store(true, Ordering::Relaxed);
+        }
+        Ok(self.is_upgraded.load(Ordering::Relaxed))
+    }
+
+    /// Fails unless all nodes know the additions of format 2, which an older node would ignore.
+    pub(super) async fn require_second_format(&self, features: &str) -> Result<()> {
+        if self.has_second_format().await? {
+            return Ok(());
+        }
+        Err(Error::Failed(format!(
+            "{features} need log format 2, which becomes active a minute after all nodes have been upgraded, unless the \
+             format-max setting is lower"
+        )))
+    }
+
+    /// Like [`Self::put`], for a record that a mount has parsed. In format 1, it does without annotations if it can.
+    pub(super) async fn put_mounted(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
+        if spec.annotations.is_empty() || self.has_second_format().await? {
+            return self.put(snapshot, spec, lease).await;
+        }
+        if needs_annotations(spec) {
+            return Err(Error::Invalid(Error::OldFormat.to_string()));
+        }
+        let plain = InstanceSpec {
+            annotations: Default::default(),
+            ..spec.clone()
+        };
+        self.put(snapshot, &plain, lease).await
+    }
+
+    /// Writes a record. Fails if the stored record has changed since `snapshot`.
     pub(super) async fn put(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
         let current = snapshot.instance(&spec.key).map(Arc::as_ref);
         let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));

@@ -52,6 +52,7 @@ pub(super) struct Connection {
     pub(super) stream: TcpStream,
     pub(super) peer: IpAddr,
     pub(super) eviction_guard: Option<EvictionGuard>,
+    pub(super) request_max_bytes: usize,
     buffer: BytesMut,
     /// The time by which the request in the buffer must be complete.
     deadline: Option<Instant>,
@@ -66,7 +67,7 @@ impl Connection {
                 (self.deadline, self.eviction_guard) = (None, None);
                 return Ok(request);
             }
-            if self.buffer.len() > REQUEST_MAX_BYTES {
+            if self.buffer.len() > self.request_max_bytes {
                 return Err(malformed("the request is too large"));
             }
             if self.buffer.is_empty() {
@@ -76,6 +77,7 @@ impl Connection {
             } else {
                 self.deadline.get_or_insert_with(|| Instant::now() + READ_TIMEOUT);
             }
+            let _reservation = memory::reserve_response(self.buffer.len().saturating_sub(REQUEST_MAX_BYTES))?;
             self.buffer.reserve(READ_CHUNK_BYTES);
             let read = self.stream.read_buf(&mut self.buffer);
             let count = match self.deadline {
@@ -152,6 +154,7 @@ where
                 queue: Arc::clone(&candidates),
                 id: count,
             }),
+            request_max_bytes: REQUEST_MAX_BYTES,
             buffer: BytesMut::new(),
             deadline: None,
         });

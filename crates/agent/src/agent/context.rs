@@ -1,12 +1,19 @@
 //! The state that the adapters share.
 
-use std::sync::{Arc, atomic::AtomicU32};
+use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
 use super::{
-    backend::Backend, caller_grants::CallerGrants, config::Config, consul::kv::keeper::SessionKeeper, counts::Counts,
-    error, local::LocalState, zookeeper::Sessions,
+    backend::Backend,
+    caller_grants::CallerGrants,
+    config::Config,
+    consul::kv::keeper::SessionKeeper,
+    counts::Counts,
+    error,
+    local::LocalState,
+    redis::Relay,
+    zookeeper::{NodeStore, Sessions},
 };
 use crate::blocking::SerialQueue;
 
@@ -17,8 +24,9 @@ pub(super) struct Context {
     pub(super) local: LocalState,
     pub(super) sessions: Sessions,
     pub(super) session_keeper: SessionKeeper,
-    /// The cluster's log format when the agent last asked for it, or 0.
-    pub(super) known_format: AtomicU32,
+    /// `None` unless the agent serves ZooKeeper with `--keys`.
+    pub(super) nodes: Option<NodeStore>,
+    pub(super) relay: Relay,
     pub(super) counts: Counts,
     pub(super) caller_grants: CallerGrants,
     /// The runtime that runs the tasks for the view and the local services.

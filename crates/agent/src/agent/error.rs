@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::PathBuf};
 
 use tonic::Code;
 
-use super::config::Protocol;
+use super::{config::Protocol, key_watch::WatchEnded};
 use crate::wire::{Reason, WriteOutcome};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -48,6 +48,15 @@ impl From<roster_client::Error> for Error {
     }
 }
 
+impl From<WatchEnded> for Error {
+    fn from(ended: WatchEnded) -> Self {
+        match ended {
+            WatchEnded::Call(error) => error.into(),
+            WatchEnded::Other(reason) => Self::Failed(reason),
+        }
+    }
+}
+
 impl Error {
     pub(super) fn reason(&self) -> Option<Reason> {
         match self {
@@ -59,6 +68,12 @@ impl Error {
     /// Returns true if the agent's or the caller's token doesn't permit the request.
     pub(super) fn is_not_allowed(&self) -> bool {
         matches!(self, Self::Forbidden(_)) || self.reason() == Some(Reason::NotAllowed)
+    }
+
+    /// Returns true if a record or a lease has changed since the write has read it.
+    pub(super) fn is_conflict(&self) -> bool {
+        matches!(self, Self::Conflict)
+            || matches!(self.reason(), Some(Reason::RevisionMismatch | Reason::LeaseNotFound))
     }
 
     /// Returns true if the failed write was definitely not applied.

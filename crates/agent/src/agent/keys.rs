@@ -1,4 +1,4 @@
-//! Reads and writes stored keys through the nodes' etcd API. The agent keeps no copy of them.
+//! Reads and writes stored keys through the nodes' etcd API.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -18,8 +18,9 @@ use crate::{
     mount::etcd::lease_from_etcd,
     wire::{
         etcd::{
-            KeyValue, LeaseGrantRequest, RangeRequest, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
-            kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+            Compare, KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+            TxnResponse, WatchCreateRequest, WatchRequest, compare::CompareTarget, kv_client::KvClient,
+            lease_client::LeaseClient, request_op, watch_client::WatchClient, watch_request::RequestUnion,
         },
         etcd_errors::mark_definite_errors,
     },
@@ -44,7 +45,7 @@ pub(super) struct KeyStore {
 pub(super) struct Listing {
     pub(super) kvs: Vec<KeyValue>,
     pub(super) revision: i64,
-    reservations: Vec<Reservation>,
+    _reservations: Vec<Reservation>,
 }
 
 pub(super) fn range_request(range: &KeyRange) -> RangeRequest {
@@ -56,45 +57,88 @@ pub(super) fn range_request(range: &KeyRange) -> RangeRequest {
     }
 }
 
+/// Returns a comparison that holds if `key` last changed at `revision`, or is missing and `revision` is 0.
+pub(super) fn compare_mod_revision(key: &str, mod_revision: i64) -> Compare {
+    Compare {
+        key: key.into(),
+        target: CompareTarget::Mod.into(),
+        mod_revision,
+        ..Default::default()
+    }
+}
+
+pub(super) fn put_operation(key: &str, value: impl Into<Vec<u8>>, lease: i64) -> RequestOp {
+    let put = PutRequest {
+        key: key.into(),
+        value: value.into(),
+        lease,
+        ..Default::default()
+    };
+    RequestOp {
+        request: Some(request_op::Request::RequestPut(put)),
+    }
+}
+
 fn stub(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES)
 }
 
 impl KeyStore {
-    /// Reads all pages of the requests.
+    /// Reads all pages of the requests, for a response to a client.
     pub(super) async fn list(&self, requests: Vec<RangeRequest>) -> Result<Listing> {
-        let (mut listing, mut bytes) = (Listing::default(), 0);
+        let (mut reservations, mut bytes) = (Vec::new(), 0);
+        let reserve = |page: &RangeResponse| {
+            let page_bytes = page.encoded_len() + size_of_val(page.kvs.as_slice());
+            bytes += page_bytes;
+            if bytes > LISTING_MAX_BYTES {
+                let limit = LISTING_MAX_BYTES >> 20;
+                return Err(Error::Invalid(format!(
+                    "the keys exceed {limit} MiB: use a longer prefix"
+                )));
+            }
+            let reservation = memory::reserve_response(page_bytes);
+            reservations.push(reservation.map_err(|error| Error::Failed(error.to_string()))?);
+            Ok(())
+        };
+        let (kvs, revision) = self.read_pages(requests, reserve).await?;
+        Ok(Listing {
+            kvs,
+            revision,
+            _reservations: reservations,
+        })
+    }
+
+    /// Reads a range of any size. Returns its keys and their revision.
+    pub(super) async fn load(&self, range: &KeyRange) -> Result<(Vec<KeyValue>, i64)> {
+        self.read_pages(vec![range_request(range)], |_| Ok(())).await
+    }
+
+    async fn read_pages(
+        &self,
+        requests: Vec<RangeRequest>,
+        mut admit: impl FnMut(&RangeResponse) -> Result<()>,
+    ) -> Result<(Vec<KeyValue>, i64)> {
+        let (mut kvs, mut revision) = (Vec::new(), 0);
         for mut request in requests {
             loop {
-                (request.revision, request.limit) = (listing.revision, PAGE_KEYS);
+                (request.revision, request.limit) = (revision, PAGE_KEYS);
                 let send = |channel, request| mark_definite_errors(async move { stub(channel).range(request).await });
                 let (page, _) = self.client.call_idempotent(request.clone(), send).await?;
-                if listing.revision == 0 {
-                    listing.revision = page.header.unwrap_or_default().revision;
+                if revision == 0 {
+                    revision = page.header.unwrap_or_default().revision;
                 }
-                let page_bytes = page.encoded_len() + size_of_val(page.kvs.as_slice());
-                bytes += page_bytes;
-                if bytes > LISTING_MAX_BYTES {
-                    let limit = LISTING_MAX_BYTES >> 20;
-                    return Err(Error::Invalid(format!(
-                        "the keys exceed {limit} MiB: use a longer prefix"
-                    )));
-                }
-                let reservation = memory::reserve_response(page_bytes);
-                listing
-                    .reservations
-                    .push(reservation.map_err(|error| Error::Failed(error.to_string()))?);
+                admit(&page)?;
                 let next = page
                     .kvs
                     .last()
                     .filter(|_| page.more)
                     .map(|last| [&last.key[..], &[0]].concat());
-                listing.kvs.extend(page.kvs);
+                kvs.extend(page.kvs);
                 let Some(next) = next else { break };
                 request.key = next;
             }
         }
-        Ok(listing)
+        Ok((kvs, revision))
     }
 
     /// Reads one key, linearizably.

@@ -4,7 +4,7 @@
 //! consul ──► local ─────┐              registrations that the agent keeps alive and checks
 //! consul, dns ──────────┼──► backend   a watched view of the registry; writes wait for the view to catch up
 //! redis, zookeeper ─────┘              through mounts
-//! consul ──► keys                      stored keys, which are always read from the nodes
+//! consul, zookeeper ──► keys           stored keys; only those of ZooKeeper have a copy in the agent
 //! ```
 //!
 //! Adapters only translate between protocols. They store no instances, and don't depend on each other or on server
@@ -24,6 +24,8 @@ mod context;
 mod counts;
 pub mod dns;
 mod error;
+#[doc(hidden)]
+pub mod key_watch;
 mod keys;
 mod local;
 mod memory;
@@ -147,15 +149,22 @@ impl Agent {
         let renewal_thread = BackgroundRuntime::start("renewals", 1).map_err(StartError::Threads)?;
         let client = client.with_runtime(Handle::current());
         let view = View::new(client.clone(), config.mounts.clone());
-        let backend = Arc::new(Backend { client, view });
+        let backend = Arc::new(Backend {
+            client,
+            view,
+            is_upgraded: false.into(),
+        });
         let local = LocalState::open(&config, Arc::clone(&backend)).await?;
+        let stores_nodes = config.keys && listeners.iter().any(|it| it.protocol == Protocol::Zookeeper);
+        let nodes = stores_nodes.then(|| zookeeper::NodeStore::new(backend.client.clone()));
         let context = Arc::new(Context {
             config,
             backend,
             local,
             sessions: Default::default(),
             session_keeper: Default::default(),
-            known_format: Default::default(),
+            nodes,
+            relay: Default::default(),
             counts: Default::default(),
             caller_grants: Default::default(),
             main_runtime: Handle::current(),
@@ -197,6 +206,8 @@ impl Agent {
         }
         tokio::select! {
             never = context.local.run() => never,
+            never = zookeeper::run(&context) => never,
+            never = context.relay.run(&context.backend) => never,
             never = context.backend.view.run() => never,
             never = log_readiness(&context) => never,
         }

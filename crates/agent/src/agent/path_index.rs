@@ -5,11 +5,14 @@ use std::{iter, ptr, sync::Arc};
 use imbl::OrdMap;
 
 use crate::{
-    model::{Instance, InstanceId, Revision},
+    model::{Instance, InstanceKey, Revision},
     mount::{Adapter, Mount, Mounts},
 };
 
-/// An index of the serving records by path. It covers ZooKeeper mounts, and Redis hash mounts that publish messages.
+/// Holds the path of the stored ZooKeeper node that a record follows. Clients see that node there, and not the record.
+pub(super) const STORED_NODE_ANNOTATION: &str = "zookeeper.node";
+
+/// An index of the visible records by path. It covers ZooKeeper mounts, and Redis hash mounts that publish messages.
 /// Lookups in other mounts find nothing, and `PathIndex::default()` covers no mounts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathIndex {
@@ -24,7 +27,7 @@ struct Key {
     path: Arc<str>,
     /// The record's rank among the records at the same path. Clients see the highest-ranked record, as in
     /// [`crate::mount::PathRecords::visible`]. The rank is `None` only in keys that are used as range bounds.
-    rank: Option<(Revision, InstanceId)>,
+    rank: Option<(Revision, InstanceKey)>,
 }
 
 impl Key {
@@ -62,16 +65,18 @@ impl PathIndex {
     }
 
     pub(super) fn update(&mut self, record: &Arc<Instance>, exists: bool) {
-        let Some(mounts) = self.mounts.as_ref().filter(|_| record.is_serving()) else {
+        let Some(mounts) = self.mounts.as_ref() else {
             return;
         };
+        let stored_at = record.spec.annotations.get(STORED_NODE_ANNOTATION);
         let publishing = mounts.for_adapter(Adapter::RedisHash).filter(|mount| mount.publishes());
         for mount in mounts.for_adapter(Adapter::Zookeeper).chain(publishing) {
-            let Some(path) = mount.path_of(&record.spec) else {
+            let path = mount.path_of(&record.spec).filter(|_| mount.shows(record));
+            let Some(path) = path.filter(|path| stored_at.is_none_or(|stored_at| stored_at != path)) else {
                 continue;
             };
             let key = Key {
-                rank: Some((record.mod_revision, record.key().id.clone())),
+                rank: Some((record.mod_revision, record.key().clone())),
                 ..Key::before(mount, &path)
             };
             if exists {

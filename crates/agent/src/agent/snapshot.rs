@@ -1,7 +1,7 @@
 //! The registry at one revision, as the agent sees it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -243,24 +243,6 @@ impl Snapshot {
         self.current_at.map(|time| time.elapsed())
     }
 
-    /// Returns the paths at and below `path`, with their records.
-    pub(super) fn entries(&self, mount: &Mount, path: &str) -> BTreeMap<String, PathRecords> {
-        let selector = mount.selector_below(path);
-        let mut entries = mount.entries(selector.iter().flat_map(|selector| self.select(selector)));
-        entries.retain(|other, _| is_within(other, path));
-        entries
-    }
-
-    /// Returns true if there is a visible path at or below `path`.
-    pub(super) fn has_visible_path(&self, mount: &Mount, path: &str) -> bool {
-        mount.selector_below(path).is_some_and(|selector| {
-            let serving = self.select(&selector).filter(|instance| instance.is_serving());
-            serving
-                .filter_map(|instance| mount.path_of(&instance.spec))
-                .any(|other| is_within(&other, path))
-        })
-    }
-
     /// Returns the records at `path`.
     pub(super) fn entry(&self, mount: &Mount, path: &str) -> PathRecords {
         let selector = mount.selector_below(path);
@@ -274,16 +256,17 @@ impl Snapshot {
         mount: &Mount,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<PathChange> {
-        let (empty, mut changes) = (ServiceInstances::default(), Vec::new());
+        let (empty, mut paths) = (ServiceInstances::default(), BTreeSet::new());
         for difference in older.services.diff(&self.services) {
             let [old, new] = old_and_new(&difference).map(|service| &service.unwrap_or(&empty).instances);
-            let paths = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
-            for path in BTreeSet::from_iter(paths.filter(|path| is_wanted(path))) {
-                let [before, after] = [older, self].map(|snapshot| snapshot.paths.visible(mount, &path).cloned());
-                changes.extend((before != after).then_some(PathChange { path, before, after }));
-            }
+            let changed = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
+            paths.extend(changed.filter(|path| is_wanted(path)));
         }
-        changes
+        let change_at = |path: String| {
+            let [before, after] = [older, self].map(|snapshot| snapshot.paths.visible(mount, &path).cloned());
+            (before != after).then_some(PathChange { path, before, after })
+        };
+        paths.into_iter().filter_map(change_at).collect()
     }
 
     /// Returns the leases of the records that were added, changed or removed since `older`.
@@ -391,10 +374,6 @@ fn changed_instances<'a>(old: &'a Instances, new: &'a Instances) -> impl Iterato
 fn case_folded_key(namespace: &str, service: &str) -> (String, String) {
     let reversed = service.chars().rev().map(|character| character.to_ascii_lowercase());
     (namespace.to_ascii_lowercase(), reversed.collect())
-}
-
-fn is_within(path: &str, ancestor: &str) -> bool {
-    (path.strip_prefix(ancestor)).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn single_service(selector: &Selector) -> Option<ServiceKey> {

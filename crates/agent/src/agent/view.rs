@@ -31,7 +31,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// can reach 4 s.
 const NODE_MAX_AGE: Duration = Duration::from_secs(5);
 /// The maximum time that a write waits for the view to catch up. This is long enough for the watch to fail over once.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// If its view is older than this, the agent warns, and reports that it isn't ready.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);

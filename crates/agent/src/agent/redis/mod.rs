@@ -1,33 +1,42 @@
-//! The Redis commands that homegrown service registries use. They operate on the hashes and sorted sets that the
-//! agent's mounts expose.
+//! The Redis commands that homegrown service registries use, on the keys of the agent's mounts.
+//!
+//! `transaction` runs commands on a `draft`, to which the file of each type adds its commands. `commit` then writes it.
 
 mod arguments;
+mod commit;
+mod draft;
+mod expiry;
+mod glob;
 mod hash;
 mod keys;
 mod pubsub;
+mod records;
+mod relay;
 mod resp;
+mod score;
 mod script;
+mod set;
 mod sorted_set;
 mod state;
+mod string;
+mod transaction;
 
 use std::{io, sync::Arc};
 
 use tracing::Instrument as _;
 
+pub(super) use self::relay::Relay;
 use self::{
-    arguments::is_one_of,
-    hash::Hash,
+    arguments::{Command, is_one_of},
     resp::{Reply, Version},
-    sorted_set::SortedSet,
     state::ConnectionState,
 };
-pub use self::{pubsub::matches_glob, resp::decode};
+pub use self::{glob::matches_glob, resp::decode};
 use super::{
     connection::Connection,
     context::Context,
     error::{Error, Result},
 };
-use crate::{mount::Adapter, wire::text::truncate};
 
 /// The Redis version that the agent reports. Some clients use it to decide which commands to send.
 const VERSION: &str = "7.0.0";
@@ -40,7 +49,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>) -> 
                 Ok(request) if request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"quit")) => {
                     (Reply::OK, Some(Ok(())))
                 }
-                Ok(request) => (state.respond(&request).await, None),
+                Ok(request) => (state.respond(request).await, None),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     (Reply::Error(format!("ERR Protocol error: {error}")), Some(Err(error)))
                 }
@@ -58,31 +67,20 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>) -> 
 }
 
 impl ConnectionState {
-    async fn respond(&mut self, request: &[Vec<u8>]) -> Reply {
-        let words: Result<Vec<&str>, _> = request.iter().map(|word| str::from_utf8(word)).collect();
-        let Ok([name, arguments @ ..]) = words.as_deref() else {
-            return Reply::Error("ERR expected a command with arguments in UTF-8".into());
+    async fn respond(&mut self, request: Vec<Vec<u8>>) -> Reply {
+        let result = match Command::parse(request) {
+            Ok(command) if self.queue.is_none() || command.name == "reset" => {
+                let span = tracing::debug_span!(target: "roster::agent::redis", "redis", name = command.name);
+                self.run(&command).instrument(span).await
+            }
+            Err(error) if self.queue.is_none() => Err(error),
+            command => self.queue(command).await,
         };
-        let name = truncate(name).to_ascii_lowercase();
-        match self
-            .run(&name, arguments)
-            .instrument(tracing::debug_span!(target: "roster::agent::redis", "redis", name))
-            .await
-        {
-            Ok(reply) => reply,
-            Err(error) if error.is_temporary() => Reply::Error(format!("TRYAGAIN {error}")),
-            Err(error) if error.is_not_allowed() => Reply::Error(format!("NOPERM {error}")),
-            Err(error) => Reply::Error(format!("ERR {error}")),
-        }
+        result.unwrap_or_else(Reply::from)
     }
 
-    async fn run(&mut self, name: &str, arguments: &[&str]) -> Result<Reply> {
-        if name == "multi" || (self.is_in_transaction && name != "reset") {
-            self.is_in_transaction = name != "exec" && name != "discard";
-            return Err(Error::Invalid(
-                "MULTI is not supported: use a pipeline without a transaction".into(),
-            ));
-        }
+    async fn run(&mut self, command: &Command) -> Result<Reply> {
+        let (name, arguments) = (command.name.as_str(), &*command.arguments());
         Ok(match (name, arguments) {
             ("hello", _) => self.hello(arguments.first().copied()),
             ("ping", [] | [_]) if self.subscriptions.is_active() && self.version == Version::Resp2 => {
@@ -90,8 +88,19 @@ impl ConnectionState {
             }
             ("ping", []) => Reply::Status("PONG"),
             ("ping" | "echo", [text]) => (*text).into(),
-            // AUTH and SELECT are no-ops, because the agent doesn't implement Redis users or databases.
-            ("auth", [_] | [_, _]) | ("select", [_]) => Reply::OK,
+            // The agent has no users.
+            ("auth", [_] | [_, _]) => Reply::OK,
+            ("select", [number]) => {
+                self.database = number
+                    .parse()
+                    .map_err(|_| Error::Invalid("DB index is out of range".into()))?;
+                Reply::OK
+            }
+            ("multi", []) => {
+                self.queue = Some(Default::default());
+                Reply::OK
+            }
+            ("exec" | "discard", []) => return Err(Error::Invalid(format!("{} without MULTI", name.to_uppercase()))),
             ("client", [setting, _, ..]) if is_one_of(setting, &["setinfo", "setname"]) => Reply::OK,
             ("command", _) => Reply::Array(Vec::new()),
             ("info", _) => {
@@ -101,15 +110,10 @@ impl ConnectionState {
                 *self = Self::new(Arc::clone(&self.context));
                 Reply::Status("RESET")
             }
-            // PUBLISH is a no-op, because the messages for subscribers are generated from changes to the registry.
-            ("publish", [_, _]) => Reply::Integer(0),
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
-                self.subscriptions.run_command(&self.context, name, arguments)?
+                self.subscriptions.run_command(&self.context, name, arguments).await?
             }
-            ("eval" | "evalsha" | "script", _) => self.run_script_command(name, arguments).await?,
-            (_, [key, rest @ ..]) if name.starts_with('h') => self.run_hash_command(name, key, rest).await?,
-            (_, [key, rest @ ..]) if name.starts_with('z') => self.run_sorted_set_command(name, key, rest).await?,
-            _ => self.run_key_command(name, arguments).await?,
+            _ => self.execute(std::slice::from_ref(command), false).await?.remove(0),
         })
     }
 
@@ -133,27 +137,5 @@ impl ConnectionState {
             ("modules", Reply::Array(Vec::new())),
         ];
         Reply::Map(fields.map(|(name, value)| (name.into(), value)).into())
-    }
-
-    fn hash<'a>(&'a self, key: &'a str) -> Result<Hash<'a>> {
-        let mount = self
-            .context
-            .config
-            .mounts
-            .find(Adapter::RedisHash, key)
-            .map_err(Error::Invalid)?;
-        let backend = &self.context.backend;
-        Ok(Hash { backend, mount, key })
-    }
-
-    fn sorted_set<'a>(&'a self, key: &'a str) -> Result<SortedSet<'a>> {
-        let mount = self
-            .context
-            .config
-            .mounts
-            .find(Adapter::RedisZset, key)
-            .map_err(Error::Invalid)?;
-        let backend = &self.context.backend;
-        Ok(SortedSet { backend, mount, key })
     }
 }

@@ -1,13 +1,17 @@
-//! Redis Pub/Sub subscriptions. Messages are generated from changes to the agent's view, so subscribers see writes made
-//! through any protocol.
+//! Redis Pub/Sub subscriptions. Mounts generate messages from changes to the agent's view, so subscribers see writes
+//! made through any protocol. The messages of other channels come from the relay.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{LazyLock, OnceLock},
+    sync::{Arc, LazyLock, OnceLock},
 };
 
-use super::resp::Reply;
+use super::{
+    glob::{PATTERN_MAX_BYTES, matches_glob},
+    relay::{Inbox, Relay},
+    resp::Reply,
+};
 use crate::{
     agent::{
         context::Context,
@@ -22,7 +26,6 @@ use crate::{
 /// The limit on the total size of the messages that one update of the view generates for one subscriber.
 const MESSAGES_MAX_BYTES: usize = 16 << 20;
 const SUBSCRIPTIONS_MAX: usize = 1_000;
-pub(super) const PATTERN_MAX_BYTES: usize = 512;
 /// The limit on the total [`matching_cost`] of a connection's patterns. It is high enough to allow any single pattern.
 const MATCHING_COST_MAX: usize = PATTERN_MAX_BYTES * BACKTRACKING_COST;
 const BACKTRACKING_COST: usize = 64;
@@ -41,6 +44,7 @@ pub(super) struct Subscriptions {
     reserved_cost: Share,
     /// The position in the view up to which messages have been generated, or `None` if there are no subscriptions.
     cursor: Option<Cursor>,
+    inbox: Option<Inbox>,
 }
 
 impl Subscriptions {
@@ -49,7 +53,7 @@ impl Subscriptions {
     }
 
     /// Runs `subscribe`, `psubscribe`, `unsubscribe` or `punsubscribe`.
-    pub(super) fn run_command(&mut self, context: &Context, command: &str, names: &[&str]) -> Result<Reply> {
+    pub(super) async fn run_command(&mut self, context: &Context, command: &str, names: &[&str]) -> Result<Reply> {
         let (is_pattern, is_removal) = (command.starts_with('p'), command.ends_with("unsubscribe"));
         if !is_removal {
             if self.count() + names.len() > SUBSCRIPTIONS_MAX || names.iter().any(|name| name.len() > PATTERN_MAX_BYTES)
@@ -57,11 +61,22 @@ impl Subscriptions {
                 let limits = format!("{SUBSCRIPTIONS_MAX} subscriptions of {PATTERN_MAX_BYTES} bytes each");
                 return Err(Error::Invalid(format!("a connection can have at most {limits}")));
             }
+            let is_generated = |name: &&str| context.config.mounts.for_redis().any(|mount| mount.generates(name));
+            if is_pattern || !names.iter().all(is_generated) {
+                match context.relay.start().await {
+                    // A pattern may be meant for generated messages, which need no relay.
+                    Err(error) if is_pattern => {
+                        tracing::info!(target: "roster::agent::redis", %error, "a pattern only receives generated messages");
+                    }
+                    result => result?,
+                }
+            }
             let cursor = context.backend.view.cursor()?;
             if is_pattern {
                 self.reserve_matching_cost(names, &SHARED_COST)?;
             }
             self.cursor.get_or_insert(cursor);
+            self.inbox.get_or_insert_with(|| context.relay.inbox());
         }
         let names: Vec<String> = match names {
             [] => self.names(is_pattern).iter().cloned().collect(),
@@ -69,10 +84,11 @@ impl Subscriptions {
         };
         let mut replies = Vec::new();
         for name in names {
-            match is_removal {
-                true => self.names(is_pattern).remove(&name),
-                false => self.names(is_pattern).insert(name.clone()),
+            let change = match is_removal {
+                true => -isize::from(self.names(is_pattern).remove(&name)),
+                false => self.names(is_pattern).insert(name.clone()).into(),
             };
+            context.relay.count_subscriber(is_pattern, &name, change);
             replies.push(vec![command.into(), name.into(), Reply::count(self.count())]);
         }
         if is_pattern && is_removal {
@@ -82,9 +98,17 @@ impl Subscriptions {
             replies.push(vec![command.into(), Reply::Null, Reply::count(self.count())]);
         }
         if self.count() == 0 {
-            self.cursor = None;
+            (self.cursor, self.inbox) = (None, None);
         }
         Ok(Reply::Pushes(replies))
+    }
+
+    pub(super) fn close(&mut self, relay: &Relay) {
+        for is_pattern in [false, true] {
+            for name in std::mem::take(self.names(is_pattern)) {
+                relay.count_subscriber(is_pattern, &name, -1);
+            }
+        }
     }
 
     /// Adjusts the permits reserved from `budget` to cover the matching cost of the current patterns and the `added`
@@ -117,20 +141,30 @@ impl Subscriptions {
         self.channels.len() + self.patterns.len()
     }
 
-    /// Waits for the view to change, and returns the resulting pub/sub messages. Fails if the messages are too large.
+    /// Waits for messages. Fails if they are too large, or if some were lost.
     /// The subscriber is then disconnected, as it would be in Redis. Cancel-safe.
     pub(super) async fn next(&mut self, context: &Context) -> io::Result<Reply> {
-        let Some(cursor) = &mut self.cursor else {
+        let (Some(cursor), Some(inbox)) = (&mut self.cursor, &mut self.inbox) else {
             return std::future::pending().await;
         };
-        let previous = cursor.advance().await;
-        let (snapshot, own_messages) = (&cursor.snapshot, OnceLock::new());
+        let previous = tokio::select! {
+            previous = cursor.advance() => previous,
+            message = inbox.recv() => {
+                let message = message.ok().flatten().ok_or_else(|| io::Error::other("messages were lost"))?;
+                return self.pushes([(&*message.channel, &*message.text)]);
+            }
+        };
+        let (snapshot, own_messages) = (Arc::clone(&cursor.snapshot), OnceLock::new());
         let has_skipped = snapshot.sequence != previous.sequence + 1;
         let messages = if has_skipped { &own_messages } else { &snapshot.messages };
+        let messages = messages.get_or_init(|| messages_between(context, &previous, &snapshot));
+        self.pushes(messages.iter().map(|(channel, text)| (channel.as_str(), text.as_str())))
+    }
+
+    fn pushes<'a>(&self, messages: impl IntoIterator<Item = (&'a str, &'a str)>) -> io::Result<Reply> {
         let (mut pushes, mut bytes) = (Vec::new(), 0);
         let mut patterns_of: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
-        for (channel, text) in messages.get_or_init(|| messages_between(context, &previous, snapshot)) {
-            let (channel, text) = (channel.as_str(), text.as_str());
+        for (channel, text) in messages {
             let matching = || Vec::from_iter(self.patterns.iter().filter(|pattern| matches_glob(pattern, channel)));
             let patterns = patterns_of.entry(channel).or_insert_with(matching);
             let is_subscribed = self.channels.contains(channel);
@@ -171,57 +205,6 @@ fn matching_cost(pattern: &str) -> usize {
     prefix.len() + rest.len() * BACKTRACKING_COST
 }
 
-/// Returns true if `text` matches a glob pattern. Supports `*`, `?`, `[a-z]`, `[^a]` and `\` escapes.
-pub fn matches_glob(pattern: &str, text: &str) -> bool {
-    let (mut pattern, mut text) = (pattern.as_bytes(), text.as_bytes());
-    // Backtracking to the most recent `*` is enough, which keeps the running time polynomial.
-    let mut last_star = None;
-    loop {
-        match (pattern, text) {
-            ([], []) => return true,
-            ([b'*', rest @ ..], _) => (pattern, last_star) = (rest, Some((rest, text))),
-            (_, [byte, remaining @ ..]) if let Some(rest) = match_byte(pattern, *byte) => {
-                (pattern, text) = (rest, remaining);
-            }
-            _ => match last_star {
-                Some((rest, [_, remaining @ ..])) => {
-                    (pattern, text, last_star) = (rest, remaining, Some((rest, remaining)));
-                }
-                _ => return false,
-            },
-        }
-    }
-}
-
-/// Returns the rest of the pattern if its first element matches the byte.
-fn match_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
-    match pattern {
-        [b'?', rest @ ..] => Some(rest),
-        [b'[', rest @ ..] if let Some(end) = rest.iter().position(|byte| *byte == b']') => {
-            let negated = rest[..end].strip_prefix(b"^");
-            let class = negated.unwrap_or(&rest[..end]);
-            (class_contains(class, byte) != negated.is_some()).then_some(&rest[end + 1..])
-        }
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
-        [] => None,
-    }
-}
-
-/// Returns true if a character class without its brackets, such as `a-z_`, contains `byte`.
-fn class_contains(mut class: &[u8], byte: u8) -> bool {
-    loop {
-        let (first, last, rest) = match class {
-            [first, b'-', last, rest @ ..] => (first, last, rest),
-            [single, rest @ ..] => (single, single, rest),
-            [] => return false,
-        };
-        if (first.min(last)..=first.max(last)).contains(&&byte) {
-            return true;
-        }
-        class = rest;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,22 +223,6 @@ mod tests {
         assert!(check(vec![expensive('a')], &expensive('b')).is_err());
         let prefixes = (1..SUBSCRIPTIONS_MAX).map(|number| format!("service:payments-{number}:*"));
         assert!(check(prefixes.collect(), "*:register").is_ok());
-    }
-
-    #[test]
-    fn globs_match_as_in_redis() {
-        for pattern in ["*", "a:b:c", "a:*", "*:c", "a*b*c*", "?:[a-c]:[^x]", r"a\:b:c"] {
-            assert!(matches_glob(pattern, "a:b:c"), "{pattern}");
-        }
-        for pattern in ["", "a:b", "a:b:c?", "*b", "a:[^b]:c", r"a:b:\*", "[a"] {
-            assert!(!matches_glob(pattern, "a:b:c"), "{pattern}");
-        }
-    }
-
-    #[test]
-    fn range_does_not_contain_its_dash() {
-        assert!(!matches_glob("[a-z]", "-") && matches_glob("[^a-z]", "-") && matches_glob("[-a]", "-"));
-        assert!(!matches_glob("[a-c-e]", "d") && matches_glob("[z-a]", "d"));
     }
 
     #[test]

@@ -5,11 +5,15 @@ use std::{fmt::Write as _, io};
 use bytes::{Buf as _, BytesMut};
 
 use crate::{
-    agent::connection::{REQUEST_MAX_BYTES, malformed},
+    agent::{
+        connection::{REQUEST_MAX_BYTES, malformed},
+        error::Error,
+    },
     wire::text::parse_digits,
 };
 
 const ARGUMENTS_MAX: usize = 1_024;
+const COMBINED_REPLY_MAX_BYTES: usize = 16 << 20;
 const LENGTH_LINE_MAX_BYTES: usize = 16;
 
 /// Decodes the next command and removes it from the buffer. Returns `None` if the command is incomplete.
@@ -73,6 +77,7 @@ pub(super) enum Reply {
     Text(String),
     Null,
     Array(Vec<Self>),
+    Set(Vec<Self>),
     Map(Vec<(Self, Self)>),
     /// Members with their scores.
     Pairs(Vec<(Self, Self)>),
@@ -85,6 +90,16 @@ impl Reply {
 
     pub(super) fn count(count: usize) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    fn size_bytes(&self) -> usize {
+        let contents = match self {
+            Self::Text(text) => text.len(),
+            Self::Array(items) | Self::Set(items) => items.iter().map(Self::size_bytes).sum(),
+            Self::Map(pairs) | Self::Pairs(pairs) => pairs.iter().map(|(a, b)| a.size_bytes() + b.size_bytes()).sum(),
+            _ => 0,
+        };
+        size_of::<Self>() + contents
     }
 
     pub(super) fn encode(self, version: Version, out: &mut String) {
@@ -100,6 +115,7 @@ impl Reply {
         let flatten = |pairs: Vec<(Self, Self)>| pairs.into_iter().flat_map(<[_; 2]>::from).collect();
         match self {
             Self::Array(items) => aggregate('*', items.len(), items),
+            Self::Set(items) => aggregate('~', items.len(), items),
             Self::Pairs(pairs) if is_resp3 => {
                 aggregate(
                     '*',
@@ -124,6 +140,31 @@ impl Reply {
 
 fn write_line(out: &mut String, marker: char, contents: impl std::fmt::Display) {
     write!(out, "{marker}{contents}\r\n").expect("writing to a string can't fail");
+}
+
+/// Limits a reply that combines others, because a short request can repeat a large key.
+#[derive(Default)]
+pub(super) struct SizeLimit(usize);
+
+impl SizeLimit {
+    pub(super) fn admit(&mut self, part: Reply) -> Result<Reply, Error> {
+        self.0 += part.size_bytes();
+        if self.0 > COMBINED_REPLY_MAX_BYTES {
+            return Err(Error::Invalid("the reply is too large: ask for fewer keys".into()));
+        }
+        Ok(part)
+    }
+}
+
+impl From<Error> for Reply {
+    fn from(error: Error) -> Self {
+        Self::Error(match error {
+            Error::Invalid(text) if text.starts_with("WRONGTYPE ") || text.starts_with("NOSCRIPT ") => text,
+            error if error.is_temporary() => format!("TRYAGAIN {error}"),
+            error if error.is_not_allowed() => format!("NOPERM {error}"),
+            error => format!("ERR {error}"),
+        })
+    }
 }
 
 impl From<&str> for Reply {

@@ -4,25 +4,28 @@
 use sha1::{Digest as _, Sha1};
 
 use super::{
-    arguments::{is_one_of, parse_ttl, unknown_command},
+    arguments::{SECONDS, is_one_of, parse_ttl, unknown_command},
+    draft::Draft,
     resp::Reply,
-    state::ConnectionState,
 };
-use crate::agent::error::{Error, Result};
+use crate::{
+    agent::error::{Error, Result},
+    mount::Adapter,
+};
 
 /// The SHA-1 hash of the Hertz framework's registration script, which runs HSET and EXPIRE.
 const HERTZ_REGISTER_SHA1: &str = "4bd117fec1b841554056d0dedc0b94d25af7f399";
 /// The SHA-1 hash of the Hertz framework's deregistration script, which runs HDEL.
 const HERTZ_DEREGISTER_SHA1: &str = "754453807129723dd74624bc436513113d4e9345";
 
-impl ConnectionState {
-    pub(super) async fn run_script_command(&self, name: &str, arguments: &[&str]) -> Result<Reply> {
+impl Draft<'_> {
+    pub(super) fn run_script_command(&mut self, name: &str, arguments: &[&str]) -> Result<Reply> {
         match (name, arguments) {
-            ("eval", [script, rest @ ..]) => self.run_script(&sha1(script), rest).await,
+            ("eval", [script, rest @ ..]) => self.run_script(&sha1(script), rest),
             ("evalsha", [hash, rest @ ..]) if is_known_script(hash) => {
-                self.run_script(&hash.to_ascii_lowercase(), rest).await
+                self.run_script(&hash.to_ascii_lowercase(), rest)
             }
-            ("evalsha", [_, ..]) => Ok(Reply::Error(format!("NOSCRIPT {}", unknown_script()))),
+            ("evalsha", [_, ..]) => Err(Error::Invalid(format!("NOSCRIPT {}", unknown_script()))),
             ("script", [action, script]) if is_one_of(action, &["load"]) => {
                 let hash = Some(sha1(script)).filter(|hash| is_known_script(hash));
                 hash.map(Reply::from).ok_or_else(unknown_script)
@@ -35,15 +38,20 @@ impl ConnectionState {
         }
     }
 
-    async fn run_script(&self, hash: &str, arguments: &[&str]) -> Result<Reply> {
+    fn run_script(&mut self, hash: &str, arguments: &[&str]) -> Result<Reply> {
         match (hash, arguments) {
             (HERTZ_REGISTER_SHA1, ["1", key, field, value, seconds]) => {
-                let ttl = parse_ttl(seconds)?.ok_or_else(|| Error::Invalid("the TTL must be positive".into()))?;
-                self.hash(key)?.set(&[[field, value]], Some(ttl)).await?
+                let ttl =
+                    parse_ttl(seconds, SECONDS)?.ok_or_else(|| Error::Invalid("the TTL must be positive".into()))?;
+                let key = self.writable(Adapter::RedisHash, key)?;
+                self.set_fields(key, &[[field, value]])?;
+                self.expire(key, ttl)?;
             }
-            (HERTZ_DEREGISTER_SHA1, ["1", key, field]) => self.hash(key)?.remove(&[field]).await?,
+            (HERTZ_DEREGISTER_SHA1, ["1", key, field]) => {
+                self.remove_fields(self.writable(Adapter::RedisHash, key)?, &[field]);
+            }
             _ => return Err(unknown_script()),
-        };
+        }
         Ok(Reply::Null)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{pubsub::Subscriptions, resp::Version};
+use super::{arguments::Command, pubsub::Subscriptions, resp::Version};
 use crate::agent::context::Context;
 
 pub(super) struct ConnectionState {
@@ -11,9 +11,17 @@ pub(super) struct ConnectionState {
     pub(super) subscriptions: Subscriptions,
     /// The key and the fields of the last HSET.
     pub(super) last_written: (String, Vec<String>),
-    /// True between a rejected MULTI and its EXEC or DISCARD. Clients pipeline the commands of a transaction, so those
-    /// commands must be rejected too.
-    pub(super) is_in_transaction: bool,
+    pub(super) database: u32,
+    /// `None` outside a transaction.
+    pub(super) queue: Option<Queue>,
+}
+
+/// The commands since MULTI.
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) commands: Vec<Command>,
+    pub(super) bytes: usize,
+    pub(super) has_failed: bool,
 }
 
 impl ConnectionState {
@@ -23,7 +31,14 @@ impl ConnectionState {
             version: Version::Resp2,
             subscriptions: Subscriptions::default(),
             last_written: Default::default(),
-            is_in_transaction: false,
+            database: 0,
+            queue: None,
         }
+    }
+}
+
+impl Drop for ConnectionState {
+    fn drop(&mut self) {
+        self.subscriptions.close(&self.context.relay);
     }
 }

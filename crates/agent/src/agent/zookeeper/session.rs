@@ -12,12 +12,12 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::wire::{Connect, encode_connect_response};
+use super::{fence::Fence, reply::encode_connect_response, store::NodeStore, wire::Connect};
 use crate::{
     agent::{
         backend::{Backend, RenewalResult, lease_id_for},
@@ -82,11 +82,20 @@ pub(super) struct Session {
     /// True if the session has, or may have, ephemeral nodes.
     has_ephemeral_nodes: AtomicBool,
     activity: Notify,
+    /// The time at which the last confirmed renewal was sent.
+    renewed_at: watch::Sender<Instant>,
+    /// `None` if the agent stores no nodes.
+    pub(super) fence: Option<Fence>,
 }
 
 impl Session {
     /// Creates or resumes a session. Returns `None` if the session to resume has expired.
-    pub(super) async fn open(backend: &Backend, request: Connect) -> io::Result<Option<Self>> {
+    pub(super) async fn open(
+        backend: &Backend,
+        store: Option<&NodeStore>,
+        request: Connect,
+    ) -> io::Result<Option<Self>> {
+        let started_at = Instant::now();
         let is_new = request.session_id == 0;
         let password = if is_new {
             rand::random::<[u8; 16]>().to_vec().into()
@@ -106,11 +115,19 @@ impl Session {
             return Ok(None);
         } else {
             match backend.renew(lease_id, RESUME_TIMEOUT).await {
-                RenewalResult::Renewed { ttl, has_instances } => (ttl, has_instances),
+                RenewalResult::Renewed { ttl, has_instances } => (ttl, has_instances || store.is_some()),
                 RenewalResult::NotFound => return Ok(None),
                 RenewalResult::Unconfirmed => return Err(io::Error::other("cannot renew the session")),
             }
         };
+        let mut fence = None;
+        if let Some(store) = store {
+            let raised = Fence::raise(backend, store, lease_id, is_new).await;
+            fence = raised.inspect_err(log_missing_fence).map_err(io::Error::other)?;
+            if fence.is_none() {
+                return backend.revoke(lease_id).await.map(|()| None).map_err(io::Error::other);
+            }
+        }
         // The client must not see an older state than it saw through its previous agent.
         if !backend
             .view
@@ -125,6 +142,8 @@ impl Session {
             password,
             has_ephemeral_nodes: has_ephemeral_nodes.into(),
             activity: Notify::new(),
+            renewed_at: watch::Sender::new(started_at),
+            fence,
         }))
     }
 
@@ -135,6 +154,21 @@ impl Session {
 
     pub(super) fn track_ephemeral_node(&self) {
         self.has_ephemeral_nodes.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns true if the agent may send a message. A client trusts its locks for two thirds of the timeout after any
+    /// message, so the lease must last that long.
+    pub(super) fn may_send(&self) -> bool {
+        let may_hold_locks = self.fence.is_some() && self.has_ephemeral_nodes.load(Ordering::Relaxed);
+        !may_hold_locks || self.renewed_at.borrow().elapsed() < self.timeout / 3
+    }
+
+    pub(super) async fn wait_until_may_send(&self) {
+        let mut renewals = self.renewed_at.subscribe();
+        while !self.may_send() {
+            self.record_activity();
+            renewals.changed().await.expect("`self` holds the sender");
+        }
     }
 
     /// Notes that the client is alive.
@@ -156,11 +190,10 @@ impl Session {
         loop {
             self.activity.notified().await;
             // Only the client can create its ephemeral nodes again, and it only does so in a new session.
-            if backend
-                .view
-                .snapshot()
-                .is_ok_and(|view| view.rolled_back_leases.contains(&self.lease_id))
-            {
+            if backend.view.snapshot().is_ok_and(|view| match &self.fence {
+                Some(fence) => !fence.is_of_cluster(&view.cluster_id),
+                None => view.rolled_back_leases.contains(&self.lease_id),
+            }) {
                 return match backend.revoke(self.lease_id).await {
                     Ok(()) => io::Error::other("a restore has changed the session's nodes"),
                     Err(error) => io::Error::other(error),
@@ -168,8 +201,12 @@ impl Session {
             }
             let deadline = Instant::now() + self.timeout / 3;
             loop {
+                let sent_at = Instant::now();
                 match backend.renew(self.lease_id, self.timeout / 6).await {
-                    RenewalResult::Renewed { .. } => break,
+                    RenewalResult::Renewed { .. } => {
+                        self.renewed_at.send_replace(sent_at);
+                        break;
+                    }
                     RenewalResult::NotFound => return io::Error::other("the session has expired"),
                     RenewalResult::Unconfirmed if Instant::now() < deadline => sleep(RETRY_DELAY).await,
                     // Disconnect while the client still has time to resume the session on another agent and keep its
@@ -195,6 +232,17 @@ fn log_if_not_allowed(error: &Error) {
             target: "roster::agent::zookeeper::session",
             reason = %error,
             "rejecting a ZooKeeper session: the agent's token lacks write access"
+        );
+    }
+}
+
+fn log_missing_fence(error: &Error) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    if LOG.allow() {
+        tracing::warn!(
+            target: "roster::agent::zookeeper::session",
+            reason = %error,
+            "rejecting a ZooKeeper session: cannot store its key under /zookeeper/"
         );
     }
 }

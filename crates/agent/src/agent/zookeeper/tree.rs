@@ -1,7 +1,15 @@
-//! Presents a snapshot as a ZooKeeper tree, whose layout is defined by the mounts. Instances are the leaf nodes, and
-//! their parent nodes always exist.
+//! Presents the instances in the mounts and the stored nodes as one ZooKeeper tree. A stored node takes precedence.
 
-use super::wire::{Stat, Writer, to_version};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{
+    path::{self, ROOT},
+    reply::{Stat, to_version},
+    stored::StoredNodes,
+    version,
+};
 use crate::{
     agent::snapshot::Snapshot,
     model::Instance,
@@ -9,91 +17,142 @@ use crate::{
 };
 
 #[derive(Default)]
-pub(super) struct Node<'a> {
-    pub(super) data: String,
-    pub(super) children: Vec<&'a str>,
+pub(super) struct Node {
+    pub(super) data: Option<Bytes>,
     pub(super) stat: Stat,
-}
-
-impl Node<'_> {
-    pub(super) fn write_stat(&self, writer: Writer) -> Writer {
-        writer.stat(&self.stat, self.data.len(), self.children.len())
-    }
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Tree<'a> {
     pub(super) mounts: &'a Mounts,
     pub(super) snapshot: &'a Snapshot,
+    pub(super) stored: &'a StoredNodes,
+}
+
+/// Returns the mount in which `path` can be an instance.
+pub(super) fn mount_at<'a>(mounts: &'a Mounts, path: &str) -> Option<&'a Mount> {
+    mounts
+        .for_adapter(Adapter::Zookeeper)
+        .find(|mount| mount.matches_key(path))
+}
+
+/// Returns the mounts that can have instances below `path`.
+pub(super) fn mounts_below<'a>(mounts: &'a Mounts, path: &str) -> impl Iterator<Item = &'a Mount> {
+    let mounts = mounts.for_adapter(Adapter::Zookeeper);
+    mounts.filter(|mount| !path.is_empty() && mount.is_ancestor_path(path::as_prefix(path)))
+}
+
+/// Returns true if the mount's path starts with `path`, without any placeholder.
+fn is_literal(mount: &Mount, path: &str) -> bool {
+    let mut links = path::self_and_ancestors(path)
+        .filter(|path| *path != ROOT)
+        .map(path::split);
+    links.all(|(parent, name)| mount.literal_child(path::as_prefix(parent)) == Some(name))
 }
 
 impl<'a> Tree<'a> {
-    pub(super) fn node(self, path: &str) -> Option<Node<'a>> {
-        match self
-            .mounts
-            .for_adapter(Adapter::Zookeeper)
-            .find(|mount| mount.matches_key(path))
-        {
-            Some(mount) => Some(leaf(mount, self.snapshot.paths.visible(mount, path)?)),
-            None => self.inner_node(path),
-        }
+    pub(super) fn instance(self, path: &str) -> Option<(&'a Mount, &'a Arc<Instance>)> {
+        let mount = mount_at(self.mounts, path)?;
+        Some((mount, self.snapshot.paths.visible(mount, path)?))
     }
 
-    /// Returns true if the non-leaf node at `path` appears when a client lists the children of its parent.
-    pub(super) fn is_listed(self, path: &str) -> bool {
-        let (parent, name) = path.rsplit_once('/').unwrap_or_default();
-        self.mounts.for_adapter(Adapter::Zookeeper).any(|mount| {
-            mount.literal_child(parent) == Some(name) || self.snapshot.paths.children(mount, path).next().is_some()
-        })
+    /// Returns true if the node exists without being stored: as an instance, above one, or as the root of a mount.
+    pub(super) fn is_implied(self, path: &str) -> bool {
+        let is_in_use = |mount| is_literal(mount, path) || self.snapshot.paths.children(mount, path).next().is_some();
+        path == ROOT || mounts_below(self.mounts, path).any(is_in_use) || self.instance(path).is_some()
     }
 
-    /// Returns the znode at `path` if it is an ancestor of a mount's instance paths.
-    pub(super) fn inner_node(self, path: &str) -> Option<Node<'a>> {
-        let prefix = if path == "/" { "" } else { path };
-        let mounts = self
-            .mounts
-            .for_adapter(Adapter::Zookeeper)
-            .filter(|mount| mount.is_ancestor_path(prefix));
-        let mounts: Vec<&Mount> = mounts.collect();
-        if path != "/" && (path.is_empty() || mounts.is_empty()) {
-            return None;
-        }
-        let (mut children, mut stat) = (Vec::new(), Stat::default());
-        for mount in mounts {
-            if let Some(child) = mount.literal_child(prefix) {
-                children.push(child);
-                continue;
-            }
-            children.extend(self.snapshot.paths.children(mount, prefix));
-            let changed_at = mount
+    pub(super) fn exists(self, path: &str) -> bool {
+        self.stored.get(path).is_some() || self.is_implied(path)
+    }
+
+    pub(super) fn node(self, path: &str) -> Option<Node> {
+        self.exists(path).then(|| self.describe(path))
+    }
+
+    /// Like [`Self::node`], but includes a service without instances, so that a watch of its children outlasts them.
+    pub(super) fn parent_node(self, path: &str) -> Option<Node> {
+        (mounts_below(self.mounts, path).next().is_some() || self.exists(path)).then(|| self.describe(path))
+    }
+
+    fn describe(self, path: &str) -> Node {
+        let (data, mut stat) = match (self.stored.get(path), self.instance(path)) {
+            (Some(node), _) if node.stats.null && node.data.is_empty() => (None, node.stat()),
+            (Some(node), _) => (Some(node.data.clone()), node.stat()),
+            (None, Some((mount, instance))) => return leaf(mount, instance),
+            (None, None) => (Some(Bytes::new()), Stat::default()),
+        };
+        let prefix = path::as_prefix(path);
+        for mount in mounts_below(self.mounts, path) {
+            if let Some(selector) = mount
                 .selector_below(prefix)
-                .map(|selector| self.snapshot.changed_at(&selector));
-            stat.children_zxid = stat.children_zxid.max(changed_at.unwrap_or_default().as_i64());
+                .filter(|_| literal_child(mount, path).is_none())
+            {
+                let changed_at = self.snapshot.changed_at(&selector).as_i64();
+                stat.children_zxid = stat.children_zxid.max(changed_at);
+                stat.children_version = to_version(changed_at + i64::from(stat.children_version));
+            }
+            stat.child_count = self.children(path).len();
         }
+        Node { data, stat }
+    }
+
+    pub(super) fn children(self, path: &str) -> Vec<&'a str> {
+        let mut children = Vec::from_iter(self.unsorted_children(path));
         children.sort_unstable();
         children.dedup();
-        let data = String::new();
-        Some(Node { data, children, stat })
+        children
+    }
+
+    /// Returns the names of the children. A name may occur several times.
+    pub(super) fn unsorted_children(self, path: &str) -> impl Iterator<Item = &'a str> {
+        let stored = self
+            .stored
+            .entries
+            .get(path)
+            .into_iter()
+            .flat_map(|node| &node.children);
+        let mounted = mounts_below(self.mounts, path).flat_map(move |mount| {
+            let used = self.snapshot.paths.children(mount, path::as_prefix(path));
+            used.chain(literal_child(mount, path))
+        });
+        stored.map(Arc::as_ref).chain(mounted)
+    }
+
+    /// Returns the paths of all nodes below `path`.
+    pub(super) fn descendants(self, path: &str) -> impl Iterator<Item = String> {
+        let mut pending = vec![path.to_owned()];
+        let paths = std::iter::from_fn(move || {
+            let path = pending.pop()?;
+            let prefix = path::as_prefix(&path);
+            pending.extend(self.children(&path).into_iter().map(|name| format!("{prefix}/{name}")));
+            Some(path)
+        });
+        paths.skip(1)
     }
 }
 
-fn leaf(mount: &Mount, instance: &Instance) -> Node<'static> {
+fn literal_child<'a>(mount: &'a Mount, path: &str) -> Option<&'a str> {
+    mount
+        .literal_child(path::as_prefix(path))
+        .filter(|_| is_literal(mount, path))
+}
+
+pub(super) fn leaf(mount: &Mount, instance: &Instance) -> Node {
+    let data = mount.value_of(instance);
+    let stat = Stat {
+        created_zxid: instance.create_revision.as_i64(),
+        modified_zxid: instance.mod_revision.as_i64(),
+        created_at_ms: instance.registered_at_ms,
+        modified_at_ms: instance.updated_at_ms,
+        version: version::of(instance),
+        ephemeral_owner: instance.lease_id().unwrap_or_default().as_i64(),
+        data_length: data.len(),
+        children_zxid: instance.create_revision.as_i64(),
+        ..Stat::default()
+    };
     Node {
-        data: mount.value_of(instance),
-        children: Vec::new(),
-        stat: Stat {
-            created_zxid: instance.create_revision.as_i64(),
-            modified_zxid: instance.mod_revision.as_i64(),
-            created_at_ms: instance.registered_at_ms,
-            modified_at_ms: instance.updated_at_ms,
-            version: version(instance),
-            ephemeral_owner: instance.lease_id().unwrap_or_default().as_i64(),
-            children_zxid: 0,
-        },
+        data: Some(data.into()),
+        stat,
     }
-}
-
-/// Returns a node's version. It starts at 0 and grows with each change, possibly by more than 1.
-pub(super) fn version(instance: &Instance) -> i32 {
-    to_version(instance.mod_revision.as_i64() - instance.create_revision.as_i64())
 }

@@ -1,23 +1,23 @@
 //! The watches of a connection.
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    iter,
-};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{
+    path::{self, self_and_ancestors},
+    reply::{ErrorCode, Event},
     tree::Tree,
-    wire::{ErrorCode, Event, RestoredWatch, WatchKind},
+    wire::{RestoredWatch, WatchKind},
 };
 use crate::{
     agent::{
         memory::{Reservation, reserve_watch},
         snapshot::{PathChange, Snapshot},
     },
-    mount::{Adapter, PATH_MAX_BYTES},
+    mount::Adapter,
 };
 
 const WATCHED_PATHS_MAX: usize = 10_000;
+const PATH_MAX_BYTES: usize = 16 << 10;
 
 #[derive(Default)]
 pub(super) struct Watches {
@@ -60,14 +60,19 @@ impl Watches {
         existed
     }
 
-    fn has(&self, kind: WatchKind, path: &str) -> bool {
+    pub(super) fn has(&self, kind: WatchKind, path: &str) -> bool {
         self.kinds.get(path).is_some_and(|(kinds, _)| kinds.contains(&kind))
     }
 
     /// Restores a watch after a reconnect, or fires it if its node has changed since `zxid`.
     pub(super) fn restore(&mut self, tree: Tree<'_>, zxid: i64, watch: RestoredWatch) -> Result<(), ErrorCode> {
         let RestoredWatch { kind, path, existed } = watch;
-        let event = match (kind, tree.node(&path).map(|node| node.stat)) {
+        let node = if kind == WatchKind::Children {
+            tree.parent_node(&path)
+        } else {
+            tree.node(&path)
+        };
+        let event = match (kind, node.map(|node| node.stat)) {
             (WatchKind::Data, Some(_)) if !existed => Event::Created,
             (WatchKind::Data | WatchKind::Children, None) if existed => Event::Deleted,
             (WatchKind::Data, Some(stat)) if stat.modified_zxid > zxid => Event::DataChanged,
@@ -78,9 +83,39 @@ impl Watches {
         Ok(())
     }
 
+    fn is_watched(&self, path: &str) -> bool {
+        self_and_ancestors(path).any(|path| self.kinds.contains_key(path))
+    }
+
+    /// Fires the watches of a node, and then those of its parent.
+    pub(super) fn fire(&mut self, event: Event, path: &str) {
+        let once: &[_] = match event {
+            Event::Created | Event::DataChanged => &[WatchKind::Data],
+            Event::Deleted => &[WatchKind::Data, WatchKind::Children],
+            Event::ChildrenChanged => &[WatchKind::Children],
+        };
+        let is_covered = event != Event::ChildrenChanged
+            && self_and_ancestors(path).any(|path| self.has(WatchKind::Recursive, path));
+        if self.remove(once, path) || is_covered || self.has(WatchKind::Persistent, path) {
+            self.events.push((event, path.into()));
+        }
+        if matches!(event, Event::Created | Event::Deleted) {
+            self.fire(Event::ChildrenChanged, path::split(path).0);
+        }
+    }
+
+    /// Fires the watches for the last revision of the stored nodes.
+    pub(super) fn fire_for_stored(&mut self, tree: Tree<'_>) {
+        for (event, path) in tree.stored.events.iter() {
+            if self.is_watched(path) && (*event == Event::DataChanged || !tree.is_implied(path)) {
+                self.fire(*event, path);
+            }
+        }
+    }
+
     /// Fires the watches for the changes from `older` to `tree`.
-    pub(super) fn fire(&mut self, tree: Tree<'_>, older: &Snapshot) {
-        let is_watched = |path: &str| self_and_ancestors(path).any(|path| self.kinds.contains_key(path));
+    pub(super) fn fire_for_instances(&mut self, tree: Tree<'_>, older: &Snapshot) {
+        let is_watched = |path: &str| self.is_watched(path);
         let find_changes = |is_wanted: &dyn Fn(&str) -> bool| {
             let mounts = tree.mounts.for_adapter(Adapter::Zookeeper);
             Vec::from_iter(mounts.flat_map(|mount| tree.snapshot.path_changes(older, mount, is_wanted)))
@@ -95,43 +130,27 @@ impl Watches {
         } else {
             find_changes(&is_watched)
         };
-        // For each created or deleted node, record every parent-child pair on the path from the root to that node,
-        // grouped by parent. A child's flag is true if the child itself was created or deleted.
-        let mut ancestors: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
-        for (event, path) in changes
-            .iter()
-            .flat_map(|change| events_of(change).iter().copied().zip(iter::repeat(&change.path)))
-        {
-            let once: &[_] = if event == Event::Deleted {
-                &[WatchKind::Data, WatchKind::Children]
-            } else {
-                &[WatchKind::Data]
-            };
-            let is_covered = self_and_ancestors(path).any(|path| self.has(WatchKind::Recursive, path));
-            if self.remove(once, path) || is_covered || self.has(WatchKind::Persistent, path) {
-                self.events.push((event, path.clone()));
-            }
-            if event != Event::DataChanged {
-                for (child, parent) in self_and_ancestors(path).zip(self_and_ancestors(path).skip(1)) {
-                    ancestors
-                        .entry(parent)
-                        .or_default()
-                        .insert(child, child == path.as_str());
-                }
-            }
-        }
         let older = Tree {
             snapshot: older,
             ..tree
         };
-        let has_changed = |(child, is_leaf): (&str, bool)| is_leaf || older.is_listed(child) != tree.is_listed(child);
-        for (path, children) in ancestors {
-            if (self.has(WatchKind::Children, path) || self.has(WatchKind::Persistent, path))
-                && children.into_iter().any(has_changed)
-            {
-                self.remove(&[WatchKind::Children], path);
-                self.events.push((Event::ChildrenChanged, path.into()));
+        let ancestors = changes
+            .iter()
+            .flat_map(|change| self_and_ancestors(&change.path).skip(1));
+        let ancestors = BTreeSet::from_iter(ancestors).into_iter();
+        let changed = ancestors.filter(|path| older.exists(path) != tree.exists(path));
+        let (created, deleted): (Vec<_>, Vec<_>) = changed.partition(|path| tree.exists(path));
+        // A parent appears before its children, and disappears after them.
+        for path in created {
+            self.fire(Event::Created, path);
+        }
+        for change in changes.iter().filter(|change| tree.stored.get(&change.path).is_none()) {
+            for event in events_of(change) {
+                self.fire(*event, &change.path);
             }
+        }
+        for path in deleted.into_iter().rev() {
+            self.fire(Event::Deleted, path);
         }
     }
 }
@@ -148,10 +167,4 @@ fn events_of(change: &PathChange) -> &'static [Event] {
         }
         _ => &[Event::DataChanged],
     }
-}
-
-/// Returns a path and its ancestors, up to the root.
-fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
-    let ancestors = path.rmatch_indices('/').map(|(slash, _)| &path[..slash.max(1)]);
-    iter::once(path).chain(ancestors)
 }

@@ -1,19 +1,37 @@
-//! ZooKeeper's wire format. Frames consist of big-endian integers and length-prefixed strings and lists.
+//! Decodes ZooKeeper's requests. Frames consist of big-endian integers and length-prefixed strings and lists.
 
 use std::io;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 
+use super::reply::ErrorCode;
 use crate::agent::connection::{REQUEST_MAX_BYTES, malformed};
+
+/// The maximum size of a request after the handshake, as in ZooKeeper.
+pub(super) const FRAME_MAX_BYTES: usize = 1 << 20;
+const MULTI_OPERATIONS_MAX: usize = 1_000;
+/// The permissions, scheme and id of the only ACL entry that the agent can honour.
+pub(super) const OPEN_ACL: (i32, &str, &str) = (31, "world", "anyone");
+
+/// The codes of the operations that a `multi` can contain.
+pub(super) mod code {
+    pub(in crate::agent) const CREATE: i32 = 1;
+    pub(in crate::agent) const DELETE: i32 = 2;
+    pub(in crate::agent) const GET_DATA: i32 = 4;
+    pub(in crate::agent) const SET_DATA: i32 = 5;
+    pub(in crate::agent) const GET_CHILDREN: i32 = 8;
+    pub(in crate::agent) const CHECK: i32 = 13;
+    pub(in crate::agent) const CREATE_WITH_STAT: i32 = 15;
+    pub(in crate::agent) const CREATE_CONTAINER: i32 = 19;
+    pub(in crate::agent) const CREATE_WITH_TTL: i32 = 21;
+}
 
 /// The first message of a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Handshake {
     Connect(Connect),
-    /// The command `ruok`.
-    AreYouOk,
-    /// The command `srvr`.
-    ServerStatus,
+    /// A four-letter command, such as `ruok`.
+    Command(String),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -26,7 +44,7 @@ pub struct Connect {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WatchKind {
+pub(super) enum WatchKind {
     /// Fires once, when the node is created, changed or deleted.
     Data,
     /// Fires once, when a child is created or deleted.
@@ -45,45 +63,90 @@ pub struct RestoredWatch {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Request {
+pub struct Operation {
+    pub(super) path: String,
+    pub(super) action: Action,
+}
+
+/// What a write does. A `version` of `None` matches any node.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action {
     Create {
-        path: String,
-        data: Bytes,
-        flags: i32,
+        data: Option<Bytes>,
+        mode: Mode,
         with_stat: bool,
     },
     Delete {
-        path: String,
-        version: i32,
+        version: Option<i32>,
     },
     SetData {
-        path: String,
-        data: Bytes,
-        version: i32,
+        data: Option<Bytes>,
+        version: Option<i32>,
     },
-    Exists {
-        path: String,
-        watch: bool,
+    SetOpenAcl {
+        version: Option<i32>,
     },
-    GetData {
-        path: String,
-        watch: bool,
+    Check {
+        version: Option<i32>,
     },
-    GetChildren {
+    /// The operation fails, whatever the state of the tree.
+    Rejected(ErrorCode),
+}
+
+pub(super) fn check_version(expected: Option<i32>, actual: i32) -> Result<(), ErrorCode> {
+    expected
+        .is_none_or(|expected| expected == actual)
+        .then_some(())
+        .ok_or(ErrorCode::BadVersion)
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Mode {
+    pub(super) is_ephemeral: bool,
+    pub(super) is_sequential: bool,
+    pub(super) is_container: bool,
+}
+
+impl Mode {
+    pub(super) fn fits_instance(self) -> bool {
+        !self.is_sequential && !self.is_container
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Read {
+    pub(super) path: String,
+    pub(super) query: Query,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Query {
+    Exists { watch: bool },
+    Data { watch: bool },
+    Children { watch: bool, with_stat: bool },
+    Acl,
+    AddWatch(WatchKind),
+    CheckWatches(&'static [WatchKind]),
+    RemoveWatches(&'static [WatchKind]),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Request {
+    Write(Operation),
+    Multi(Vec<Operation>),
+    Read(Read),
+    /// Reads with their operation codes.
+    MultiRead(Vec<(i32, Read)>),
+    /// A `multi` with too many operations.
+    TooLarge,
+    CountDescendants {
         path: String,
-        watch: bool,
-        with_stat: bool,
+    },
+    ListEphemerals {
+        prefix: String,
     },
     Sync {
         path: String,
-    },
-    AddWatch {
-        path: String,
-        kind: WatchKind,
-    },
-    RemoveWatches {
-        path: String,
-        kinds: &'static [WatchKind],
     },
     /// Restores the watches after a reconnect.
     SetWatches {
@@ -98,12 +161,13 @@ pub enum Request {
 
 /// Removes the first message from the buffer, or returns `None` if it is incomplete.
 pub fn decode_handshake(buffer: &mut BytesMut) -> io::Result<Option<Handshake>> {
-    match buffer.first_chunk() {
-        Some(b"ruok") => return Ok(Some(Handshake::AreYouOk)),
-        Some(b"srvr") => return Ok(Some(Handshake::ServerStatus)),
-        _ => {}
+    if let Some(word) = buffer
+        .first_chunk::<4>()
+        .filter(|word| word.iter().all(u8::is_ascii_lowercase))
+    {
+        return Ok(Some(Handshake::Command(String::from_utf8_lossy(word).into())));
     }
-    decode_frame(buffer, |reader| {
+    decode_frame(buffer, REQUEST_MAX_BYTES, |reader| {
         let _protocol_version = reader.int().filter(|version| *version == 0)?;
         Some(Handshake::Connect(Connect {
             last_zxid: reader.long()?,
@@ -117,14 +181,20 @@ pub fn decode_handshake(buffer: &mut BytesMut) -> io::Result<Option<Handshake>> 
 /// Consumes the next request from the buffer, and returns it with its id. Returns `None` if the buffer doesn't contain
 /// a complete request yet.
 pub fn decode_request(buffer: &mut BytesMut) -> io::Result<Option<(i32, Request)>> {
-    decode_frame(buffer, |reader| Some((reader.int()?, reader.request()?)))
+    decode_frame(buffer, FRAME_MAX_BYTES, |reader| {
+        Some((reader.int()?, reader.request()?))
+    })
 }
 
-fn decode_frame<T>(buffer: &mut BytesMut, read: impl FnOnce(&mut Reader) -> Option<T>) -> io::Result<Option<T>> {
+fn decode_frame<T>(
+    buffer: &mut BytesMut,
+    max_bytes: usize,
+    read: impl FnOnce(&mut Reader) -> Option<T>,
+) -> io::Result<Option<T>> {
     let Some(length) = buffer.first_chunk().map(|prefix| u32::from_be_bytes(*prefix) as usize) else {
         return Ok(None);
     };
-    if length > REQUEST_MAX_BYTES {
+    if length > max_bytes {
         return Err(malformed("the request is too large"));
     }
     if buffer.len() < 4 + length {
@@ -140,68 +210,129 @@ struct Reader(Bytes);
 impl Reader {
     fn request(&mut self) -> Option<Request> {
         Some(match self.int()? {
-            // create, create2 and createContainer
-            code @ (1 | 15 | 19) => {
-                let (path, data) = (self.string()?, self.bytes()?);
-                let _access_control = self.list(|reader| Some((reader.int()?, reader.bytes()?, reader.bytes()?)))?;
-                Request::Create {
-                    path,
-                    data,
-                    flags: self.int()?,
-                    with_stat: code != 1,
-                }
-            }
-            2 => Request::Delete {
-                path: self.string()?,
-                version: self.int()?,
-            },
-            3 => Request::Exists {
-                path: self.string()?,
-                watch: self.flag()?,
-            },
-            4 => Request::GetData {
-                path: self.string()?,
-                watch: self.flag()?,
-            },
-            5 => Request::SetData {
-                path: self.string()?,
-                data: self.bytes()?,
-                version: self.int()?,
-            },
-            code @ (8 | 12) => Request::GetChildren {
-                path: self.string()?,
-                watch: self.flag()?,
-                with_stat: code == 12,
-            },
+            code @ (1 | 2 | 5 | 7 | 15 | 19 | 21) => Request::Write(self.operation(code)?),
+            code @ (3 | 4 | 6 | 8 | 12 | 17 | 18 | 106) => Request::Read(self.read(code)?),
             9 => Request::Sync { path: self.string()? },
             11 | 100 => Request::Acknowledge,
-            18 => Request::RemoveWatches {
-                path: self.string()?,
-                kinds: match self.int()? {
-                    1 => &[WatchKind::Children],
-                    2 => &[WatchKind::Data],
-                    4 => &[WatchKind::Persistent],
-                    5 => &[WatchKind::Recursive],
-                    _ => &[
-                        WatchKind::Data,
-                        WatchKind::Children,
-                        WatchKind::Persistent,
-                        WatchKind::Recursive,
-                    ],
-                },
-            },
+            14 => self.multi(Self::operation, Request::Multi)?,
+            22 => {
+                let read = |reader: &mut Self, code| match code {
+                    code::GET_DATA | code::GET_CHILDREN => Some((code, reader.read(code)?)),
+                    _ => None,
+                };
+                self.multi(read, Request::MultiRead)?
+            }
             code @ (101 | 105) => self.set_watches_request(code == 105)?,
-            106 => Request::AddWatch {
-                path: self.string()?,
-                kind: if self.int()? == 0 {
-                    WatchKind::Persistent
-                } else {
-                    WatchKind::Recursive
-                },
-            },
+            103 => Request::ListEphemerals { prefix: self.string()? },
+            104 => Request::CountDescendants { path: self.string()? },
             -11 => Request::Close,
             _ => Request::Unimplemented,
         })
+    }
+
+    fn multi<T>(
+        &mut self,
+        read: impl Fn(&mut Self, i32) -> Option<T>,
+        request: fn(Vec<T>) -> Request,
+    ) -> Option<Request> {
+        let mut items = Vec::new();
+        while items.len() <= MULTI_OPERATIONS_MAX {
+            let (code, is_end, _error) = (self.int()?, self.flag()?, self.int()?);
+            if is_end {
+                return Some(request(items));
+            }
+            items.push(read(self, code)?);
+        }
+        Some(Request::TooLarge)
+    }
+
+    fn operation(&mut self, code: i32) -> Option<Operation> {
+        let path = self.string()?;
+        let action = match code {
+            code::CREATE | code::CREATE_WITH_STAT | code::CREATE_CONTAINER => self.create(code != code::CREATE)?,
+            code::CREATE_WITH_TTL => self
+                .create(true)
+                .and(self.long())
+                .and(Some(Action::Rejected(ErrorCode::Unimplemented)))?,
+            code::DELETE => Action::Delete {
+                version: self.version()?,
+            },
+            code::SET_DATA => Action::SetData {
+                data: self.nullable_bytes()?,
+                version: self.version()?,
+            },
+            code::CHECK => Action::Check {
+                version: self.version()?,
+            },
+            7 => match (self.is_open_acl()?, self.version()?) {
+                (true, version) => Action::SetOpenAcl { version },
+                (false, _) => Action::Rejected(ErrorCode::InvalidAcl),
+            },
+            _ => return None,
+        };
+        Some(Operation { path, action })
+    }
+
+    fn create(&mut self, with_stat: bool) -> Option<Action> {
+        let (data, is_open, flags) = (self.nullable_bytes()?, self.is_open_acl()?, self.int()?);
+        let mode = Mode {
+            is_ephemeral: flags & 1 != 0,
+            is_sequential: flags & 2 != 0,
+            is_container: flags == 4,
+        };
+        Some(match flags {
+            0..=4 if is_open => Action::Create { data, mode, with_stat },
+            0..=4 => Action::Rejected(ErrorCode::InvalidAcl),
+            _ => Action::Rejected(ErrorCode::BadArguments),
+        })
+    }
+
+    /// Reads an ACL, and returns true if it allows everything to everybody.
+    fn is_open_acl(&mut self) -> Option<bool> {
+        let entries = self.list(|reader| Some((reader.int()?, &*reader.string()?, &*reader.string()?) == OPEN_ACL))?;
+        Some(!entries.is_empty() && !entries.contains(&false))
+    }
+
+    fn read(&mut self, code: i32) -> Option<Read> {
+        let path = self.string()?;
+        let query = match code {
+            3 => Query::Exists { watch: self.flag()? },
+            code::GET_DATA => Query::Data { watch: self.flag()? },
+            6 => Query::Acl,
+            code::GET_CHILDREN | 12 => Query::Children {
+                watch: self.flag()?,
+                with_stat: code == 12,
+            },
+            17 => Query::CheckWatches(self.watch_kinds()?),
+            18 => Query::RemoveWatches(self.watch_kinds()?),
+            106 => Query::AddWatch(if self.int()? == 0 {
+                WatchKind::Persistent
+            } else {
+                WatchKind::Recursive
+            }),
+            _ => return None,
+        };
+        Some(Read { path, query })
+    }
+
+    fn watch_kinds(&mut self) -> Option<&'static [WatchKind]> {
+        use WatchKind::{Children, Data, Persistent, Recursive};
+        Some(match self.int()? {
+            1 => &[Children],
+            2 => &[Data],
+            4 => &[Persistent],
+            5 => &[Recursive],
+            _ => &[Data, Children, Persistent, Recursive],
+        })
+    }
+
+    fn version(&mut self) -> Option<Option<i32>> {
+        self.int().map(|version| (version != -1).then_some(version))
+    }
+
+    fn nullable_bytes(&mut self) -> Option<Option<Bytes>> {
+        let is_null = i32::from_be_bytes(*self.0.first_chunk()?) < 0;
+        self.bytes().map(|bytes| (!is_null).then_some(bytes))
     }
 
     fn set_watches_request(&mut self, has_persistent: bool) -> Option<Request> {
@@ -254,118 +385,4 @@ impl Reader {
     fn list<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         (0..self.length()?).map(|_| read(self)).collect()
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ErrorCode {
-    Unimplemented = -6,
-    BadArguments = -8,
-    NoNode = -101,
-    NoAuth = -102,
-    BadVersion = -103,
-    NodeExists = -110,
-    NotEmpty = -111,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Event {
-    Created = 1,
-    Deleted = 2,
-    DataChanged = 3,
-    ChildrenChanged = 4,
-}
-
-/// The metadata of a node.
-#[derive(Debug, Default)]
-pub(super) struct Stat {
-    pub(super) created_zxid: i64,
-    pub(super) modified_zxid: i64,
-    pub(super) created_at_ms: u64,
-    pub(super) modified_at_ms: u64,
-    pub(super) version: i32,
-    pub(super) ephemeral_owner: i64,
-    pub(super) children_zxid: i64,
-}
-
-/// Builds the body of a message.
-#[derive(Debug, Default)]
-pub(super) struct Writer(Vec<u8>);
-
-impl Writer {
-    pub(super) fn int(mut self, number: i32) -> Self {
-        self.0.put_i32(number);
-        self
-    }
-
-    pub(super) fn long(mut self, number: i64) -> Self {
-        self.0.put_i64(number);
-        self
-    }
-
-    fn length(self, length: usize) -> Self {
-        self.int(length.try_into().unwrap_or(i32::MAX))
-    }
-
-    pub(super) fn bytes(self, bytes: impl AsRef<[u8]>) -> Self {
-        self.length(bytes.as_ref().len()).append(bytes.as_ref())
-    }
-
-    fn append(mut self, bytes: &[u8]) -> Self {
-        self.0.extend(bytes);
-        self
-    }
-
-    pub(super) fn strings<'a>(self, strings: impl ExactSizeIterator<Item = &'a str>) -> Self {
-        let writer = self.length(strings.len());
-        strings.fold(writer, Self::bytes)
-    }
-
-    pub(super) fn stat(self, stat: &Stat, data_length: usize, child_count: usize) -> Self {
-        let writer = self.long(stat.created_zxid).long(stat.modified_zxid);
-        let writer = writer
-            .long(stat.created_at_ms.cast_signed())
-            .long(stat.modified_at_ms.cast_signed());
-        let (children_version, access_control_version) = (to_version(stat.children_zxid), 0);
-        let writer = writer
-            .int(stat.version)
-            .int(children_version)
-            .int(access_control_version);
-        writer
-            .long(stat.ephemeral_owner)
-            .length(data_length)
-            .length(child_count)
-            .long(stat.children_zxid)
-    }
-
-    fn into_frame(self) -> Vec<u8> {
-        Self::default().bytes(self.0).0
-    }
-}
-
-/// Converts a revision count to a ZooKeeper version by truncating it to 31 bits.
-pub(super) fn to_version(revisions: i64) -> i32 {
-    i32::try_from(revisions & i64::from(i32::MAX)).unwrap_or_default()
-}
-
-/// Encodes the response to a [`Connect`]. A timeout of 0 means that the session has expired.
-pub(super) fn encode_connect_response(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
-    let (protocol_version, is_read_only) = (0, 0);
-    let writer = Writer::default().int(protocol_version).int(timeout_ms).long(session_id);
-    writer.bytes(password).append(&[is_read_only]).into_frame()
-}
-
-pub(super) fn encode_response(xid: i32, zxid: i64, result: Result<Writer, ErrorCode>) -> Vec<u8> {
-    let (code, body) = result.map_or_else(|code| (code as i32, Writer::default()), |body| (0, body));
-    Writer::default()
-        .int(xid)
-        .long(zxid)
-        .int(code)
-        .append(&body.0)
-        .into_frame()
-}
-
-pub(super) fn encode_event(event: Event, path: &str) -> Vec<u8> {
-    let (notification_xid, no_zxid, state_connected) = (-1, -1, 3);
-    let body = Writer::default().int(event as i32).int(state_connected).bytes(path);
-    encode_response(notification_xid, no_zxid, Ok(body))
 }

@@ -10,8 +10,6 @@ mod query;
 mod session;
 mod session_routes;
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use percent_encoding::percent_decode_str;
@@ -30,8 +28,6 @@ use crate::{
 
 /// The maximum size of a request's body. The largest value fits as base64.
 pub(super) const BODY_MAX_BYTES: usize = 1 << 20;
-/// The log format in which keys have flags and holders.
-const REQUIRED_FORMAT: u32 = 2;
 
 pub(super) fn has_route(path: &str) -> bool {
     path.starts_with("/v1/kv/") || path.starts_with("/v1/session/") || path == "/v1/txn" || path == "/v1/kv"
@@ -83,7 +79,10 @@ async fn route(call: &Call<'_>, head: &Parts, body: Bytes) -> Result<Reply> {
     let path = path.map_err(|_| Error::Invalid("invalid key: expected UTF-8".into()))?;
     let (area, rest) = first_segment(path.trim_start_matches("/v1/"));
     if head.method != Method::GET {
-        require_format(call.context).await?;
+        call.context
+            .backend
+            .require_second_format("the KV store and sessions")
+            .await?;
     }
     // A web page can't forge a PUT or a DELETE, because browsers send a CORS preflight first.
     match (head.method.as_str(), area, first_segment(rest)) {
@@ -128,22 +127,6 @@ fn redirect_to_single_slashes(head: &Parts) -> Result<Reply> {
         .headers_mut()
         .insert(header::LOCATION, location.ok_or_else(invalid)?);
     Ok(reply)
-}
-
-/// Fails unless all nodes know flags and holders. An older node would ignore them, and grant a lock without storing it.
-async fn require_format(context: &Context) -> Result<()> {
-    if context.known_format.load(Ordering::Relaxed) >= REQUIRED_FORMAT {
-        return Ok(());
-    }
-    let format = context.backend.client.settings().await?.format;
-    context.known_format.store(format, Ordering::Relaxed);
-    if format < REQUIRED_FORMAT {
-        return Err(Error::Failed(format!(
-            "the KV store and sessions need log format {REQUIRED_FORMAT}, which becomes active a minute after all \
-             nodes have been upgraded, unless the format-max setting is lower"
-        )));
-    }
-    Ok(())
 }
 
 /// Runs the parsers of request bodies, and the operations that they yield.

@@ -1,28 +1,27 @@
 //! Watches keys, and fails over between nodes without missing or repeating an event.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use futures_util::stream;
 use roster_api::error::Reason;
 use roster_client::{Client, Endpoint, Error, ErrorKind};
 use tokio::{
-    sync::mpsc,
-    time::{sleep, timeout},
+    sync::{Notify, mpsc},
+    time::sleep,
 };
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
     Extensions, Request, Response, Status, Streaming,
     metadata::{MetadataMap, MetadataValue},
     transport::Channel,
 };
 
-use super::{key_only_request, kv_stub, mark_definite_errors, revision_of};
 use crate::{
-    cli::failure::Failure,
     model::KeyRange,
     wire::etcd::{
         Event, RangeRequest, RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
+    wire::etcd_errors::mark_definite_errors,
 };
 
 /// The idle time after which a watch sends a progress request to learn the node's revision. Without these requests, an
@@ -31,7 +30,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before reopening a broken stream. It prevents a busy loop if the nodes close every new stream immediately.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
-pub(in crate::cli) enum Update {
+pub enum Update {
     /// The events of one or more complete revisions. Empty if the revision has advanced without any events.
     Events(Vec<Event>),
     /// The stream failed. The next call resumes the watch, on another node if necessary.
@@ -42,24 +41,26 @@ pub(in crate::cli) enum Update {
     Compacted(i64),
 }
 
-pub(in crate::cli) struct KeyWatch {
+/// The reason why a watch can't continue.
+pub enum WatchEnded {
+    Call(Error),
+    Other(String),
+}
+
+pub struct KeyWatch {
     client: Client,
     /// The request that resumes the watch.
     request: WatchCreateRequest,
     /// The cluster that the revisions refer to.
     cluster_id: u64,
     stream: Option<(Stream, Endpoint)>,
+    wants_progress: Arc<Notify>,
 }
 
 impl KeyWatch {
     /// Opens a watch that starts at `start_revision`. If `start_revision` is 0, the watch starts after the current
     /// revision.
-    pub(in crate::cli) async fn open(
-        client: &Client,
-        keys: &KeyRange,
-        start_revision: i64,
-        prev_kv: bool,
-    ) -> Result<Self, Error> {
+    pub async fn open(client: &Client, keys: &KeyRange, start_revision: i64, prev_kv: bool) -> Result<Self, Error> {
         let request = WatchCreateRequest {
             key: keys.start.clone(),
             range_end: keys.end.clone(),
@@ -76,19 +77,25 @@ impl KeyWatch {
             },
             cluster_id: stream.cluster_id,
             stream: Some((stream, endpoint)),
+            wants_progress: Arc::default(),
         })
     }
 
+    /// Makes the watch also ask for the node's progress whenever `wants_progress` is notified.
+    pub(super) fn with_progress_on_demand(self, wants_progress: Arc<Notify>) -> Self {
+        Self { wants_progress, ..self }
+    }
+
     /// Returns the first revision whose events haven't been returned yet.
-    pub(in crate::cli) fn next_revision(&self) -> i64 {
+    pub fn next_revision(&self) -> i64 {
         self.request.start_revision
     }
 
-    pub(in crate::cli) async fn next(&mut self) -> Result<Update, Failure> {
+    pub async fn next(&mut self) -> Result<Update, WatchEnded> {
         let Some((stream, endpoint)) = &mut self.stream else {
             return self.resume().await;
         };
-        match stream.receive().await {
+        match stream.receive(&self.wants_progress).await {
             Ok(response) => self.on_response(response),
             Err(status) => {
                 let error = Error::new(endpoint, ErrorKind::from_status(&status, Duration::ZERO));
@@ -98,27 +105,27 @@ impl KeyWatch {
         }
     }
 
-    async fn resume(&mut self) -> Result<Update, Failure> {
+    async fn resume(&mut self) -> Result<Update, WatchEnded> {
         sleep(REOPEN_DELAY).await;
         match Stream::open(&self.client, &self.request).await {
             Ok((stream, endpoint)) if stream.cluster_id == self.cluster_id => {
                 self.stream = Some((stream, endpoint.clone()));
                 Ok(Update::Resumed(endpoint))
             }
-            Ok((_, endpoint)) => Err(Failure::Other(format!(
+            Ok((_, endpoint)) => Err(WatchEnded::Other(format!(
                 "cannot resume the watch: {endpoint} belongs to another cluster; read the keys again"
             ))),
             Err(error) => on_error(error, false),
         }
     }
 
-    fn on_response(&mut self, response: WatchResponse) -> Result<Update, Failure> {
+    fn on_response(&mut self, response: WatchResponse) -> Result<Update, WatchEnded> {
         if response.compact_revision > 0 {
             return Ok(Update::Compacted(response.compact_revision));
         }
         if response.canceled {
             let reason = response.cancel_reason;
-            return Err(Failure::Other(format!("the node canceled the watch: {reason}")));
+            return Err(WatchEnded::Other(format!("the node canceled the watch: {reason}")));
         }
         let reached = match response.events.last() {
             Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision),
@@ -131,10 +138,10 @@ impl KeyWatch {
     }
 }
 
-fn on_error(error: Error, is_stream_error: bool) -> Result<Update, Failure> {
+fn on_error(error: Error, is_stream_error: bool) -> Result<Update, WatchEnded> {
     // If an open stream fails with an invalid token, reconnect: the token file may hold a new token by now.
     if error.is_permanent() && !(is_stream_error && error.reason() == Some(Reason::TokenInvalid)) {
-        return Err(error.into());
+        return Err(WatchEnded::Call(error));
     }
     Ok(Update::Interrupted(error))
 }
@@ -155,13 +162,18 @@ impl Stream {
                 // then send nothing.
                 let mut metadata = probe.metadata().clone();
                 metadata.remove("grpc-timeout");
-                let read = kv_stub(channel.clone()).range(probe).await?.into_inner();
+                let read = KvClient::new(channel.clone()).range(probe).await?.into_inner();
                 Self::open_after_read(channel, metadata, &read, create.clone())
                     .await
                     .map(Response::new)
             })
         };
-        client.call_idempotent(key_only_request(&create.key), attempt).await
+        let probe = RangeRequest {
+            key: create.key.clone(),
+            keys_only: true,
+            ..Default::default()
+        };
+        client.call_idempotent(probe, attempt).await
     }
 
     async fn open_after_read(
@@ -171,16 +183,20 @@ impl Stream {
         mut create: WatchCreateRequest,
     ) -> Result<Self, Status> {
         if create.start_revision == 0 {
-            create.start_revision = revision_of(read).saturating_add(1);
+            create.start_revision = read.header.unwrap_or_default().revision.saturating_add(1);
         }
         let start_revision = create.start_revision;
-        let (requests, queue) = mpsc::channel(2);
+        let (requests, mut queue) = mpsc::channel(2);
         for request in [RequestUnion::CreateRequest(create), progress_request()] {
             requests.try_send(wrap(request)).expect("the queue has room for both");
         }
         // This makes the node end the stream when it loses the quorum.
         metadata.insert("hasleader", MetadataValue::from_static("true"));
-        let request = Request::from_parts(metadata, Extensions::new(), ReceiverStream::new(queue));
+        let request = Request::from_parts(
+            metadata,
+            Extensions::new(),
+            stream::poll_fn(move |context| queue.poll_recv(context)),
+        );
         // Remove the message size limit, because all events of a revision arrive in one message, no matter how many
         // there are.
         let mut stub = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -192,13 +208,17 @@ impl Stream {
         })
     }
 
-    async fn receive(&mut self) -> Result<WatchResponse, Status> {
+    async fn receive(&mut self, wants_progress: &Notify) -> Result<WatchResponse, Status> {
         loop {
-            if let Ok(message) = timeout(PROGRESS_INTERVAL, mark_definite_errors(self.responses.message())).await {
-                return message?.ok_or_else(|| Status::from_error("the node closed the stream".into()));
+            tokio::select! {
+                message = mark_definite_errors(self.responses.message()) => {
+                    return message?.ok_or_else(|| Status::from_error("the node closed the stream".into()));
+                }
+                () = sleep(PROGRESS_INTERVAL) => {}
+                () = wants_progress.notified() => {}
             }
             if let Err(error) = self.requests.try_send(wrap(progress_request())) {
-                tracing::debug!(%error, "cannot request the progress of a watch");
+                tracing::debug!(target: "roster::agent::key_watch", %error, "cannot request the progress of a watch");
             }
         }
     }

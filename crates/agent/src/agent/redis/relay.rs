@@ -1,0 +1,166 @@
+//! Carries the messages of PUBLISH to the subscribers of all agents. Each message is a write to one stored key, which
+//! an agent watches once it has had a subscriber.
+
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::{
+    sync::{Notify, broadcast, watch},
+    task::yield_now,
+    time::{sleep, timeout},
+};
+
+use super::glob::matches_glob;
+use crate::{
+    agent::{
+        backend::Backend,
+        error::{Error, Result},
+        key_watch::{KeyWatch, Update},
+        keys::{KeyStore, put_operation},
+    },
+    model::KeyRange,
+    wire::etcd::TxnRequest,
+};
+
+const KEY: &str = "/redis/message";
+/// A subscriber that falls behind by more messages is disconnected.
+const BACKLOG: usize = 1_024;
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Message {
+    pub(super) channel: String,
+    pub(super) text: String,
+    /// The revision of the registry that the publisher has seen. A subscriber that reacts must not read an older one.
+    revision: i64,
+}
+
+/// Yields `None` if messages were lost.
+pub(super) type Inbox = broadcast::Receiver<Option<Arc<Message>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Starting,
+    Watching,
+    NotAllowed,
+}
+
+pub(in crate::agent) struct Relay {
+    messages: broadcast::Sender<Option<Arc<Message>>>,
+    status: watch::Sender<Status>,
+    wanted: Notify,
+    /// The number of this agent's subscribers to each channel, and to each pattern.
+    counts: Mutex<[BTreeMap<String, usize>; 2]>,
+}
+
+impl Default for Relay {
+    fn default() -> Self {
+        Self {
+            messages: broadcast::Sender::new(BACKLOG),
+            status: watch::Sender::new(Status::Starting),
+            wanted: Notify::new(),
+            counts: Mutex::default(),
+        }
+    }
+}
+
+impl Relay {
+    /// Sends a message. Returns the number of its receivers on this agent.
+    pub(super) async fn publish(&self, backend: &Backend, channel: &str, text: &str) -> Result<usize> {
+        let message = Message {
+            channel: channel.into(),
+            text: text.into(),
+            revision: backend.view.snapshot()?.changed_at.as_i64(),
+        };
+        let success = vec![put_operation(KEY, json!(message).to_string(), 0)];
+        let store = KeyStore {
+            client: backend.client.clone(),
+        };
+        let result = store
+            .run_once(TxnRequest {
+                success,
+                ..Default::default()
+            })
+            .await;
+        result.map_err(|error| if error.is_not_allowed() { not_allowed() } else { error })?;
+        let [channels, patterns] = &*self.counts.lock();
+        let matching = patterns.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
+        Ok(matching.map(|(_, count)| count).chain(channels.get(channel)).sum())
+    }
+
+    pub(super) fn count_subscriber(&self, is_pattern: bool, name: &str, change: isize) {
+        let counts = &mut self.counts.lock()[usize::from(is_pattern)];
+        let count = counts.remove(name).unwrap_or(0).saturating_add_signed(change);
+        counts.extend((count > 0).then(|| (name.into(), count)));
+    }
+
+    pub(super) fn inbox(&self) -> Inbox {
+        self.messages.subscribe()
+    }
+
+    /// Waits until inboxes get all later messages.
+    pub(super) async fn start(&self) -> Result<()> {
+        self.wanted.notify_one();
+        let mut status = self.status.subscribe();
+        drop(timeout(START_TIMEOUT, status.wait_for(|status| *status != Status::Starting)).await);
+        match *self.status.borrow() {
+            Status::Starting => Err(Error::Outdated),
+            Status::Watching => Ok(()),
+            Status::NotAllowed => Err(not_allowed()),
+        }
+    }
+
+    pub(in crate::agent) async fn run(&self, backend: &Backend) -> Infallible {
+        self.wanted.notified().await;
+        loop {
+            let Err(error) = self.follow(backend).await;
+            let status = if error.is_not_allowed() {
+                Status::NotAllowed
+            } else {
+                Status::Starting
+            };
+            if self.status.send_replace(status) == Status::Watching {
+                drop(self.messages.send(None));
+            }
+            sleep(RETRY_DELAY).await;
+            if status == Status::NotAllowed {
+                // Each attempt adds to the audit log.
+                self.wanted.notified().await;
+            }
+        }
+    }
+
+    async fn follow(&self, backend: &Backend) -> Result<Infallible> {
+        let mut watch = KeyWatch::open(&backend.client, &KeyRange::new(KEY.as_bytes(), &[]), 0, false).await?;
+        self.status.send_replace(Status::Watching);
+        loop {
+            let events = match watch.next().await? {
+                Update::Events(events) => events,
+                Update::Interrupted(_) | Update::Resumed(_) => continue,
+                Update::Compacted(_) => return Err(Error::Outdated),
+            };
+            for key in events.into_iter().filter_map(|event| event.kv) {
+                let Ok(message) = serde_json::from_slice::<Message>(&key.value) else {
+                    continue;
+                };
+                let cluster_id = backend.view.snapshot()?.cluster_id.clone();
+                backend
+                    .view
+                    .wait_for_revision(&cluster_id, message.revision.min(key.mod_revision))
+                    .await?;
+                // Sending fails only if nobody is subscribed.
+                drop(self.messages.send(Some(Arc::new(message))));
+                yield_now().await;
+            }
+        }
+    }
+}
+
+fn not_allowed() -> Error {
+    Error::Forbidden(format!(
+        "no mount generates this channel, so the agent's token needs access to the key {KEY}"
+    ))
+}

@@ -1,0 +1,177 @@
+//! Runs ZooKeeper's write operations on a private copy of the stored nodes.
+
+use std::{collections::BTreeSet, time::UNIX_EPOCH};
+
+use bytes::Bytes;
+
+use super::{
+    path::{self, ROOT},
+    reply::{ErrorCode, Event, Written},
+    stored::{PENDING, Stats, StoredNode, StoredNodes},
+    tree::Tree,
+    wire::{Action, Mode, Operation, check_version},
+};
+
+pub(super) struct Draft<'a> {
+    pub(super) base: Tree<'a>,
+    pub(super) nodes: StoredNodes,
+    /// The nodes on which the results depend. That includes all changed ones.
+    pub(super) read: BTreeSet<String>,
+    pub(super) events: Vec<(Event, String)>,
+    /// The lease of ephemeral nodes, with its id in etcd's API.
+    lease: i64,
+    now_ms: u64,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(base: Tree<'a>, lease: i64) -> Self {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        Self {
+            base,
+            nodes: base.stored.clone(),
+            read: BTreeSet::new(),
+            events: Vec::new(),
+            lease,
+            now_ms: now.as_millis().try_into().unwrap_or(u64::MAX),
+        }
+    }
+
+    /// Runs all operations, or none. A failure has the index of its operation.
+    pub(super) fn run_all(&mut self, operations: &[Operation]) -> Result<Vec<Written>, (usize, ErrorCode)> {
+        let run = |(index, operation)| self.run(operation).map_err(|code| (index, code));
+        let results: Result<Vec<_>, _> = operations.iter().enumerate().map(run).collect();
+        if results.is_err() {
+            (self.nodes, self.events) = (self.base.stored.clone(), Vec::new());
+        }
+        results
+    }
+
+    fn run(&mut self, Operation { path, action }: &Operation) -> Result<Written, ErrorCode> {
+        let mut path = path.clone();
+        match action {
+            Action::Rejected(code) => return Err(*code),
+            Action::Create { data, mode, .. } => path = self.create(path, data.clone(), *mode)?,
+            Action::Delete { version } => self.delete(&path, *version)?,
+            _ if !path::is_valid(&path) => return Err(ErrorCode::BadArguments),
+            Action::Check { version } => self.check(&path, *version)?,
+            Action::SetData { data, version } => {
+                self.check(&path, *version)?;
+                self.store_directory(&path);
+                let stats = &mut self.set_data(&path, data.clone()).stats;
+                stats.version = stats.version.wrapping_add(1);
+                self.events.push((Event::DataChanged, path.clone()));
+            }
+            Action::SetOpenAcl { version } => {
+                self.check(&path, None)?;
+                self.store_directory(&path);
+                let stats = &mut self.edit(&path).stats;
+                check_version(*version, stats.aversion)?;
+                stats.aversion = stats.aversion.wrapping_add(1);
+            }
+        }
+        let stat = self.tree().node(&path).unwrap_or_default().stat;
+        Ok(Written { path, stat })
+    }
+
+    fn tree(&self) -> Tree<'_> {
+        Tree {
+            stored: &self.nodes,
+            ..self.base
+        }
+    }
+
+    pub(super) fn stored(&mut self, path: &str) -> Option<&StoredNode> {
+        self.read.insert(path.into());
+        self.nodes.get(path)
+    }
+
+    /// Fails unless the node exists with this version, and isn't an instance, which a transaction on keys can't cover.
+    fn check(&mut self, path: &str, version: Option<i32>) -> Result<(), ErrorCode> {
+        match self.stored(path).map(StoredNode::version) {
+            Some(actual) => check_version(version, actual),
+            None if self.base.instance(path).is_some() => Err(ErrorCode::Unimplemented),
+            None if self.base.is_implied(path) => check_version(version, 0),
+            None => Err(ErrorCode::NoNode),
+        }
+    }
+
+    fn create(&mut self, mut path: String, data: Option<Bytes>, mode: Mode) -> Result<String, ErrorCode> {
+        let parent = path::split(&path).0.to_owned();
+        self.check(&parent, None)?;
+        self.store_directory(&parent);
+        if mode.is_sequential {
+            path = format!("{path}{:010}", self.edit(&parent).stats.created);
+        }
+        if !path::is_valid(&path) {
+            return Err(ErrorCode::BadArguments);
+        }
+        if self.stored(&path).is_some() || self.base.is_implied(&path) {
+            return Err(ErrorCode::NodeExists);
+        }
+        if self.edit(&parent).lease != 0 {
+            return Err(ErrorCode::NoChildrenForEphemerals);
+        }
+        self.insert(&path, data, mode);
+        Ok(path)
+    }
+
+    /// Stores a node and its ancestors as persistent nodes, unless they are stored already.
+    pub(super) fn store_directory(&mut self, path: &str) {
+        if self.stored(path).is_none() && path != ROOT {
+            self.store_directory(path::split(path).0);
+            self.insert(path, Some(Bytes::new()), Mode::default());
+        }
+    }
+
+    fn insert(&mut self, path: &str, data: Option<Bytes>, mode: Mode) {
+        let parent = &mut self.edit(path::split(path).0).stats;
+        (parent.created, parent.pzxid) = (parent.created.wrapping_add(1), PENDING);
+        self.edit(path).stats = Stats {
+            ctime: self.now_ms,
+            container: mode.is_container,
+            ..Stats::default()
+        };
+        self.nodes.insert(path, PENDING).lease = if mode.is_ephemeral { self.lease } else { 0 };
+        self.set_data(path, data);
+        self.events.push((Event::Created, path.into()));
+    }
+
+    fn set_data(&mut self, path: &str, data: Option<Bytes>) -> &mut StoredNode {
+        let now_ms = self.now_ms;
+        let node = self.edit(path);
+        (node.stats.mtime, node.stats.null) = (now_ms, data.is_none());
+        (node.data, node.data_revision) = (data.unwrap_or_default(), PENDING);
+        node
+    }
+
+    pub(super) fn delete(&mut self, path: &str, version: Option<i32>) -> Result<(), ErrorCode> {
+        if path == ROOT || !path.contains('/') || path.contains('\0') {
+            return Err(ErrorCode::BadArguments);
+        }
+        self.check(path, version)?;
+        let child = self
+            .tree()
+            .unsorted_children(path)
+            .next()
+            .map(|name| format!("{path}/{name}"));
+        if let Some(child) = child {
+            self.read.insert(child);
+            return Err(ErrorCode::NotEmpty);
+        }
+        if self.stored(path).is_some() {
+            self.edit(path::split(path).0).stats.pzxid = PENDING;
+            self.edit(path);
+            self.nodes.remove(path);
+            self.events.push((Event::Deleted, path.into()));
+        }
+        Ok(())
+    }
+
+    /// Marks a node's stats as changed.
+    fn edit(&mut self, path: &str) -> &mut StoredNode {
+        self.read.insert(path.into());
+        let node = self.nodes.entry(path);
+        (node.stats.version, node.stats_revision) = (node.version(), PENDING);
+        node
+    }
+}

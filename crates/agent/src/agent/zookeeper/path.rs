@@ -1,0 +1,27 @@
+//! The paths of ZooKeeper's nodes.
+
+use std::iter;
+
+pub(super) const ROOT: &str = "/";
+
+/// Returns the parent's path and the node's name.
+pub(super) fn split(path: &str) -> (&str, &str) {
+    let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+    (if parent.is_empty() { ROOT } else { parent }, name)
+}
+
+/// Returns the text to which a slash and a child's name are appended.
+pub(super) fn as_prefix(path: &str) -> &str {
+    if path == ROOT { "" } else { path }
+}
+
+/// Returns a path and its ancestors, up to the root.
+pub(super) fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
+    iter::successors(Some(path), |path| (*path != ROOT).then(|| split(path).0))
+}
+
+pub(super) fn is_valid(path: &str) -> bool {
+    let is_forbidden = |c: char| c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
+    let has_names = |rest: &str| rest.split('/').all(|name| !matches!(name, "" | "." | ".."));
+    path == ROOT || (path.strip_prefix('/').is_some_and(has_names) && !path.contains(is_forbidden))
+}

@@ -1,0 +1,1 @@
+"""The usual ways to keep a registry in Redis."""
