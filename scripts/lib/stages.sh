@@ -98,7 +98,7 @@ stage_clients() { scripts/test-clients; }
 define_stage integrations full 1 "Prometheus, HAProxy, Caddy, systemd and Docker"
 stage_integrations() { scripts/test-clients integrations; }
 
-define_stage programs full 13 "Patroni, Kubernetes, Traefik and Consul's commands; imports; comparisons with Consul"
+define_stage programs full 22 "programs for Consul, etcd, ZooKeeper and Eureka; imports; comparisons with the originals"
 stage_programs() { run_pytest -m full tests/programs; }
 
 define_stage runbooks full 2 "the runbooks, and a day of operations under load"

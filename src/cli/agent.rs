@@ -22,7 +22,7 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Serves the Consul, DNS, Redis and ZooKeeper protocols
+/// Serves the Consul, DNS, Eureka, Redis and ZooKeeper protocols
 ///
 /// Programs written for these systems register and discover instances through the agent, which is an ordinary client of
 /// the cluster. The agent also runs health checks for services registered through the Consul API. The etcd API is

@@ -59,6 +59,9 @@ pub struct DevOptions {
     /// Also serve Consul, DNS, Redis, ZooKeeper and etcd on their usual ports; --port 0 picks free ports
     #[arg(long)]
     pub agent: bool,
+    /// Let the agent serve Eureka too, on port 8761 unless --port is 0
+    #[arg(long, requires = "agent")]
+    pub eureka: bool,
     /// The agent's TOML file; its etcd mounts are served by the nodes
     #[arg(long, value_name = "FILE", requires = "agent")]
     pub config: Option<PathBuf>,
@@ -78,6 +81,7 @@ impl Default for DevOptions {
             port: 7400,
             tls: false,
             agent: false,
+            eureka: false,
             config: None,
             log: None,
             log_json: false,
@@ -89,6 +93,9 @@ impl DevOptions {
     /// Repeats the checks of the command line, because a Rust caller sets the fields directly.
     fn validate(&self) -> Result<(), ConfigError> {
         parse_node_count(&self.nodes.to_string()).map_err(|reason| ConfigError::new("nodes", reason))?;
+        if self.eureka && !self.agent {
+            return Err(ConfigError::new("eureka", "serving Eureka requires --agent"));
+        }
         if self.config.is_some() && !self.agent {
             return Err(ConfigError::new("config", "the agent's file requires --agent"));
         }
@@ -192,6 +199,10 @@ fn agent_config(options: &DevOptions, root: &Path, nodes: &mut [Config]) -> Resu
     };
     if let Some(path) = &options.config {
         settings = settings.with_file(path).map_err(invalid)?;
+    }
+    if options.eureka {
+        let usual = SocketAddr::from(([127, 0, 0, 1], agent::Protocol::Eureka.default_port()));
+        settings.eureka = free_port.or(settings.eureka).or(Some(usual));
     }
     // Default to a fixed name, because the host name may change between runs on the same data directory.
     settings.name.get_or_insert_with(|| "dev".into());

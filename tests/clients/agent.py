@@ -18,17 +18,19 @@ AGENT_OUTAGE_LOGS = {
 
 
 class Agent:
-    """An agent that serves all protocols. It keeps its ports and its data directory across restarts."""
+    """An agent that serves `PROTOCOLS`, and optionally Eureka. It keeps its ports and its data across restarts."""
 
-    def __init__(self, harness, endpoints: str, *flags, name: str = "host1", config: str | None = None):
+    def __init__(self, harness, endpoints: str, *flags, name: str = "host1", config: str | None = None, eureka=False):
         self.name = name
         self.ports = {protocol: free_port() for protocol in PROTOCOLS}
+        if eureka:
+            self.ports["eureka"] = free_port()
         self.process = harness.new_process("agent")
         directory = harness.new_dir("agent")
         self._command = [harness.binary, "agent", "--endpoints", endpoints, *flags]
         self.data_dir = directory / "data"
         self._command += ["--data-dir", self.data_dir]
-        for protocol in PROTOCOLS:
+        for protocol in self.ports:
             self._command += [f"--{protocol}", self.address(protocol)]
         if config is not None:
             (directory / "agent.toml").write_text(config)

@@ -10,6 +10,7 @@
 mod agent;
 mod apply;
 pub(crate) mod config;
+mod eureka;
 mod input;
 mod log_record;
 mod mount;
@@ -69,6 +70,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "consul", run: agent::run_consul, seeds: agent::consul_seeds },
     Target { name: "dns", run: agent::run_dns, seeds: agent::dns_seeds },
     Target { name: "etcd", run: mount::run_etcd, seeds: mount::etcd_seeds },
+    Target { name: "eureka", run: eureka::run, seeds: eureka::seeds },
     Target { name: "identity", run: storage::run_identity, seeds: storage::identity_seeds },
     Target { name: "log_record", run: log_record::run, seeds: log_record::seeds },
     Target { name: "mount", run: mount::run, seeds: mount::seeds },

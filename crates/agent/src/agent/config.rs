@@ -30,6 +30,8 @@ const CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The usual host names of a Consul agent. Nobody can register them in the public DNS, which DNS rebinding would need.
 const CONSUL_HOSTS: [&str; 2] = ["consul", "consul.service.consul"];
+/// The usual host names of a Eureka server, which aren't in the public DNS either.
+const EUREKA_HOSTS: [&str; 2] = ["eureka", "eureka-server"];
 const DNS_LABEL_MAX_BYTES: usize = 63;
 /// The maximum size of `--node-meta`, which is copied into the record of each local service.
 const NODE_META_MAX_BYTES: usize = 4 << 10;
@@ -40,10 +42,13 @@ pub enum Protocol {
     Dns,
     Redis,
     Zookeeper,
+    Eureka,
 }
 
 impl Protocol {
+    /// The protocols that `--all` enables.
     pub const ALL: [Self; 4] = [Self::Consul, Self::Dns, Self::Redis, Self::Zookeeper];
+    pub(super) const COUNT: usize = Self::Eureka as usize + 1;
 
     /// Returns the name of the protocol's flag.
     pub fn name(self) -> &'static str {
@@ -52,15 +57,18 @@ impl Protocol {
             Self::Dns => "dns",
             Self::Redis => "redis",
             Self::Zookeeper => "zookeeper",
+            Self::Eureka => "eureka",
         }
     }
 
-    fn default_port(self) -> u16 {
+    /// Returns the port on which the original server usually listens.
+    pub fn default_port(self) -> u16 {
         match self {
             Self::Consul => 8500,
             Self::Dns => 8600,
             Self::Redis => 6379,
             Self::Zookeeper => 2181,
+            Self::Eureka => 8761,
         }
     }
 }
@@ -85,11 +93,15 @@ pub struct Settings {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
     #[serde(deserialize_with = "listen_address")]
     pub zookeeper: Option<SocketAddr>,
-    /// Serve all four protocols, by default on 127.0.0.1 and their usual ports
+    /// Serve Eureka's REST API on this address, usually port 8761
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
+    #[serde(deserialize_with = "listen_address")]
+    pub eureka: Option<SocketAddr>,
+    /// Serve Consul, DNS, Redis and ZooKeeper, by default on 127.0.0.1 and their usual ports
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub all: bool,
-    /// Let Consul's clients read and write the cluster's keys, and use sessions and locks
+    /// Let Consul's clients use the cluster's keys, sessions and locks, and ZooKeeper's store nodes outside the mounts
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub keys: bool,
@@ -106,7 +118,7 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub insecure: Option<bool>,
-    /// Host names that Consul clients may use to reach this agent, besides localhost, consul and the agent's name
+    /// Host names that Consul and Eureka clients may use, besides localhost, consul, eureka and the agent's name
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     #[serde(deserialize_with = "config_file::list")]
     pub allowed_host: Vec<String>,
@@ -207,6 +219,7 @@ impl Settings {
             dns: self.dns.or(file.dns),
             redis: self.redis.or(file.redis),
             zookeeper: self.zookeeper.or(file.zookeeper),
+            eureka: self.eureka.or(file.eureka),
             all: self.all || file.all,
             keys: self.keys || file.keys,
             name: self.name.or(file.name),
@@ -230,8 +243,8 @@ impl Settings {
     /// Validates the settings and fills in defaults. `default_address` is used if `--address` isn't set.
     pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
         let listeners = self.listeners()?;
-        if self.keys && !self.all && self.consul.is_none() {
-            return Err("--keys: only Consul's API serves keys: add --consul or --all".into());
+        if self.keys && !self.all && self.consul.is_none() && self.zookeeper.is_none() {
+            return Err("--keys: only Consul and ZooKeeper use keys: add --consul, --zookeeper or --all".into());
         }
         let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         let name = self.name.unwrap_or_else(host_name);
@@ -252,7 +265,7 @@ impl Settings {
             (service.into_registration(&address)).map_err(|error| format!("invalid service {name:?}: {error}"))
         });
         let allowed_hosts = self.allowed_host.iter().chain([&name]).map(String::as_str);
-        let allowed_hosts = AllowedHosts::parse(allowed_hosts.chain(CONSUL_HOSTS));
+        let allowed_hosts = AllowedHosts::parse(allowed_hosts.chain(CONSUL_HOSTS).chain(EUREKA_HOSTS));
         let node = Node {
             name: name.clone(),
             address: address.clone(),
@@ -290,6 +303,7 @@ impl Settings {
         for (protocol, address) in Protocol::ALL
             .into_iter()
             .zip([self.consul, self.dns, self.redis, self.zookeeper])
+            .chain(self.eureka.map(|address| (Protocol::Eureka, Some(address))))
         {
             let usual = self
                 .all
@@ -305,7 +319,9 @@ impl Settings {
             listeners.push((protocol, address));
         }
         if listeners.is_empty() && self.services.is_empty() {
-            return Err("nothing to serve: pass --all, or one of --consul, --dns, --redis and --zookeeper".into());
+            return Err(
+                "nothing to serve: pass --all, or one of --consul, --dns, --redis, --zookeeper and --eureka".into(),
+            );
         }
         Ok(listeners)
     }

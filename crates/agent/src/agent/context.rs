@@ -29,6 +29,7 @@ pub(super) struct Context {
     pub(super) relay: Relay,
     pub(super) counts: Counts,
     pub(super) caller_grants: CallerGrants,
+    pub(super) eureka: super::eureka::State,
     /// The runtime that runs the tasks for the view and the local services.
     pub(super) main_runtime: Handle,
 }

@@ -12,8 +12,9 @@ const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 pub(super) struct Counts {
     pub(super) started_at: SystemTime,
     /// The accepted connections, by protocol. Each open connection holds a reference.
-    connections: [Arc<Counter>; Protocol::ALL.len()],
-    consul_responses: [Counter; STATUS_CLASSES.len()],
+    connections: [Arc<Counter>; Protocol::COUNT],
+    pub(super) consul_responses: ResponseCounts,
+    pub(super) eureka_responses: ResponseCounts,
     pub(super) dns_queries: Counter,
 }
 
@@ -23,6 +24,7 @@ impl Default for Counts {
             started_at: SystemTime::now(),
             connections: Default::default(),
             consul_responses: Default::default(),
+            eureka_responses: Default::default(),
             dns_queries: Counter::new(),
         }
     }
@@ -43,14 +45,21 @@ impl Counts {
     pub(super) fn accepted_connections(&self, protocol: Protocol) -> u64 {
         self.connections[protocol as usize].value()
     }
+}
 
-    pub(super) fn record_consul_response(&self, status: StatusCode) {
-        self.consul_responses[usize::from(status.as_u16() / 100).clamp(2, 5) - 2].increment();
+/// The number of HTTP responses in each status class.
+#[derive(Default)]
+pub(super) struct ResponseCounts([Counter; STATUS_CLASSES.len()]);
+
+impl ResponseCounts {
+    pub(super) fn record(&self, status: StatusCode) {
+        self.0[usize::from(status.as_u16() / 100).clamp(2, 5) - 2].increment();
     }
 
-    pub(super) fn consul_responses(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub(super) fn samples(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 1], u64)> {
         STATUS_CLASSES
             .into_iter()
-            .zip(self.consul_responses.iter().map(Counter::value))
+            .map(|class| [("status", class)])
+            .zip(self.0.iter().map(Counter::value))
     }
 }

@@ -73,13 +73,15 @@ pub(super) fn page(context: &Context) -> Page {
     page.gauges("agent_connections", "Open TCP connections", open);
     let accepted = protocols.map(|(labels, protocol)| (labels, counts.accepted_connections(protocol)));
     page.counters("agent_accepted_connections", "Accepted TCP connections", accepted);
-    let responses = counts
-        .consul_responses()
-        .map(|(class, count)| ([("status", class)], count));
     page.counters(
         "agent_consul_responses",
         "Responses on Consul's port, by status class",
-        responses,
+        counts.consul_responses.samples(),
+    );
+    page.counters(
+        "agent_eureka_responses",
+        "Responses on Eureka's port, by status class",
+        counts.eureka_responses.samples(),
     );
     page.counter("agent_dns_queries", "DNS queries", counts.dns_queries.value());
     add_process_metrics(&mut page, counts.started_at);

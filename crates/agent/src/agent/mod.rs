@@ -1,8 +1,8 @@
-//! The agent: an ordinary cluster client that serves the Consul, DNS, Redis and ZooKeeper protocols (ADR 23).
+//! The agent: an ordinary cluster client that serves the Consul, DNS, Eureka, Redis and ZooKeeper protocols (ADR 23).
 //!
 //! ```text
 //! consul ──► local ─────┐              registrations that the agent keeps alive and checks
-//! consul, dns ──────────┼──► backend   a watched view of the registry; writes wait for the view to catch up
+//! consul, dns, eureka ──┼──► backend   a watched view of the registry; writes wait for the view to catch up
 //! redis, zookeeper ─────┘              through mounts
 //! consul, zookeeper ──► keys           stored keys; only those of ZooKeeper have a copy in the agent
 //! ```
@@ -24,6 +24,8 @@ mod context;
 mod counts;
 pub mod dns;
 mod error;
+pub mod eureka;
+mod http_server;
 #[doc(hidden)]
 pub mod key_watch;
 mod keys;
@@ -110,6 +112,7 @@ impl Listener {
             let session = match protocol {
                 Protocol::Consul => consul::serve(connection, Arc::clone(&context)).boxed(),
                 Protocol::Dns => dns::serve_tcp(connection, Arc::clone(&context)).boxed(),
+                Protocol::Eureka => eureka::serve(connection, Arc::clone(&context)).boxed(),
                 Protocol::Redis => redis::serve(connection, Arc::clone(&context)).boxed(),
                 Protocol::Zookeeper => zookeeper::serve(connection, Arc::clone(&context)).boxed(),
             };
@@ -166,6 +169,7 @@ impl Agent {
             nodes,
             relay: Default::default(),
             counts: Default::default(),
+            eureka: Default::default(),
             caller_grants: Default::default(),
             main_runtime: Handle::current(),
         });
@@ -210,6 +214,7 @@ impl Agent {
             never = context.relay.run(&context.backend) => never,
             never = context.backend.view.run() => never,
             never = log_readiness(&context) => never,
+            never = eureka::run(&context) => never,
         }
     }
 }

@@ -16,26 +16,16 @@ mod render;
 mod token;
 
 use std::{
-    convert::Infallible,
     io,
     sync::{Arc, LazyLock},
-    time::Duration,
 };
 
-use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
-use http_body_util::BodyExt as _;
-use hyper::{
-    body::{Body as _, Incoming},
-    server::conn::http1,
-    service::service_fn,
-};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::body::Incoming;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value as Json, json};
-use tokio::time::timeout;
 use tracing::Instrument as _;
 
 #[doc(hidden)]
@@ -52,25 +42,20 @@ use self::{
     token::Access,
 };
 use super::{
-    connection::{Connection, EvictionGuard, READ_TIMEOUT, REQUEST_MAX_BYTES},
+    connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
     consul_model::{CheckStatus, remote_host},
     context::Context,
     error::{Error, Result},
-    memory, metrics,
+    http_server::{self, metrics_response, read_body, reject_host, text_response},
+    metrics,
 };
 use crate::{
-    allowed_hosts::requested_host,
     budget::Budget,
-    metrics::Page,
     wire::{text::truncate, v1},
 };
 
 /// The version that the agent reports to clients, which use it to choose between old and new URLs.
 const VERSION: &str = "1.17.0";
-/// The idle timeout of a connection. The value is deliberately not a multiple of any common heartbeat interval, because
-/// a request fails if it arrives just as the connection is being closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
-const HEADERS_MAX_BYTES: usize = 32 << 10;
 const CONCURRENT_WRITES_MAX: usize = 1_024;
 
 /// The Consul client on a connection. Services are tracked per client host, as if each host ran its own Consul agent.
@@ -101,7 +86,7 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
         address,
         eviction_guard,
     });
-    let service = service_fn(move |request: Request<Incoming>| {
+    let respond = move |request: Request<Incoming>| {
         let span = tracing::debug_span!(
             target: "roster::agent::consul",
             "consul",
@@ -110,34 +95,20 @@ pub(super) async fn serve(connection: Connection, context: Arc<Context>) -> io::
         );
         let caller = Arc::clone(&caller);
         let respond = async move {
-            let (head, body) = Arc::clone(&caller).respond(request).await.into_parts();
-            caller.context.counts.record_consul_response(head.status);
-            Ok::<_, Infallible>(match memory::reserve_body(body) {
-                Ok(body) => Response::from_parts(head, Body::from(body)),
-                Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).map(Body::from),
-            })
+            let response = Arc::clone(&caller).respond(request).await;
+            caller.context.counts.consul_responses.record(response.status());
+            response
         };
         respond.instrument(span)
-    });
-    let mut builder = http1::Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIMEOUT)
-        .max_buf_size(HEADERS_MAX_BYTES);
-    let result = builder.serve_connection(TokioIo::new(connection.stream), service).await;
-    result.map_err(io::Error::other)
+    };
+    http_server::serve(connection.stream, respond).await
 }
 
 impl Caller {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Vec<u8>> {
         let (head, body) = request.into_parts();
-        match requested_host(&head) {
-            Ok(Some(host)) if !self.context.config.allowed_hosts.contains(&host) => {
-                let advice = format!("use an IP address, or start the agent with --allowed-host {host}");
-                return text_response(StatusCode::FORBIDDEN, format!("host {host:?} is not allowed: {advice}"));
-            }
-            Ok(_) => {}
-            Err(reason) => return text_response(StatusCode::BAD_REQUEST, format!("Host: {reason}")),
+        if let Some(response) = reject_host(&head, &self.context.config.allowed_hosts) {
+            return response;
         }
         let is_for_keys = kv::has_route(head.uri.path());
         let max_bytes = if is_for_keys {
@@ -156,11 +127,7 @@ impl Caller {
             return reply.unwrap_or_else(|error| error_response(&error));
         }
         if head.method == Method::GET && head.uri.path() == "/metrics" {
-            let mut response = Response::new(metrics::page(&self.context).encode().into_bytes());
-            response
-                .headers_mut()
-                .insert(header::CONTENT_TYPE, HeaderValue::from_static(Page::CONTENT_TYPE));
-            return response;
+            return metrics_response(&self.context);
         }
         // Only PUT can write. Browsers send a CORS preflight before a cross-origin PUT, so a web page can't forge one.
         if ![Method::GET, Method::PUT].contains(&head.method) {
@@ -319,35 +286,6 @@ impl Caller {
     }
 }
 
-/// Reads a request's body. One that is too large is read to its end, so that the client gets to see the error.
-async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes> {
-    let (mut bytes, mut length) = (Vec::new(), body.size_hint().lower());
-    let read = async {
-        let mut received = 0;
-        while let Some(frame) = body.frame().await {
-            let data = frame.ok()?.into_data().unwrap_or_default();
-            received += data.len() as u64;
-            length = length.max(received);
-            if length <= max_bytes as u64 {
-                bytes.extend_from_slice(&data);
-            }
-        }
-        Some(())
-    };
-    let result = timeout(READ_TIMEOUT, read).await;
-    match result {
-        // Terraform splits its state if the error says "too large".
-        _ if length > max_bytes as u64 => Err(Error::TooLarge(format!(
-            "the request body is too large: expected at most {max_bytes} bytes"
-        ))),
-        Ok(Some(())) => Ok(bytes.into()),
-        _ => Err(Error::Invalid(format!(
-            "cannot read the request body within {} s",
-            READ_TIMEOUT.as_secs()
-        ))),
-    }
-}
-
 /// Returns the segments after `/v1/`. The fourth is an id, which may contain slashes.
 fn segments(path: &str) -> Vec<&str> {
     path.strip_prefix("/v1/").unwrap_or_default().splitn(4, '/').collect()
@@ -379,18 +317,6 @@ fn error_response(error: &Error) -> Response<Vec<u8>> {
         _ => StatusCode::BAD_REQUEST,
     };
     text_response(status, error.to_string())
-}
-
-fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {
-    let mut response = Response::new(text.into_bytes());
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
 }
 
 fn json_response(reply: JsonResponse) -> Response<Vec<u8>> {

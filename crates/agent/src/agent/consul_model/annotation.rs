@@ -310,7 +310,7 @@ pub(in crate::agent) fn has_annotation(record: &v1::Instance) -> bool {
     record.annotations.contains_key(KEY)
 }
 
-pub(super) fn is_recordable(text: &str, max_bytes: usize) -> bool {
+pub(in crate::agent) fn is_recordable(text: &str, max_bytes: usize) -> bool {
     text.len() <= max_bytes && !text.contains(char::is_control)
 }
 

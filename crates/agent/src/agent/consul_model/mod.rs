@@ -13,11 +13,11 @@ mod names;
 pub(super) use self::{
     annotation::{
         Annotation, CheckState, CheckStatus, Extras, Locality, Node, OUTPUT_MAX_BYTES, TaggedAddress, Weights,
-        has_annotation,
+        has_annotation, is_recordable,
     },
     check_definition::CheckDefinition,
     definition::ServiceDefinition,
     entry::{Entry, NodeRef, agreed_node},
     identity::{CONSUL_SERVICE, DATACENTER_DEFAULT, Identity},
-    names::{NODES_SERVICE, remote_host, service_name},
+    names::{NODES_SERVICE, remote_host, service_name, unscoped_instance_id},
 };

@@ -1,4 +1,4 @@
-//! Maps Consul's names and ids, which can be any text, to those of records.
+//! Maps the names and ids of Consul and Eureka, which can be any text, to those of records.
 //!
 //! A valid name maps to itself. Any other gets a readable form and a hash. Stored records and drains depend on the
 //! results, so they must never change.
@@ -33,6 +33,14 @@ pub(super) fn instance_id(id: &str, node: &str) -> String {
     }
     let hash = hash(&format!("{id}\n{node}"));
     format!("{}-{hash:016x}:{}", readable(id), readable(node))
+}
+
+/// Returns the instance id for an id that is unique within its service.
+pub(in crate::agent) fn unscoped_instance_id(id: &str) -> Cow<'_, str> {
+    if InstanceId::parse(id).is_ok() {
+        return id.into();
+    }
+    format!("{}-{:016x}", readable(id), hash(id)).into()
 }
 
 fn readable(text: &str) -> String {
@@ -74,6 +82,7 @@ mod tests {
     fn derived_names_never_change() {
         assert_eq!(instance_id("web:1_", "host"), "web:1_:host");
         assert_eq!(instance_id("pg/node1", "host"), "pg-node1-301431460aa53bf8:host");
+        assert_eq!(unscoped_instance_id("app#1"), "app-1-b913a2d18899d40f");
         assert_eq!(service_name("App#1"), "App-1-b913a2d18899d40f");
     }
 

@@ -1,0 +1,22 @@
+//! Eureka's REST API (ADR 44). `docs/use/eureka.md` lists the differences.
+//!
+//! `input` parses a registration into an `InstanceInfo`, which `record` converts to a record and back. `write` applies
+//! Eureka's rules to the records. `catalog` indexes them for lists and deltas, which `output` encodes.
+
+mod catalog;
+mod fuzz;
+mod input;
+mod instance_info;
+mod output;
+mod record;
+mod routes;
+mod state;
+mod write;
+mod xml;
+
+#[doc(hidden)]
+pub use self::{fuzz::fuzz_parsers, record::instance_from_eureka};
+pub(super) use self::{
+    routes::serve,
+    state::{State, run},
+};

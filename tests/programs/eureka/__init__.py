@@ -1,0 +1,1 @@
+"""Tests the agent's Eureka API."""
