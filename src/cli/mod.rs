@@ -143,7 +143,7 @@ enum Command {
     /// Commands authenticate with the token from --token-file, ROSTER_TOKEN_FILE or ROSTER_TOKEN.
     #[command(subcommand)]
     Auth(auth::AuthCommand),
-    /// Copies keys and services from etcd or Consul
+    /// Copies keys and services from etcd, Consul, ZooKeeper or Eureka
     ///
     /// An import only reads the source, and ends with a comparison. It can be interrupted and repeated, and by default
     /// changes nothing in Roster that others have written. It needs an admin token if the cluster requires tokens.

@@ -25,6 +25,8 @@ use crate::{
     },
 };
 
+/// Stands for the namespace if the source chooses it for each instance.
+pub(super) const ALL_NAMESPACES: &str = "*";
 const CONCURRENT_WRITES: usize = 32;
 
 /// An instance on both sides.
@@ -32,6 +34,9 @@ const CONCURRENT_WRITES: usize = 32;
 struct Pair {
     source: Option<v1::Instance>,
     current: Option<v1::Instance>,
+    is_permanent: bool,
+    /// True if a program has registered `current`.
+    has_owner: bool,
 }
 
 impl Copier<'_> {
@@ -50,11 +55,13 @@ impl Copier<'_> {
             let is_copy = self.journal.entry(Kind::Instance, &name).is_some();
             match (verdict, &pair.current) {
                 _ if verdict.is_write() => writes.push((name, pair)),
-                (Verdict::Equal, Some(copy)) if is_copy && copy.ttl != Some(duration_to_proto(ttl)) => {
+                (Verdict::Equal, Some(copy))
+                    if is_copy && copy.ttl != (!pair.is_permanent).then(|| duration_to_proto(ttl)) =>
+                {
                     writes.push((name, pair));
                 }
                 // An operator's edit doesn't end the copy's life.
-                (Verdict::Equal | Verdict::Newer | Verdict::Conflict, Some(copy)) if is_copy => {
+                (Verdict::Equal | Verdict::Newer | Verdict::Conflict, Some(copy)) if is_copy && copy.lease_id != 0 => {
                     self.leases.hold_for_instance(etcd_lease_id(copy.lease_id), ttl);
                 }
                 _ => {}
@@ -87,8 +94,10 @@ impl Copier<'_> {
     }
 
     async fn pairs(&self, snapshot: &Snapshot, namespace: &str) -> Result<BTreeMap<Vec<u8>, Pair>, Failure> {
+        let all_namespaces = namespace == ALL_NAMESPACES;
         let selector = v1::Selector {
-            namespace: namespace.into(),
+            namespace: if all_namespaces { "" } else { namespace }.into(),
+            all_namespaces,
             scope: Some(Scope::AllServices(true)),
             ..Default::default()
         };
@@ -100,14 +109,18 @@ impl Copier<'_> {
         let known = self
             .journal
             .entries(Kind::Instance)
-            .filter(|(name, _)| name.starts_with(prefix.as_bytes()));
+            .filter(|(name, _)| all_namespaces || name.starts_with(prefix.as_bytes()));
         let mut pairs = BTreeMap::from_iter(known.map(|(name, _)| (name.clone(), Pair::default())));
         for instance in self.target.client.list_all(request).await?.instances {
             let pair = pairs.entry(name_of(&instance)).or_default();
+            pair.has_owner = has_owner(&instance, snapshot);
             pair.current = Some(instance);
         }
-        for instance in &snapshot.instances {
-            pairs.entry(name_of(instance)).or_default().source = Some(v1::Instance {
+        let leased = snapshot.instances.iter().map(|it| (it, false));
+        for (instance, is_permanent) in leased.chain(snapshot.permanent_instances.iter().map(|it| (it, true))) {
+            let pair = pairs.entry(name_of(instance)).or_default();
+            pair.is_permanent = is_permanent;
+            pair.source = Some(v1::Instance {
                 address: normalize_host(&instance.address).into(),
                 incarnation: 0,
                 ..instance.clone()
@@ -117,16 +130,11 @@ impl Copier<'_> {
     }
 
     fn decide_instance(&mut self, name: &[u8], pair: &Pair) -> Verdict {
-        // A registration through the catalog keeps the incarnation, but removes the lease.
-        let has_owner = pair
-            .current
-            .as_ref()
-            .is_some_and(|it| it.incarnation != 0 || it.lease_id == 0);
         // A copy that is missing has probably expired between two runs, so it is made again.
-        if has_owner || pair.current.is_none() {
+        if pair.has_owner || pair.current.is_none() {
             self.journal.set(Kind::Instance, name, None);
         }
-        if has_owner && pair.source.is_some() {
+        if pair.has_owner && pair.source.is_some() {
             return Verdict::Moved;
         }
         let current = pair.current.as_ref().map(|it| Current {
@@ -151,7 +159,7 @@ impl Copier<'_> {
                     let entry = pair.source.as_ref().map(|it| Entry::confirmed(version(it), 0));
                     self.journal.set(Kind::Instance, name, entry);
                     self.count_write(Kind::Instance, name);
-                    if let Some(copy) = copy {
+                    if let Some(copy) = copy.filter(|it| it.lease_id != 0) {
                         self.leases.hold_for_instance(etcd_lease_id(copy.lease_id), ttl);
                     }
                 }
@@ -188,15 +196,29 @@ impl Pair {
             };
             return client.deregister(request).await.map(|_| None);
         }
+        let hold = if self.is_permanent {
+            Hold::Permanent(true)
+        } else {
+            Hold::OwnLease(v1::OwnLease {
+                ttl: Some(duration_to_proto(ttl)),
+            })
+        };
         let request = v1::RegisterRequest {
             instance: self.source.clone(),
-            hold: Some(Hold::OwnLease(v1::OwnLease {
-                ttl: Some(duration_to_proto(ttl)),
-            })),
+            hold: Some(hold),
             expected_mod_revision,
             ..Default::default()
         };
         Ok(client.register(request).await?.instance)
+    }
+}
+
+fn has_owner(current: &v1::Instance, snapshot: &Snapshot) -> bool {
+    match snapshot.copy_annotation {
+        _ if current.incarnation != 0 => true,
+        Some(annotation) => !current.annotations.contains_key(annotation),
+        // A registration through Consul's catalog keeps the incarnation, but removes the lease.
+        None => current.lease_id == 0,
     }
 }
 

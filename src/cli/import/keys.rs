@@ -56,7 +56,8 @@ impl Copier<'_> {
 
     /// Returns true if the snapshot lacks keys or instances that have been copied.
     pub(super) fn would_delete(&self, snapshot: &Snapshot) -> bool {
-        !self.deletions(snapshot).is_empty() || self.journal.entries(Kind::Instance).count() > snapshot.instances.len()
+        let instances = snapshot.instances.len() + snapshot.permanent_instances.len();
+        !self.deletions(snapshot).is_empty() || self.journal.entries(Kind::Instance).count() > instances
     }
 
     pub(super) async fn compare_keys(&mut self, snapshot: &Snapshot, report: &mut Report) -> Result<(), Failure> {

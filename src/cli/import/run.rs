@@ -34,7 +34,7 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_hours(1);
 #[derive(Default)]
 pub(super) struct Options {
     pub(super) prefix: Vec<u8>,
-    /// The namespace of the instances, or `None` to copy only keys.
+    /// The namespace of the instances, or `ALL_NAMESPACES`, or `None` to copy only keys.
     pub(super) namespace: Option<String>,
     pub(super) service_ttl: Duration,
     pub(super) dry_run: bool,
@@ -277,6 +277,9 @@ impl<'a> Import<'a> {
     }
 
     async fn extra_keys(&self, snapshot: &Snapshot) -> Result<Vec<Change>, Failure> {
+        if !self.source.has_keys() {
+            return Ok(Vec::new());
+        }
         let mut extra = self.copier.extra_keys(snapshot, &self.options.prefix).await?;
         extra.retain(|change| self.source.can_hold(&change.key));
         Ok(extra)

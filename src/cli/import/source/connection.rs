@@ -54,6 +54,7 @@ pub(in crate::cli::import) struct ServerArgs {
 pub(in crate::cli::import) struct Protocol {
     pub(super) name: &'static str,
     pub(super) default_port: u16,
+    /// The protocol's name in the TLS handshake, which is empty if it has none.
     pub(super) alpn: &'static [u8],
 }
 
@@ -70,7 +71,9 @@ impl Connections {
         let urls = args.parse_urls(protocol.default_port);
         let urls = urls.map_err(|reason| Failure::Usage(format!("invalid URL of {}: {reason}", protocol.name)))?;
         let mut config = args.tls_config()?;
-        config.alpn_protocols = vec![protocol.alpn.into()];
+        config
+            .alpn_protocols
+            .extend((!protocol.alpn.is_empty()).then(|| protocol.alpn.into()));
         let config = Arc::new(config);
         Ok(Self {
             name: protocol.name,
@@ -110,6 +113,29 @@ impl Connections {
 }
 
 impl ServerArgs {
+    /// Removes the path from the URLs, and returns it without the slashes at its ends.
+    pub(in crate::cli::import) fn take_path(&mut self) -> Result<Option<String>, Failure> {
+        // A password may contain a slash. Leave it for `parse_urls`, which rejects it without printing it.
+        if self.urls.contains('@') {
+            return Ok(None);
+        }
+        let mut servers = Vec::new();
+        let mut paths = Vec::new();
+        for url in self.urls.split(',') {
+            let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+            let path = rest.find('/').map_or("", |start| &rest[start..]);
+            servers.push(&url[..url.len() - path.len()]);
+            paths.push(path.trim().trim_matches('/').to_owned());
+        }
+        paths.retain(|path| !path.is_empty());
+        paths.dedup();
+        if paths.len() > 1 {
+            return Err(Failure::Usage("invalid URLs: all must have the same path".into()));
+        }
+        self.urls = servers.join(",");
+        Ok(paths.pop())
+    }
+
     /// Parses the addresses. As in `--endpoints`, one without a scheme or host takes that of its predecessor.
     fn parse_urls(&self, default_port: u16) -> Result<Vec<Uri>, String> {
         if self.urls.contains('@') {
@@ -186,6 +212,22 @@ pub(in crate::cli::import) fn read_secret(file: Option<&Path>, variable: &str) -
         // Omit the path, which may be the secret itself.
         Err(error) => Err(Failure::Usage(format!(
             "cannot read the file with the source's secret: {error}; to pass the secret itself, set {variable}"
+        ))),
+    }
+}
+
+/// Returns the name and password for `--source-user`.
+pub(in crate::cli::import) fn read_login(
+    user: Option<&str>,
+    file: Option<&Path>,
+    variable: &str,
+) -> Result<Option<(String, String)>, Failure> {
+    let Some(user) = user else { return Ok(None) };
+    match (read_secret(file, variable)?, user.split_once(':')) {
+        (Some(password), _) => Ok(Some((user.into(), password))),
+        (None, Some((name, password))) => Ok(Some((name.into(), password.into()))),
+        (None, None) => Err(Failure::Usage(format!(
+            "--source-user needs a password: pass --source-password-file, or set {variable}"
         ))),
     }
 }

@@ -5,7 +5,9 @@
 pub(super) mod connection;
 pub(super) mod consul;
 pub(super) mod etcd;
+pub(super) mod eureka;
 mod http_client;
+pub(super) mod zookeeper;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -34,6 +36,10 @@ pub(super) trait Source: Send + Sync {
     /// Returns true if revisions never decrease, and [`Source::watch`] can replay past changes.
     fn has_history(&self) -> bool {
         false
+    }
+
+    fn has_keys(&self) -> bool {
+        true
     }
 
     /// Returns false for a key that only the programs of other systems can use.
@@ -113,6 +119,10 @@ pub(super) struct Snapshot {
     /// The keys that can't be copied, each with the reason.
     pub(super) invalid_keys: BTreeMap<String, &'static str>,
     pub(super) instances: Vec<v1::Instance>,
+    /// The instances whose copies must not expire.
+    pub(super) permanent_instances: Vec<v1::Instance>,
+    /// An annotation that all copies have until their programs take them over.
+    pub(super) copy_annotation: Option<&'static str>,
     /// The services that can't become instances, each with the reason.
     pub(super) invalid_instances: BTreeMap<String, String>,
     /// Sentences about data that doesn't move.
@@ -130,7 +140,7 @@ impl Snapshot {
         if self.size_bytes > max_bytes {
             return Err(Failure::Other(format!(
                 "the source's keys exceed Roster's limit of {} MiB: increase total-key-bytes with `roster cluster \
-                 settings`, or use --prefix",
+                 settings`, or use --prefix (for ZooKeeper, --path)",
                 max_bytes >> 20
             )));
         }

@@ -1,0 +1,120 @@
+//! Reads instances through Eureka's REST API. Eureka has no keys, revisions or watches, so the import polls.
+
+use std::time::Duration;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use http::{HeaderMap, HeaderValue, header};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::{
+    Changes, Identity, Snapshot, Source,
+    connection::{Connections, Protocol},
+    http_client::HttpClient,
+};
+use crate::{agent::eureka::instance_from_eureka, cli::failure::Failure, model::Namespace};
+
+const PATH_DEFAULT: &str = "eureka";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(in crate::cli::import) struct Eureka {
+    http: HttpClient,
+    apps_path: String,
+    namespace: Namespace,
+}
+
+impl Eureka {
+    pub(in crate::cli::import) const PROTOCOL: Protocol = Protocol {
+        name: "Eureka",
+        default_port: 8761,
+        alpn: b"http/1.1",
+    };
+
+    pub(in crate::cli::import) fn new(
+        connections: Connections,
+        path: Option<&str>,
+        login: Option<(String, String)>,
+        namespace: Namespace,
+    ) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
+        if let Some((user, password)) = login {
+            let value = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")));
+            headers.insert(header::AUTHORIZATION, value.try_into().expect("base64 is ASCII"));
+        }
+        Self {
+            http: HttpClient::new(connections, headers),
+            apps_path: format!("/{}/apps", path.unwrap_or(PATH_DEFAULT)),
+            namespace,
+        }
+    }
+
+    async fn applications(&self) -> Result<Value, Failure> {
+        let response = self.http.get(&self.apps_path).await?;
+        match serde_json::from_slice::<Value>(response.body()) {
+            Ok(mut body) if body["applications"].is_object() => Ok(body["applications"]["application"].take()),
+            _ => Err(Failure::Other(format!(
+                "the response to {} is not Eureka's: pass its clients' URL, such as http://HOST:8761/eureka",
+                self.apps_path
+            ))),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Source for Eureka {
+    async fn identify(&self) -> Result<Identity, Failure> {
+        self.applications().await?;
+        Ok(Identity {
+            name: format!("Eureka {}", self.apps_path),
+            urls: self.http.connections.sorted_urls(),
+            etcd_cluster_id: None,
+        })
+    }
+
+    async fn revision(&self) -> Result<i64, Failure> {
+        Ok(0)
+    }
+
+    async fn snapshot(&self, _max_bytes: usize) -> Result<Snapshot, Failure> {
+        let applications = self.applications().await?;
+        let mut snapshot = Snapshot::default();
+        for instance in elements(&applications)
+            .iter()
+            .flat_map(|app| elements(&app["instance"]))
+        {
+            match instance_from_eureka(&self.namespace, instance) {
+                Ok(record) => snapshot.instances.push(record),
+                Err(reason) => {
+                    let id = instance.get("instanceId").unwrap_or(&instance["hostName"]);
+                    snapshot
+                        .invalid_instances
+                        .insert(format!("{id} of {}", instance["app"]), reason);
+                }
+            }
+        }
+        Ok(snapshot)
+    }
+
+    fn has_keys(&self) -> bool {
+        false
+    }
+
+    async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
+        sleep(POLL_INTERVAL).await;
+        Ok(stream::empty().boxed())
+    }
+}
+
+/// Returns the elements of a list. Old servers leave out the brackets around a single element.
+fn elements(list: &Value) -> &[Value] {
+    match list {
+        Value::Array(elements) => elements,
+        Value::Null => &[],
+        element => std::slice::from_ref(element),
+    }
+}

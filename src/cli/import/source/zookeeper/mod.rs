@@ -1,0 +1,126 @@
+//! Reads a ZooKeeper's tree, one node after another. ZooKeeper has no history, so the import polls.
+
+mod client;
+mod tree;
+mod wire;
+
+use std::time::Duration;
+
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use tokio::time::sleep;
+
+use self::{
+    client::Client,
+    tree::{DATA_PREFIX, STATS_PREFIX, Tree},
+};
+use super::{
+    Changes, Identity, Snapshot, Source,
+    connection::{Connections, Protocol, connection_failure},
+};
+use crate::{cli::failure::Failure, mount::Mounts};
+
+/// The subtree with ZooKeeper's own configuration and quotas.
+const OWN_PATH: &str = "/zookeeper";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const NODES_PER_ROUND_TRIP: usize = 64;
+
+pub(in crate::cli::import) struct Zookeeper {
+    pub(in crate::cli::import) connections: Connections,
+    pub(in crate::cli::import) login: Option<(String, String)>,
+    pub(in crate::cli::import) mounts: Mounts,
+    /// The subtrees to copy, together with their ancestors.
+    pub(in crate::cli::import) included: Vec<String>,
+    pub(in crate::cli::import) excluded: Vec<String>,
+    pub(in crate::cli::import) drop_acls: bool,
+}
+
+impl Zookeeper {
+    pub(in crate::cli::import) const PROTOCOL: Protocol = Protocol {
+        name: "ZooKeeper",
+        default_port: 2181,
+        alpn: b"",
+    };
+    /// The prefix of the keys in which Roster stores nodes.
+    pub(in crate::cli::import) const KEY_PREFIX: &str = "/zookeeper/";
+
+    async fn connect(&self) -> Result<Client, Failure> {
+        self.connections.call(|server| self.connect_to(server)).await
+    }
+
+    async fn connect_to(&self, server: usize) -> Result<Client, Failure> {
+        let stream = self
+            .connections
+            .connector
+            .open(self.connections.urls[server].clone())
+            .await;
+        Client::start(stream.map_err(|error| connection_failure(&error))?, self.login.as_ref()).await
+    }
+
+    fn is_selected(&self, path: &str) -> bool {
+        self.included
+            .iter()
+            .any(|root| is_within(path, root) || is_within(root, path))
+            && !self.excluded.iter().any(|root| is_within(path, root))
+            && !is_within(path, OWN_PATH)
+    }
+}
+
+#[tonic::async_trait]
+impl Source for Zookeeper {
+    async fn identify(&self) -> Result<Identity, Failure> {
+        let mut client = self.connect().await?;
+        let roots = client.read(self.included.clone()).await?;
+        client.close().await;
+        let found = Vec::from_iter(roots.into_iter().map(|node| node.path));
+        if let Some(path) = self.included.iter().find(|path| !found.contains(path)) {
+            return Err(Failure::Other(format!("--path: ZooKeeper has no node {path:?}")));
+        }
+        Ok(Identity {
+            // Another selection needs another journal, or else the nodes that it leaves out would look deleted.
+            name: format!("ZooKeeper {:?} without {:?}", self.included, self.excluded),
+            urls: self.connections.sorted_urls(),
+            etcd_cluster_id: None,
+        })
+    }
+
+    async fn revision(&self) -> Result<i64, Failure> {
+        Ok(self.snapshot(usize::MAX).await?.revision)
+    }
+
+    async fn snapshot(&self, max_bytes: usize) -> Result<Snapshot, Failure> {
+        let mut client = self.connect().await?;
+        let mut tree = Tree::new(max_bytes);
+        let mut unread = vec!["/".to_owned()];
+        while !unread.is_empty() {
+            let paths = unread.split_off(unread.len().saturating_sub(NODES_PER_ROUND_TRIP));
+            for mut node in client.read(paths).await? {
+                node.children.sort();
+                let parent = node.path.trim_end_matches('/');
+                let children = node.children.iter().map(|name| format!("{parent}/{name}"));
+                unread.extend(children.filter(|path| self.is_selected(path)));
+                tree.add(node, &self.mounts)?;
+            }
+        }
+        client.close().await;
+        tree.finish(self.drop_acls)
+    }
+
+    fn can_hold(&self, key: &[u8]) -> bool {
+        let key = String::from_utf8_lossy(key);
+        let path = key.strip_prefix(DATA_PREFIX).or(key.strip_prefix(STATS_PREFIX));
+        path.is_some_and(|path| path.starts_with('/') && self.is_selected(path))
+    }
+
+    async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
+        sleep(POLL_INTERVAL).await;
+        Ok(stream::empty().boxed())
+    }
+}
+
+fn is_within(path: &str, root: &str) -> bool {
+    let rest = path.strip_prefix(root.trim_end_matches('/'));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
