@@ -70,7 +70,8 @@ def test_discovery_keeps_payloads(harness, preset, base_path):
         def expect(payloads, readers=(first, second)):
             for reader in readers:
                 wait_for("the cache", lambda reader=reader: reader.payloads("cached"), payloads)
-                assert reader.payloads("query") == payloads
+                # After a reconnect, Curator deletes its nodes and creates them again.
+                wait_for("a query", lambda reader=reader: reader.payloads("query"), payloads)
             if preset:
                 deployment.wait_for_instances("orders", *payloads)
 

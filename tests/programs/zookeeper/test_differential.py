@@ -89,6 +89,7 @@ class Comparison:
         self.zxids = set()
         self.coverage = Counter()
         self.agent = 0
+        self.has_restarted = False
         self.call(0, ("create", self.root, b"", wire.OPEN_ACL, wire.PERSISTENT))
 
     def compare(self, action, *arguments):
@@ -98,6 +99,10 @@ class Comparison:
         assert actual == expected, f"{action.__name__} {arguments}\nRoster:    {actual}\nZooKeeper: {expected}"
         while self.roster.zxids:
             (name, ours), (_, theirs) = self.roster.zxids.pop(), self.zookeeper.zxids.pop()
+            if name == "pzxid" and self.has_restarted:
+                # A new agent only has an upper bound on the revision at which an ephemeral child went.
+                assert all(ours >= pair[0] for pair in self.zxids if pair[1] <= theirs), f"{arguments}: pzxid is low"
+                continue
             conflicts = [pair for pair in self.zxids if sign(ours - pair[0]) != sign(theirs - pair[1])]
             assert not conflicts, f"{arguments}: {name} is out of order: {ours} in Roster, {theirs} in ZooKeeper"
             self.zxids.add((ours, theirs))
@@ -155,6 +160,7 @@ def test_random_requests_have_zookeepers_results(harness, deployment):
             elif seed % 2:
                 deployment.agents[0].close()
                 deployment.agents[0].start()
+                comparison.has_restarted = True
                 comparison.compare(Side.reconnect_to_first_agent)
             comparison.compare_trees()
             comparison.run(REQUESTS_PER_ROUND // 2)
