@@ -154,3 +154,15 @@ def test_agent_serves_the_copy_like_zookeeper(harness, source, cluster, job):
         assert target.set("/app/ä b", b"", version=1).version == 2
         with pytest.raises(NotEmptyError):
             target.delete("/app")
+
+
+def test_later_import_leaves_a_lock_with_its_holder(harness, source, cluster, job):
+    source.create("/lock")
+    job.run()
+    with connect(Agent(harness, cluster.endpoints, "--keys").start().address("zookeeper")) as client:
+        for side in (source, client, client):
+            side.delete(side.create("/lock/", sequence=True))
+        assert client.Lock("/lock").acquire(blocking=False)
+        job.run()
+        job.run("--overwrite")
+        assert not client.Lock("/lock").acquire(blocking=False)

@@ -6,6 +6,7 @@ use super::{
     journal::{Journal, Kind},
     leases::Leases,
     report::{Progress, Report},
+    source::Source,
     target::Target,
     verdict::Verdict,
 };
@@ -16,6 +17,7 @@ const SKIPPED_MAX: usize = 100_000;
 const SKIPPED_PRINTED_MAX: usize = 20;
 
 pub(super) struct Copier<'a> {
+    pub(super) source: Arc<dyn Source>,
     pub(super) target: Target,
     pub(super) journal: Journal,
     pub(super) leases: Arc<Leases>,

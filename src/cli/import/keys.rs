@@ -169,6 +169,9 @@ impl Copier<'_> {
             let current = current(&slot);
             let entry = self.journal.resolve(Kind::Key, &change.key, current);
             let mut verdict = decide(version(change), current, entry, self.overwrite);
+            if matches!(verdict, Verdict::Conflict | Verdict::Newer) && self.source.is_bookkeeping(&change.key) {
+                verdict = Verdict::Moved;
+            }
             if matches!(verdict, Verdict::Absent | Verdict::Extra) {
                 self.journal.set(Kind::Key, &change.key, None);
             } else if let (None, Some(copied)) = (&change.content, self.copied(change)) {

@@ -60,6 +60,7 @@ impl<'a> Import<'a> {
         output: &'a mut Output,
     ) -> Self {
         let copier = Copier {
+            source: Arc::clone(&source),
             leases: Arc::new(Leases::new(
                 Arc::clone(&source),
                 target.clone(),

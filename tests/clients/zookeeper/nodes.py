@@ -24,6 +24,7 @@ from ..mounted import A, B, C, add_instance, call, endpoint, raises, records, se
 from ..support import mutate
 from .support import Connection, connect, frame, register
 
+UNSUPPORTED_LOGS = {"rejecting a ZooKeeper request": "the check sends unsupported requests"}
 REJECTION_LOGS = {
     "path is outside all mounts": "the check uses invalid paths",
     "invalid instance": "the check writes invalid values",
@@ -92,7 +93,7 @@ def only_serving_instances_are_shown(harness):
         assert_equal(records(cluster, "mixed")[B]["status"], "UP", "status after creating a hidden node")
 
 
-@check("rejected-requests", expected_logs=REJECTION_LOGS)
+@check("rejected-requests", expected_logs={**REJECTION_LOGS, **UNSUPPORTED_LOGS})
 def invalid_requests_change_nothing(harness):
     agent, path = shared_agent(harness), f"/services/rejected/{A}"
     with connect(agent) as client:
@@ -134,7 +135,7 @@ def monitoring_commands_work(harness):
     require(b"\nMode: " in send_until_closed(agent.ports["zookeeper"], b"srvr\n"), "srvr has no mode")
 
 
-@check("garbage")
+@check("garbage", expected_logs=UNSUPPORTED_LOGS)
 def bad_connections_harm_nobody(harness):
     agent = shared_agent(harness)
     address = ("127.0.0.1", agent.ports["zookeeper"])

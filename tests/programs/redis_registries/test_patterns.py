@@ -93,7 +93,7 @@ def test_score_is_the_last_heartbeat(cluster, client, scale):
     client.zadd(key, {B: now - 40 * scale})
     assert client.pipeline().zadd(key, {A: now}).zremrangebyscore(key, 0, now - 30 * scale).execute() == [1, 1]
     assert (client.zadd(key, {A: now - scale}, nx=True), client.zscore(key, A)) == (0, now)
-    assert set(client.zrangebyscore(key, now - 30 * scale, now + 60 * scale)) == {A, C}
+    assert set(client.zrangebyscore(key, now - 30 * scale, "+inf")) == {A, C}
     assert set(records(cluster, f"f{scale}")) == {A, "native"}
 
 
@@ -126,3 +126,26 @@ def test_message_reaches_all_agents_after_the_write(agents, client):
         assert client.pipeline().sadd("members:j", A).publish("events", "joined").execute() == [1, 1]
         assert [receive(it, "channel", "data") for it in (far, near)] == [("events", "joined")] * 2
         assert other.scard("members:j") == 1
+
+
+def test_member_does_not_change_the_scores_of_others(cluster, client):
+    add_instance(cluster, "k", "native", A, "ttl=1h")
+    now = time.time()
+    client.zadd("services:k", {B: (now - 2) * 1000})
+    scores = dict(client.zrangebyscore("services:k", now, "+inf", withscores=True))
+    assert scores == {A: pytest.approx(now + 3600, abs=600)}
+
+
+def test_instance_in_several_keys_keeps_its_ttl(cluster, client):
+    client.set(f"service:l:{A}", value_of(A), ex=500)
+    assert client.keys("service:l*") == [f"service:l:{A}"]
+    client.hset("service:l", A, value_of(A))
+    client.zadd("services:l", {A: time.time()})
+    assert records(cluster, "l")[A]["ttl"] == "500s"
+    assert client.expire("service:l", 40) and records(cluster, "l")[A]["ttl"] == "40s"
+
+
+def test_ttl_of_an_incomplete_hash_is_rejected(client):
+    key = "instance:m:1"
+    with pytest.raises(ResponseError, match="before you set its TTL"):
+        client.pipeline().hset(key, "host", "h").expire(key, 30).hset(key, "port", 80).execute()

@@ -3,11 +3,12 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kazoo.exceptions import BadArgumentsError, BadVersionError, InvalidACLError, UnimplementedError
+from kazoo.exceptions import BadArgumentsError, BadVersionError, InvalidACLError, NoAuthError, UnimplementedError
 from kazoo.security import make_digest_acl
 
 from clients.agent import Agent
 from clients.mounted import A, B, add_instance, call, records, wait_for
+from clients.tokens.support import token_file
 from clients.zookeeper.support import connect
 
 MOUNT = 'mounts = [{ adapter = "zookeeper", path = "/r/{service}/{id}", value = "{host}:{port}" }]'
@@ -87,6 +88,14 @@ def test_limits(client):
     create_children(249)
     data, stat = client.get("/large")
     assert (len(data), stat.numChildren, client.states) == (1_000_000, 249, [])
+
+
+def test_stored_node_in_a_mount_needs_the_grant_for_its_service(harness, cluster):
+    token = token_file(cluster, "agent", "--read", "*", "--write", "shop", "--write-keys", "/zookeeper/*")
+    with connect(Agent(harness, cluster.endpoints, "--keys", "--token-file", token).start()) as client:
+        client.create(f"/services/shop/{A}", makepath=True)
+        with pytest.raises(NoAuthError):
+            client.create(f"/services/bank/{A}", makepath=True)
 
 
 def test_server_version(client):

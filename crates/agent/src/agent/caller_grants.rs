@@ -65,7 +65,7 @@ async fn fetch(client: &Client, secret: &str) -> Result<ServiceGrants> {
     }
 }
 
-fn service_grant(grant: &v1::Grant) -> Option<(Role, ServicePattern)> {
+pub(super) fn service_grant(grant: &v1::Grant) -> Option<(Role, ServicePattern)> {
     let role = match grant.role() {
         v1::grant::Role::Admin => return Some((Role::Admin, ServicePattern::All)),
         v1::grant::Role::Write => Role::Write,

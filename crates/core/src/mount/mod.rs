@@ -119,6 +119,11 @@ impl Mount {
             .any(|placeholder| self.has(placeholder))
     }
 
+    /// Returns true if the mount only shows the instances that were written through it.
+    pub fn is_only_own(&self) -> bool {
+        self.config.only_own
+    }
+
     /// Returns true if the mount is a set of the names of services.
     pub fn lists_services(&self) -> bool {
         self.is_index() && !self.has(Placeholder::Id)

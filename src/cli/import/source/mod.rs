@@ -47,6 +47,11 @@ pub(super) trait Source: Send + Sync {
         true
     }
 
+    /// Returns true for a key that holds no program's data, and that Roster's agents maintain once programs have moved.
+    fn is_bookkeeping(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Returns the changes after `revision`. The stream ends when only a new snapshot can tell what has changed.
     async fn watch(&self, revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure>;
 

@@ -1,6 +1,6 @@
 //! Writes a draft to the cluster. Each write fails if its record has changed since the draft has read it.
 
-use std::slice;
+use std::{mem, slice, sync::Arc};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -10,11 +10,16 @@ use crate::{
         backend::WRITE_CONCURRENCY,
         error::{Error, Result},
     },
-    model::{InstanceKey, LeaseMode},
+    model::{Instance, LeaseMode},
 };
 
+enum Write {
+    Put(Arc<Instance>),
+    Remove(Arc<Instance>),
+}
+
 impl Draft<'_> {
-    pub(super) async fn commit(&self, is_transaction: bool) -> Result<()> {
+    pub(super) async fn commit(&mut self, is_transaction: bool) -> Result<()> {
         self.check_complete()?;
         if is_transaction && self.edited.len() > 1 {
             return Err(Error::Invalid(format!(
@@ -23,10 +28,12 @@ impl Draft<'_> {
                 self.edited.len()
             )));
         }
+        let is_final = is_transaction && !self.edited.is_empty();
+        let mut writes = self.take_writes().into_iter();
         for (lease_id, ttl) in &self.grants {
             self.context.backend.grant(*lease_id, *ttl).await?;
         }
-        let Some(first) = self.edited.first().or(self.records.changes.keys().next()) else {
+        let Some(first) = writes.next() else {
             return Ok(());
         };
         if let Err(error) = self.write(first).await {
@@ -35,26 +42,38 @@ impl Draft<'_> {
             }
             return Err(error);
         }
-        let write_other = |key: InstanceKey| async move {
-            match self.write(&key).await {
+        let draft = &*self;
+        let write_other = |write: Write| async move {
+            match draft.write(write).await {
                 // The transaction has taken effect, so it must not run again. The other writer has set a new expiry.
-                Err(error) if is_transaction && !self.edited.is_empty() && error.is_conflict() => Ok(()),
+                Err(error) if is_final && error.is_conflict() => Ok(()),
                 result => result,
             }
         };
-        let others = Vec::from_iter(self.records.changes.keys().filter(|key| *key != first).cloned());
-        stream::iter(others)
+        stream::iter(writes)
             .map(Ok)
             .try_for_each_concurrent(WRITE_CONCURRENCY, write_other)
             .await
     }
 
-    async fn write(&self, key: &InstanceKey) -> Result<()> {
+    /// Returns the changes, edits first. They take less memory in this form, in which many connections may be waiting.
+    fn take_writes(&mut self) -> Vec<Write> {
+        let (edited, changes) = (mem::take(&mut self.edited), mem::take(&mut self.records.changes));
+        let mut writes = Vec::with_capacity(changes.len());
+        let (edits, others): (Vec<_>, Vec<_>) = changes.into_iter().partition(|(key, _)| edited.contains(key));
+        writes.extend(edits.into_iter().chain(others).filter_map(|(key, record)| {
+            record
+                .map(Write::Put)
+                .or_else(|| self.records.base.instance(&key).cloned().map(Write::Remove))
+        }));
+        writes
+    }
+
+    async fn write(&self, write: Write) -> Result<()> {
         let (backend, base) = (&self.context.backend, &self.records.base);
-        let Some(record) = self.records.get(key) else {
-            return backend
-                .remove(base.instance(key).map(slice::from_ref).unwrap_or_default())
-                .await;
+        let record = match write {
+            Write::Put(record) => record,
+            Write::Remove(record) => return backend.remove(slice::from_ref(&record)).await,
         };
         let lease = match record.lease {
             None => LeaseMode::Permanent,

@@ -52,8 +52,23 @@ impl Draft<'_> {
             .lease
     }
 
+    /// Returns the instance's lease if another Redis key has given it a shorter TTL, and otherwise `lease`.
+    pub(super) fn shorter_lease(&self, spec: &InstanceSpec, lease: Lease) -> Lease {
+        let current = self
+            .records
+            .get(&spec.key)
+            .filter(|record| database_of(record).is_some());
+        let leases = lease.into_iter().chain(current.and_then(|record| record.lease));
+        leases.min_by_key(|(_, ttl)| *ttl)
+    }
+
     /// Sets the TTL of a key. That leaves the instances of other protocols alone.
     pub(super) fn expire(&mut self, key: Key<'_>, ttl: Ttl) -> Result<()> {
+        if self.partial_objects.contains_key(key.name) {
+            return Err(Error::Invalid(
+                "write the address of the instance before you set its TTL".into(),
+            ));
+        }
         let mut records = self.records.in_key(key);
         if key.mount.expire() == Expire::Field {
             records.retain(|it| it.lease.is_some_and(|(_, own)| own != ttl) && self.is_last_written(key, it));
@@ -75,7 +90,8 @@ impl Draft<'_> {
         for record in records {
             let spec = match key.mount.adapter() {
                 Adapter::RedisZset => self.member_outliving(key, &record, ttl),
-                _ => (record.lease.is_none() || key.holds_lease_of(&record)).then(|| record.spec.clone()),
+                _ => (record.lease.is_none_or(|(_, own)| own > ttl) || key.holds_lease_of(&record))
+                    .then(|| record.spec.clone()),
             };
             let Some(spec) = spec else { continue };
             lease = lease.or_else(|| self.grant_or_renew(key, &record, ttl));

@@ -89,7 +89,7 @@ impl Draft<'_> {
                 .parse_record(&path, value.as_bytes())
                 .map_err(Error::Invalid)?;
             let lease = match (key.mount.expire(), self.records.get(&spec.key).and_then(|it| it.lease)) {
-                (Expire::Key, _) => key_lease,
+                (Expire::Key, _) => self.shorter_lease(&spec, key_lease),
                 (Expire::Field, Some((_, ttl))) => own_lease(ttl),
                 (Expire::Field, None) => own_lease(Ttl::from_ms(FIELD_TTL_DEFAULT_MS).expect("the default is valid")),
             };

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     agent::{context::scan, error::Result},
+    model::Instance,
     mount::{Adapter, Mount},
 };
 
@@ -44,12 +45,12 @@ impl Draft<'_> {
             ("exists" | "del" | "unlink", [_, ..]) => {
                 let mut count = 0;
                 for name in arguments {
+                    yield_now().await;
                     count += usize::from(if command == "exists" {
                         self.existing(name).is_some()
                     } else {
                         self.delete(name)?
                     });
-                    yield_now().await;
                 }
                 Reply::count(count)
             }
@@ -80,6 +81,12 @@ impl Draft<'_> {
         let (mounts, records) = (self.context.config.mounts.clone(), self.records.clone());
         scan(move || {
             let mut keys = BTreeSet::new();
+            // A program that lists its own keys doesn't expect other views of the same instances among them.
+            let has_own_key = |record: &Instance| {
+                let own = mounts.for_redis().filter(|mount| mount.is_only_own());
+                own.filter_map(|mount| mount.path_of(&record.spec))
+                    .any(|path| matches_glob(&pattern, &path))
+            };
             for mount in mounts
                 .for_redis()
                 .filter(|mount| kind.as_ref().is_none_or(|kind| kind == type_of(mount)))
@@ -87,6 +94,7 @@ impl Draft<'_> {
                 let selector =
                     mount.selector_for_prefix(pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default());
                 let serving = records.select(selector.as_ref()).filter(|record| record.is_serving());
+                let serving = serving.filter(|record| mount.is_only_own() || kind.is_some() || !has_own_key(record));
                 keys.extend(serving.filter_map(|record| Some(key_of(mount, &mount.path_of(&record.spec)?).to_owned())));
             }
             keys.into_iter().filter(|key| matches_glob(&pattern, key)).collect()

@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, LazyLock, OnceLock},
+    time::Duration,
 };
 
 use super::{
@@ -25,6 +26,7 @@ use crate::{
 
 /// The limit on the total size of the messages that one update of the view generates for one subscriber.
 const MESSAGES_MAX_BYTES: usize = 16 << 20;
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 const SUBSCRIPTIONS_MAX: usize = 1_000;
 /// The limit on the total [`matching_cost`] of a connection's patterns. It is high enough to allow any single pattern.
 const MATCHING_COST_MAX: usize = PATTERN_MAX_BYTES * BACKTRACKING_COST;
@@ -63,7 +65,21 @@ impl Subscriptions {
             }
             let is_generated = |name: &&str| context.config.mounts.for_redis().any(|mount| mount.generates(name));
             if is_pattern || !names.iter().all(is_generated) {
-                match context.relay.start().await {
+                let is_cut_off = context
+                    .backend
+                    .view
+                    .snapshot()?
+                    .age()
+                    .is_none_or(|age| age > RELAY_TIMEOUT);
+                match context
+                    .relay
+                    .start(if is_cut_off && is_pattern {
+                        Duration::ZERO
+                    } else {
+                        RELAY_TIMEOUT
+                    })
+                    .await
+                {
                     // A pattern may be meant for generated messages, which need no relay.
                     Err(error) if is_pattern => {
                         tracing::info!(target: "roster::agent::redis", %error, "a pattern only receives generated messages");

@@ -27,7 +27,6 @@ use crate::{
 const KEY: &str = "/redis/message";
 /// A subscriber that falls behind by more messages is disconnected.
 const BACKLOG: usize = 1_024;
-const START_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
@@ -102,10 +101,10 @@ impl Relay {
     }
 
     /// Waits until inboxes get all later messages.
-    pub(super) async fn start(&self) -> Result<()> {
+    pub(super) async fn start(&self, limit: Duration) -> Result<()> {
         self.wanted.notify_one();
         let mut status = self.status.subscribe();
-        drop(timeout(START_TIMEOUT, status.wait_for(|status| *status != Status::Starting)).await);
+        drop(timeout(limit, status.wait_for(|status| *status != Status::Starting)).await);
         match *self.status.borrow() {
             Status::Starting => Err(Error::Outdated),
             Status::Watching => Ok(()),

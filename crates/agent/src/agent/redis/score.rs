@@ -25,10 +25,12 @@ const CLOCK_SKEW_S: f64 = 0.5;
 
 /// Returns the number of a score's units in a second.
 pub(super) fn scale_of(score: f64) -> f64 {
+    recognize_scale(score).unwrap_or(1.0)
+}
+
+fn recognize_scale(score: f64) -> Option<f64> {
     let mut scales = [1.0, 1e3, 1e6, 1e9].into_iter();
-    scales
-        .find(|scale| PLAUSIBLE_SECONDS.contains(&(score / scale)))
-        .unwrap_or(1.0)
+    scales.find(|scale| PLAUSIBLE_SECONDS.contains(&(score / scale)))
 }
 
 pub(super) fn in_seconds(score: f64) -> f64 {
@@ -110,22 +112,22 @@ pub(super) fn ttl_of_at_least(seconds: f64) -> Option<Ttl> {
 pub(super) struct ScoreRange {
     /// The bounds in seconds.
     bounds: (Bound<f64>, Bound<f64>),
-    /// The number of the client's units in a second.
-    pub(super) scale: f64,
+    /// The number of the client's units in a second, if a bound tells it.
+    pub(super) scale: Option<f64>,
 }
 
 impl ScoreRange {
     pub(super) const ALL: Self = Self {
         bounds: (Bound::Unbounded, Bound::Unbounded),
-        scale: 1.0,
+        scale: None,
     };
 
     pub(super) fn parse(min: &str, max: &str) -> Result<Self> {
-        let mut scale: f64 = 1.0;
+        let mut scale = None;
         let mut bound = |text: &str| -> Result<_> {
             let exclusive = text.strip_prefix('(');
             let score = parse_score(exclusive.unwrap_or(text))?;
-            scale = scale.max(scale_of(score));
+            scale = scale.or(recognize_scale(score));
             Ok(if exclusive.is_some() {
                 Bound::Excluded(in_seconds(score))
             } else {
@@ -175,7 +177,7 @@ mod tests {
             "9223372036854775807",
         ] {
             let range = ScoreRange::parse("0", max).unwrap();
-            assert!(range.contains(1.8e9) && range.scale == 1.0, "{max}");
+            assert!(range.contains(1.8e9) && range.scale.is_none(), "{max}");
         }
     }
 }

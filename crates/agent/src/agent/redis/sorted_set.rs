@@ -67,10 +67,11 @@ impl Draft<'_> {
     fn scored(&self, key: Key<'_>, range: &ScoreRange) -> Vec<(Arc<Instance>, f64)> {
         let records = self.records.in_key(key);
         let kept = Vec::from_iter(records.iter().map(|record| KeptScore::read(key.mount, &record.spec)));
-        // The instances of other protocols get a score like those of the other members.
-        let scale = kept.iter().flatten().map(KeptScore::scale).fold(range.scale, f64::max);
-        let has_heartbeats = key.mount.score_kind() == Some(ScoreKind::Heartbeat)
-            || kept.iter().any(|kept| matches!(kept, Some(KeptScore::Heartbeat(_))));
+        // The instances of other protocols get a score in the reader's unit, or else in that of the other members.
+        let scale = range
+            .scale
+            .unwrap_or_else(|| kept.iter().flatten().map(KeptScore::scale).fold(1.0, f64::max));
+        let has_heartbeats = key.mount.score_kind() == Some(ScoreKind::Heartbeat);
         let scored = records.into_iter().zip(kept).map(|(record, kept)| {
             let score = match kept {
                 Some(kept) => kept.value().unwrap_or_else(|| latest_expiry(&record) * kept.scale()),
@@ -144,6 +145,13 @@ impl Draft<'_> {
             if lease == key_lease && kept.value().is_none() {
                 kept = KeptScore::Expiry(score.to_string());
             }
+            let has_other_key = current.is_some_and(|it| key.mount.annotations_of_others(&it.spec).next().is_some());
+            let has_own_expiry = ttl.is_some() && !matches!(kept, KeptScore::Heartbeat(_));
+            let lease = if has_other_key && !has_own_expiry {
+                self.shorter_lease(&spec, None).or(lease)
+            } else {
+                lease
+            };
             kept.write(key.mount, &mut spec);
             self.put(key.mount, spec, lease)?;
         }

@@ -100,7 +100,9 @@ impl<'a> Draft<'a> {
         self.check(&parent, None)?;
         self.store_directory(&parent);
         if mode.is_sequential {
-            path = format!("{path}{:010}", self.edit(&parent).stats.created);
+            let parent = self.edit(&parent);
+            parent.stats.created = parent.stats.created.max(parent.sequence_floor);
+            path = format!("{path}{:010}", parent.stats.created);
         }
         if !path::is_valid(&path) {
             return Err(ErrorCode::BadArguments);

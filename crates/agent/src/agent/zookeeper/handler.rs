@@ -206,7 +206,7 @@ fn log_rejection(result: &RequestResult<Writer>) {
                   on an existing instance are not supported"
             }
         };
-        return tracing::info!(target: "roster::agent::zookeeper", "rejecting a ZooKeeper request: {cause}");
+        return tracing::warn!(target: "roster::agent::zookeeper", "rejecting a ZooKeeper request: {cause}");
     };
     let cause = match reason {
         Error::NotFound(_) => "path is outside all mounts",

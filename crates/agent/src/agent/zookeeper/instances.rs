@@ -12,11 +12,12 @@ use super::{
 use crate::{
     agent::{
         backend::Backend,
+        caller_grants::service_grant,
         error::{Error, Result},
         path_index::STORED_NODE_ANNOTATION,
         snapshot::Snapshot,
     },
-    model::{Instance, InstanceSpec, LeaseId, LeaseMode},
+    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Role, Scope, Selector, ServicePattern},
     mount::{Mount, annotate, etcd::lease_from_etcd},
 };
 
@@ -39,6 +40,31 @@ impl MountedNode<'_> {
         self.mount
             .parse_record(self.path, data.unwrap_or_default())
             .map_err(Error::Invalid)
+    }
+
+    /// Fails unless the agent may write the service at this path. Readers take any node there for an instance.
+    pub(super) async fn authorize(self) -> Result<()> {
+        let Some(Selector { namespace, scope, .. }) = self.mount.selector_below(self.path) else {
+            return Ok(());
+        };
+        let covers = |pattern: &ServicePattern| match &scope {
+            Scope::Services(names) => names
+                .iter()
+                .all(|name| pattern.covers_service(namespace.as_ref(), name)),
+            Scope::Prefix(_) | Scope::All => pattern.covers_prefix(namespace.as_ref(), ""),
+        };
+        let grants = self.backend.client.caller().await?.grants;
+        if grants
+            .iter()
+            .filter_map(service_grant)
+            .any(|(role, pattern)| role != Role::Read && covers(&pattern))
+        {
+            return Ok(());
+        }
+        Err(Error::Forbidden(format!(
+            "the agent's token may not write the service at {}",
+            self.path
+        )))
     }
 
     fn visible(self, snapshot: &Snapshot) -> Option<&Instance> {

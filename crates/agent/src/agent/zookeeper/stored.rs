@@ -56,6 +56,8 @@ pub(super) struct StoredNode {
     pub(super) data_revision: i64,
     pub(super) stats_revision: i64,
     pub(super) children: OrdSet<Arc<str>>,
+    /// The lowest sequence number that a new child may have. An import counts children apart from the agents.
+    pub(super) sequence_floor: i32,
 }
 
 impl StoredNode {
@@ -219,6 +221,21 @@ impl StoredNodes {
             ..stats
         };
         node.stats_revision = if key.version == 0 { 0 } else { key.mod_revision };
+        // Only an import leaves out the zxids.
+        if key.version != 0 && stats.pzxid == 0 {
+            node.sequence_floor = node.children.iter().map(|name| sequence_after(name)).fold(0, i32::max);
+            let (parent, name) = path::split(path);
+            let floor = &mut self.entry(parent).sequence_floor;
+            *floor = sequence_after(name).max(*floor);
+        }
         self.drop_if_unused(path);
     }
+}
+
+/// Returns the sequence number that follows the one at the end of `name`, or 0 if there is none.
+fn sequence_after(name: &str) -> i32 {
+    let digits = name.len().checked_sub(10).and_then(|start| name.get(start..));
+    digits
+        .and_then(|digits| digits.parse::<i32>().ok()?.checked_add(1))
+        .unwrap_or(0)
 }

@@ -116,7 +116,18 @@ impl<'a> Writes<'a> {
                 return Ok(Err(ErrorCode::NodeExists));
             }
         }
-        node.create(spec, is_ephemeral.then_some(self.session.lease_id)).await
+        let result = node.create(spec, is_ephemeral.then_some(self.session.lease_id)).await?;
+        // A node that has been stored at this path in the meantime takes precedence.
+        if let (Ok(_), Some(store)) = (&result, &self.context.nodes)
+            && store.sync().await?.get(node.path).is_some()
+        {
+            drop(node.delete(None).await?);
+            return node
+                .follow_stored_node(store)
+                .await
+                .map(|()| Err(ErrorCode::NodeExists));
+        }
+        Ok(result)
     }
 
     /// Runs the operations atomically. A failure has the index of its operation.
@@ -129,6 +140,16 @@ impl<'a> Writes<'a> {
         let is_in_mount = |path: &str| mount_at(mounts, path).is_some() || mounts_below(mounts, path).next().is_some();
         if operations.iter().any(|operation| is_in_mount(&operation.path)) {
             self.context.backend.view.sync().await?;
+        }
+        for Operation { path, action } in operations {
+            let path = match action {
+                Action::Check { .. } => continue,
+                Action::Create { mode, .. } if mode.is_sequential => format!("{path}0"),
+                _ => path.clone(),
+            };
+            if let Some(node) = self.mounted(&path) {
+                node.authorize().await?;
+            }
         }
         let contended = match operations.last() {
             Some(Operation {

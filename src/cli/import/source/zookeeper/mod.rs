@@ -108,6 +108,10 @@ impl Source for Zookeeper {
         tree.finish(self.drop_acls)
     }
 
+    fn is_bookkeeping(&self, key: &[u8]) -> bool {
+        key.starts_with(STATS_PREFIX.as_bytes())
+    }
+
     fn can_hold(&self, key: &[u8]) -> bool {
         let key = String::from_utf8_lossy(key);
         let path = key.strip_prefix(DATA_PREFIX).or(key.strip_prefix(STATS_PREFIX));
