@@ -39,7 +39,7 @@ def invalid_puts_are_rejected(harness):
         (name, b"\xff", ""),
         (name, "[" * 100_000, ""),
         (name, value(81), "port"),
-        (name, json.dumps({"host": HOST, "port": 80, "color": "blue"}), "color"),
+        (name, json.dumps({"host": HOST, "port": 80, "color": "blue" * 9000}), "at most 32768"),
         ("/roster/default/bad/a", json.dumps({"address": HOST, "color": "blue"}), "color"),
         ("/roster/default/bad/a", json.dumps({"address": HOST, "key": {"service": "other", "id": "a"}}), ""),
     ]
