@@ -101,6 +101,12 @@ stage_integrations() { scripts/test-clients integrations; }
 define_stage programs full 22 "programs for Consul, etcd, ZooKeeper and Eureka; imports; comparisons with the originals"
 stage_programs() { run_pytest -m full tests/programs; }
 
+define_stage datacenters full 8 "two linked clusters: each interface, failover under load, and a bad link"
+stage_datacenters() { run_pytest -m full tests/datacenters; }
+
+define_stage kubernetes full 6 "the Helm chart, with a real API server and controller manager"
+stage_kubernetes() { run_pytest -m full tests/kubernetes; }
+
 define_stage runbooks full 2 "the runbooks, and a day of operations under load"
 stage_runbooks() { scripts/test-runbooks && scripts/day-in-the-life; }
 

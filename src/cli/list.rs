@@ -32,7 +32,7 @@ pub(super) struct ListArgs {
 
 impl ListArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let mut read = self.select.read.options()?;
+        let mut read = self.select.source.read().options()?;
         if let Some(after) = &self.select.after {
             read.min_revision = after.revision;
         }
@@ -56,9 +56,7 @@ impl ListArgs {
         }
         let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
         let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
-        session
-            .output
-            .print_read_response(&response, response.header.as_ref(), render)
+        session.output.print_instances(&response, render)
     }
 }
 

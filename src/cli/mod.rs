@@ -14,6 +14,7 @@ mod cert;
 mod check;
 mod cluster;
 mod cluster_summary;
+mod datacenters;
 mod drain;
 mod edit;
 mod etcd;
@@ -123,6 +124,7 @@ enum Command {
     Watch(WatchArgs),
     Services(ServicesArgs),
     Namespaces(NamespacesArgs),
+    Datacenters(datacenters::DatacentersArgs),
     Resolve(ResolveArgs),
     Wait(WaitArgs),
     /// Reads, writes and watches keys
@@ -292,6 +294,7 @@ impl Command {
             Self::Watch(args) => block_on(args.run(session)),
             Self::Services(args) => block_on(args.run(session)),
             Self::Namespaces(args) => block_on(args.run(session)),
+            Self::Datacenters(args) => block_on(args.run(session)),
             Self::Resolve(args) => block_on(args.run(session)),
             Self::Wait(args) => block_on(args.run(session)),
             Self::Lease(args) => block_on(args.run(session)),

@@ -94,15 +94,33 @@ impl Output {
         render: impl FnOnce() -> Vec<String>,
     ) -> Result<(), Failure> {
         self.print_response(response, render)?;
+        self.note_staleness(header, "");
+        Ok(())
+    }
+
+    /// Like [`Self::print_read_response`], and names the datacenter of the list.
+    pub(super) fn print_instances(
+        &mut self,
+        response: &v1::ListResponse,
+        render: impl FnOnce() -> Vec<String>,
+    ) -> Result<(), Failure> {
+        self.print_response(response, render)?;
+        self.note_staleness(response.header.as_ref(), &response.datacenter);
+        Ok(())
+    }
+
+    fn note_staleness(&mut self, header: Option<&v1::Header>, datacenter: &str) {
         if let Some(header) = header.filter(|header| header.stale) {
+            let of = if datacenter.is_empty() { "" } else { " of " };
             let age = match header.age {
                 Some(_) => format!("at most {} old", duration_or_dash(header.age)),
                 None => "of unknown age".into(),
             };
             let (node, revision) = (&header.node, header.revision);
-            self.print_note(&format!("stale read from {node} at revision {revision}, {age}"));
+            self.print_note(&format!(
+                "stale read{of}{datacenter} from {node} at revision {revision}, {age}"
+            ));
         }
-        Ok(())
     }
 
     pub(super) fn print_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {

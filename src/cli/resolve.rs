@@ -7,7 +7,7 @@ use roster_api::v1;
 use super::{
     failure::Failure,
     instance::{port_address, weight},
-    select::{ReadArgs, serving_selector},
+    select::{SourceArgs, serving_selector},
     session::Session,
 };
 
@@ -20,6 +20,7 @@ use super::{
 Examples:
   roster resolve web
   curl http://$(roster resolve web --port http --one)/
+  roster resolve web --dc any
   roster resolve db --stale    # also works without a quorum")]
 pub(super) struct ResolveArgs {
     /// Name of the service
@@ -31,14 +32,14 @@ pub(super) struct ResolveArgs {
     #[arg(long)]
     one: bool,
     #[command(flatten)]
-    read: ReadArgs,
+    source: SourceArgs,
 }
 
 impl ResolveArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let request = v1::ListRequest {
-            selector: Some(serving_selector(session, &self.service)),
-            read: Some(self.read.options()?),
+            selector: Some(self.source.apply(serving_selector(session, &self.service))),
+            read: Some(self.source.read().options()?),
             ..Default::default()
         };
         let mut response = session.client.list_all(request).await?;
@@ -47,17 +48,21 @@ impl ResolveArgs {
         if response.instances.is_empty() {
             let port = self.port.as_ref().map(|port| format!(" has a port named {port:?}"));
             let (service, port) = (&self.service, port.unwrap_or_default());
+            let dc = self
+                .source
+                .dc
+                .as_ref()
+                .map(|name| format!(" --dc {name}"))
+                .unwrap_or_default();
             return Err(Failure::Other(format!(
-                "no serving instance of {service}{port}; `roster list {service}` shows all instances"
+                "no serving instance of {service}{port}; `roster list {service}{dc}` shows all instances"
             )));
         }
         if self.one {
             response.instances = vec![choose_by_weight(&response.instances, &mut rand::rng()).clone()];
         }
         let render = || response.instances.iter().filter_map(address_of).collect();
-        session
-            .output
-            .print_read_response(&response, response.header.as_ref(), render)
+        session.output.print_instances(&response, render)
     }
 
     /// Returns the address of the requested port, or `None` if the instance has no such port.
@@ -91,7 +96,7 @@ mod tests {
             service: "web".into(),
             port: port.map(str::to_owned),
             one: false,
-            read: ReadArgs::default(),
+            source: SourceArgs::default(),
         }
     }
 

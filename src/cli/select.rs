@@ -45,6 +45,32 @@ impl ReadArgs {
     }
 }
 
+/// The options of the reads that can cross datacenters.
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct SourceArgs {
+    #[command(flatten)]
+    read: ReadArgs,
+    /// Datacenter to read, or `any` to fail over while no local instance serves; implies --stale
+    #[arg(long, visible_alias = "datacenter", value_name = "NAME")]
+    pub(super) dc: Option<String>,
+}
+
+impl SourceArgs {
+    pub(super) fn read(&self) -> ReadArgs {
+        ReadArgs {
+            stale: self.read.stale || self.dc.is_some(),
+            ..self.read
+        }
+    }
+
+    pub(super) fn apply(&self, selector: v1::Selector) -> v1::Selector {
+        match &self.dc {
+            Some(name) => selector.in_datacenter(name),
+            None => selector,
+        }
+    }
+}
+
 /// Returns a selector for the instances of a service that accept traffic.
 pub(super) fn serving_selector(session: &Session, service: &str) -> v1::Selector {
     let names = vec![service.into()];
@@ -90,7 +116,7 @@ pub(super) struct SelectArgs {
     #[arg(long = "meta", value_name = "KEY[=VALUE]", value_parser = parse_metadata_match)]
     metadata: Vec<v1::Match>,
     #[command(flatten)]
-    pub(super) read: ReadArgs,
+    pub(super) source: SourceArgs,
     /// Position from an earlier response; `list` reads at this revision or later, and `watch` resumes after it
     #[arg(long, value_name = "CLUSTER:REVISION")]
     pub(super) after: Option<PositionArg>,
@@ -115,13 +141,13 @@ impl SelectArgs {
                 names: self.services.clone(),
             }),
         };
-        Ok(v1::Selector {
+        Ok(self.source.apply(v1::Selector {
             namespace: session.namespace(),
             all_namespaces: self.all_namespaces,
             serving: self.serving,
             matches: self.matches(),
             scope: Some(scope),
-        })
+        }))
     }
 
     /// Returns a hint if a `--meta` looks like HTTP's `KEY:VALUE`. That can't be an error, because keys may have colons.

@@ -35,6 +35,7 @@ fn print_endpoints(output: &mut Output, cluster: &DevCluster) -> Result<(), Fail
         ca,
         token_file,
         protocols,
+        remotes,
     } = cluster;
     let ca = ca.as_ref().map(|path| path.to_string_lossy());
     let token_file = token_file.as_ref().map(|path| path.to_string_lossy());
@@ -48,6 +49,11 @@ fn print_endpoints(output: &mut Output, cluster: &DevCluster) -> Result<(), Fail
         }
         for (name, address) in protocols {
             object[name] = address.as_str().into();
+        }
+        for (name, remote) in remotes {
+            let [ca, token_file] =
+                [&remote.ca, &remote.token_file].map(|path| path.as_ref().map(|it| it.to_string_lossy()));
+            object["remotes"][name] = json!({ "endpoints": remote.endpoints, "ca": ca, "tokenFile": token_file });
         }
         output.print_line(&object.to_string())?;
     } else {
@@ -63,6 +69,15 @@ fn print_endpoints(output: &mut Output, cluster: &DevCluster) -> Result<(), Fail
         }
         for (name, address) in protocols {
             output.print_note(&format!("{name} clients connect to {address}"));
+        }
+        for (name, remote) in remotes {
+            let files = remote.ca.as_ref().zip(remote.token_file.as_ref());
+            let flags = files.map(|(ca, token)| format!(" --ca {} --token-file {}", ca.display(), token.display()));
+            output.print_note(&format!(
+                "to register in {name}, pass --endpoints {}{}",
+                remote.endpoints.join(","),
+                flags.unwrap_or_default()
+            ));
         }
         output.print_note("the cluster is ready; press Ctrl-C to stop it");
     }

@@ -103,6 +103,9 @@ impl WatchArgs {
             Some(after) => {
                 let cluster_id = match &after.cluster_id {
                     Some(cluster_id) => cluster_id.clone(),
+                    None if self.select.source.dc.is_some() => {
+                        return Err(Failure::Usage("with --dc, --after must be CLUSTER:REVISION".into()));
+                    }
                     // A revision without a cluster id refers to the cluster at `--endpoints`.
                     None => {
                         let header = session.client.node_status().await?.header;
@@ -116,7 +119,7 @@ impl WatchArgs {
             }
         };
         // A `max_age` of zero means no limit.
-        let read = &self.select.read;
+        let read = self.select.source.read();
         let max_age = read.max_age.or(read.stale.then_some(Duration::ZERO));
         Ok(v1::WatchRequest {
             selector: Some(self.select.selector(session)?),
@@ -164,9 +167,13 @@ impl StepPrinter {
             return step.messages.iter().try_for_each(|message| output.print_json(message));
         }
         if let Some(reason) = step.reset {
+            let datacenter = step.messages.first().map_or("", |message| &message.datacenter);
             let reason = match reason {
                 v1::reset::Reason::Compacted => "the requested revision has been compacted",
                 v1::reset::Reason::Lagged => "the watch fell too far behind",
+                v1::reset::Reason::OtherCluster if !datacenter.is_empty() => {
+                    &format!("now following the cluster in {datacenter}")
+                }
                 v1::reset::Reason::OtherCluster => "the requested revision is from another cluster",
                 v1::reset::Reason::Unspecified => "unknown reason",
             };

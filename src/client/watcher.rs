@@ -7,6 +7,7 @@ use super::{Client, Endpoint, Error, Step, View};
 
 /// See [`roster_client::WatchEvent`].
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a box would change the public type")]
 pub enum WatchEvent {
     Step(Step),
     Progress(v1::WatchResponse),

@@ -5,7 +5,9 @@
 //! validated result.
 
 mod address;
+mod datacenters;
 mod deprecated;
+mod first_start;
 
 use std::{net::SocketAddr, num::NonZeroUsize, ops::RangeInclusive, path::PathBuf, time::Duration};
 
@@ -13,10 +15,13 @@ use roster_api::{input::text_file, time::parse_duration_with_unit};
 use serde::Deserialize;
 
 use self::address::{Schemes, is_unspecified};
+pub(crate) use self::datacenters::RemoteConfig;
+pub use self::datacenters::{DatacenterConfig, RemoteSettings};
 use crate::{
     allowed_hosts::AllowedHosts,
     model::{
         MemberRole, NodeName,
+        datacenter::DatacenterName,
         limits::{MEMBERS_MAX, VOTERS_MAX},
     },
     mount::{MountConfig, Mounts},
@@ -42,6 +47,9 @@ pub struct Settings {
     /// This node's name, which must be unique in the cluster
     #[arg(long, env = "ROSTER_NAME")]
     pub name: Option<String>,
+    /// Name of this cluster's datacenter; the --config file lists the others [default: dc1]
+    #[arg(long, env = "ROSTER_DATACENTER", value_name = "NAME")]
+    pub datacenter: Option<String>,
     /// Directory for the log and the snapshots; created if missing
     #[arg(long, env = "ROSTER_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -71,7 +79,7 @@ pub struct Settings {
     /// it, the node votes after `roster cluster promote`, or if it replaces a voter
     #[arg(long, env = "ROSTER_ROLE", value_name = "ROLE")]
     pub role: Option<String>,
-    /// Backup to restore into a new cluster; set on the first node of --initial-cluster; ignored once the node has data
+    /// Backup to restore into a new cluster; the first node of --initial-cluster loads it; ignored once a node has data
     #[arg(long, env = "ROSTER_RESTORE", value_name = "FILE")]
     pub restore: Option<PathBuf>,
     /// Use TLS on both ports, with tls.crt, tls.key and ca.crt from this directory; see `roster cert`
@@ -133,6 +141,9 @@ pub struct Settings {
     /// The `[[mounts]]` tables in the configuration file.
     #[arg(skip)]
     pub mounts: Option<Vec<MountConfig>>,
+    /// The `[[remote]]` tables in the configuration file.
+    #[arg(skip)]
+    pub remote: Option<Vec<RemoteSettings>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -192,6 +203,7 @@ pub struct Config {
     pub allowed_hosts: AllowedHosts,
     pub connections_per_address: Option<usize>,
     pub mounts: Mounts,
+    pub datacenters: DatacenterConfig,
     pub timings: Timings,
     /// The number of bytes by which the Raft log must grow to trigger a snapshot. If the last snapshot is larger than
     /// this, the snapshot's size is used as the threshold instead.
@@ -242,6 +254,8 @@ impl Settings {
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
             mounts: self.mounts.or(fallback.mounts),
+            datacenter: self.datacenter.or(fallback.datacenter),
+            remote: self.remote.or(fallback.remote),
         }
     }
 
@@ -300,6 +314,7 @@ impl Settings {
             allowed_hosts: AllowedHosts::parse(self.allowed_host.iter().flatten())
                 .or_else(|error| invalid("allowed-host", error))?,
             mounts: Mounts::new(self.mounts.clone().unwrap_or_default()).or_else(|error| invalid("config", error))?,
+            datacenters: self.datacenters()?,
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries,
@@ -341,6 +356,13 @@ impl Settings {
         let listen = self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT);
         let port = PortConfig::parse("peer-addr", listen, advertise, schemes, allows_remote)?;
         port.validate(ADVERTISE, allows_remote).map(|()| port)
+    }
+
+    fn datacenters(&self) -> Result<DatacenterConfig, ConfigError> {
+        let name = self.datacenter.as_deref().map(DatacenterName::parse).transpose();
+        let name = name.or_else(|error| invalid("datacenter", error))?.unwrap_or_default();
+        let remotes = self.remote.as_deref().unwrap_or_default();
+        DatacenterConfig::new(name, remotes, self.insecure == Some(true)).or_else(|error| invalid("config", error))
     }
 
     fn state_check_interval(&self) -> Result<Duration, ConfigError> {
@@ -405,36 +427,6 @@ impl Config {
         let initial = self.initial_cluster.iter().map(|(_, address)| address);
         let initial = initial.filter(|address| !self.join.contains(address));
         self.join.iter().chain(initial).cloned().collect()
-    }
-
-    /// Checks the settings that only matter on first start. The initial cluster must list this node at the correct peer
-    /// address, and only the first node in that list may restore a backup.
-    pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
-        let is_first = self.initial_cluster.first().is_none_or(|(name, _)| *name == self.name);
-        if self.restore.is_some() && (self.is_join_only() || !is_first) {
-            let reason = "is only allowed on the node listed first in --initial-cluster; the others copy its data";
-            return invalid("restore", reason);
-        }
-        let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
-        if self.is_join_only() {
-            if self.seeds().iter().all(|seed| seed == address) {
-                return invalid(
-                    "join",
-                    "lists only this node's own address: expected a running node of the cluster",
-                );
-            }
-            return Ok(());
-        }
-        let reason = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {
-            None if !self.initial_cluster.is_empty() => format!("does not list this node: add {name}={address}"),
-            Some((_, listed_address)) if listed_address != address && !address.ends_with(":0") => format!(
-                "lists {name} at {listed_address}, but this node's peer address is {address}: \
-                 if other nodes reach this node at the listed address, pass --peer-advertise-addr {listed_address}; \
-                 otherwise, check --name"
-            ),
-            _ => return Ok(()),
-        };
-        invalid("initial-cluster", reason)
     }
 }
 
@@ -590,9 +582,9 @@ mod tests {
         for join in ["", "a", "n1=a:7500", "127.0.0.1:7500"] {
             assert_eq!(rejected_setting(&format!("join = '{join}'")), Some("join"), "{join}");
         }
-        for other in ["join = 'a:7500'", "initial-cluster = 'n1=a:7500,n2=127.0.0.1:7500'"] {
-            assert_eq!(rejected_setting(&format!("restore = 'file'\n{other}")), Some("restore"));
-        }
+        assert_eq!(rejected_setting("restore = 'file'\njoin = 'a:7500'"), Some("restore"));
+        let listed_second = "restore = 'file'\ninitial-cluster = 'n1=a:7500,n2=127.0.0.1:7500'";
+        assert_eq!(rejected_setting(listed_second), None);
     }
 
     fn settings(name: &str, list: &str) -> Settings {

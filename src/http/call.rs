@@ -88,6 +88,7 @@ impl Call {
 
     pub(super) fn read_options(&self) -> Result<Option<v1::ReadOptions>> {
         let (is_stale, max_age) = (self.query.flag(params::STALE)?, self.query.duration(params::MAX_AGE)?);
+        let is_stale = is_stale || self.query.get(params::DC).is_some();
         if max_age.is_some() && !is_stale {
             return Err(Error::invalid(
                 "max-age",
@@ -125,12 +126,16 @@ impl Call {
         let [zones, regions, tags] = [params::ZONE, params::REGION, params::TAG].map(|param| query.list(param));
         let mut matches = matches_from_filters(&statuses, &zones, &regions, &tags);
         matches.extend(query.parse_all(params::META, parse_meta)?);
-        Ok(Some(v1::Selector {
+        let selector = v1::Selector {
             namespace: query.text(params::NAMESPACE),
             all_namespaces: query.flag(params::ALL_NAMESPACES)?,
             scope: Some(scope),
             serving: query.flag(params::SERVING)?,
             matches,
+        };
+        Ok(Some(match query.get(params::DC) {
+            Some(name) => selector.in_datacenter(name),
+            None => selector,
         }))
     }
 }

@@ -52,6 +52,7 @@ params! {
     PAGE_TOKEN = "page-token", Text, "The `nextPageToken` of the previous page.";
     SERVICE = "service", List, "Only these services. The default is all.";
     PREFIX = "prefix", Text, "Only services whose names start with this.";
+    DC = "dc", Text, "The datacenter to read, or `any` to fail over while no local instance serves. Implies `stale`.";
     SERVING = "serving", Flag, "Only instances that accept traffic: UP with a weight above 0.";
     STATUS = "status", List, "Only instances with one of these statuses.";
     ZONE = "zone", List, "Only instances in one of these zones.";

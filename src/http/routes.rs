@@ -22,7 +22,7 @@ pub(super) const PROMETHEUS_PATH: &str = "/v1/prometheus";
 
 const NAMESPACES: &[Param] = &[NAMESPACE, ALL_NAMESPACES];
 const SERVICES: &[Param] = &[SERVICE, PREFIX];
-const FILTERS: &[Param] = &[SERVING, STATUS, ZONE, REGION, TAG, META];
+const FILTERS: &[Param] = &[SERVING, STATUS, ZONE, REGION, TAG, META, DC];
 const READ: &[Param] = &[STALE, MAX_AGE, MIN_REVISION];
 const PAGE: &[Param] = &[PAGE_SIZE, PAGE_TOKEN];
 /// The query parameters of a stream. `stale` is accepted but ignored, because a stream always reads the node's local
@@ -62,7 +62,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 29] = [
+pub(super) static ROUTES: [Route; 30] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -125,6 +125,8 @@ pub(super) static ROUTES: [Route; 29] = [
         action!("Cluster/GetClusterStatus", reads::empty_request, [])),
     route(Method::GET, "/v1/node", "getNode", "Get the status of this node",
         action!("Cluster/GetNodeStatus", reads::empty_request, [])),
+    route(Method::GET, "/v1/datacenters", "listDatacenters", "Get this node's mirrors of other datacenters",
+        action!("Datacenters/ListDatacenters", reads::empty_request, [])),
     route(Method::GET, "/v1/caller", "getCaller", "Get the permissions of the request's token",
         action!("Auth/GetCaller", reads::empty_request, [])),
     route(Method::GET, "/v1/settings", "getSettings", "Get the replicated settings",

@@ -59,6 +59,8 @@ alarm_kinds! {
         "Check the network between the two nodes, and their CPU load. Above 600 ms, raise the election timeouts.",
     MemberLagging = "MEMBER_LAGGING":
         "Wait if the node has just started. Otherwise, check its disk, CPU and network.",
+    RemoteStale = "REMOTE_STALE":
+        "Run `roster datacenters`. Check the link, the remote cluster's quorum, and the token and CA for it.",
     Overloaded = "OVERLOADED":
         "Find the busiest caller with `roster auth status`. If the load is legitimate, add CPUs or nodes.",
     TooManyConnections = "TOO_MANY_CONNECTIONS":

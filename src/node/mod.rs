@@ -14,6 +14,7 @@ mod alarms;
 mod barrier;
 mod batch;
 mod clock;
+mod datacenters;
 mod deprecated;
 mod detach;
 mod error;
@@ -41,6 +42,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
+pub(crate) use self::datacenters::{Datacenters, Mirror, Remote, Source, SourceError};
 use self::{
     barrier::BarrierHandle,
     batch::Sender,
@@ -61,7 +63,10 @@ pub use self::{
 };
 pub use crate::raft::{Configuration, MembershipError};
 use crate::{
-    model::{ClusterId, Member, MemberRole, NodeId, NodeName, Position, Revision, Selector, Term},
+    model::{
+        ClusterId, Member, MemberRole, NodeId, NodeName, Position, Revision, Selector, Term,
+        limits::WATCHES_PER_NODE_MAX,
+    },
     mount::Mounts,
     peer::Peers,
     raft::{Leadership, Raft},
@@ -115,6 +120,7 @@ struct Inner {
     health: ArcSwap<Health>,
     pins: Arc<Pins>,
     usage: Usage,
+    datacenters: OnceLock<Arc<Datacenters>>,
     check_in_requested: Notify,
     role: OnceLock<Option<MemberRole>>,
     started_at: Duration,
@@ -190,17 +196,33 @@ impl Node {
                 Start::After(revision)
             }
         };
-        self.open_watch(selector, start)
+        self.open_watch(self.hub(), selector, start)
     }
 
     /// Opens a watch that starts at the next change. The caller is expected to read the current state after opening the
     /// watch.
     pub(crate) fn watch_from_now(&self, selector: Selector) -> Result<Watch, NodeError> {
-        self.open_watch(selector, Start::Now).map(Watch::without_coalescing)
+        self.open_watch(self.hub(), selector, Start::Now)
+            .map(Watch::without_coalescing)
     }
 
-    fn open_watch(&self, selector: Selector, start: Start) -> Result<Watch, NodeError> {
-        self.hub().watch(selector, start).map_err(|error| match error {
+    /// Returns the number of watches on the node's own state and on its mirrors.
+    pub(crate) fn watch_count(&self) -> usize {
+        let remote: usize = self
+            .datacenters()
+            .mirrors()
+            .map(|mirror| mirror.hub.watch_count())
+            .sum();
+        self.hub().watch_count() + remote
+    }
+
+    pub(crate) fn open_watch(&self, hub: &Arc<Hub>, selector: Selector, start: Start) -> Result<Watch, NodeError> {
+        if self.watch_count() >= WATCHES_PER_NODE_MAX {
+            return Err(NodeError::TooManyWatches {
+                limit: WATCHES_PER_NODE_MAX,
+            });
+        }
+        hub.watch(selector, start).map_err(|error| match error {
             WatchError::TooManyWatches { limit } => NodeError::TooManyWatches { limit },
             WatchError::RevisionInFuture { requested, current } => NodeError::RevisionInFuture { requested, current },
         })

@@ -33,6 +33,7 @@ impl Node {
             pins: Arc::default(),
             usage: Usage::default(),
             check_in_requested: Notify::new(),
+            datacenters: OnceLock::new(),
             role: OnceLock::new(),
             started_at: parts.clock.now(),
             started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.history_start().0 > 0,

@@ -64,6 +64,7 @@ pub(super) fn render(node: &Node, api: &Api, sources: &Sources) -> String {
     add_leases(&mut page, node);
     add_watches(&mut page, node);
     add_registry(&mut page, node);
+    add_remotes(&mut page, node);
     add_process_metrics(&mut page, sources.started_at);
     page.encode()
 }
@@ -72,6 +73,30 @@ fn add_gauges<const N: usize>(page: &mut Page, gauges: [(&str, &str, u64); N]) {
     for (name, help, value) in gauges {
         page.gauge(name, help, i64::try_from(value).unwrap_or(i64::MAX));
     }
+}
+
+fn add_remotes(page: &mut Page, node: &Node) {
+    let remotes = node.datacenters().remotes.iter();
+    let remotes = remotes.map(|remote| ([("datacenter", remote.config.name.to_string())], remote.assess(None)));
+    let usable = remotes
+        .clone()
+        .map(|(labels, (usability, _))| (labels, u64::from(usability.is_served())));
+    page.gauges(
+        "remote_usable",
+        "1 while this node serves its mirror of a datacenter",
+        usable,
+    );
+    let ages = remotes
+        .clone()
+        .map(|(labels, (_, mirror))| (labels, mirror.map_or(f64::INFINITY, |it| it.age().as_secs_f64())));
+    page.gauges("remote_age_seconds", "An upper bound on the age of a mirror", ages);
+    let sizes = remotes.map(|(labels, (_, mirror))| {
+        (
+            labels,
+            mirror.map_or(0, |it| it.hub.view().state.instance_count() as u64),
+        )
+    });
+    page.gauges("remote_instances", "The instances in a mirror", sizes);
 }
 
 fn add_alarms(page: &mut Page, node: &Node, sources: &Sources) {
@@ -197,7 +222,7 @@ fn add_leases(page: &mut Page, node: &Node) {
 fn add_watches(page: &mut Page, node: &Node) {
     let (hub, keys) = (node.hub().stats(), node.hub().key_history());
     add_gauges(page, [
-        ("watches", "Open watches on this node", hub.watches as u64),
+        ("watches", "Open watches on this node", node.watch_count() as u64),
         ("watch_queued_bytes", "The total size of all watch queues in bytes", hub.queued_bytes),
         ("watch_history_changes", "The number of instance changes in the watch history", hub.history_changes as u64),
         ("watch_history_bytes", "The size of the watch history in bytes", hub.history_bytes as u64),

@@ -90,7 +90,7 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     if options.check {
         if !DataDir::has_identity(&config.data_dir) {
             config.check_initial_cluster()?;
-            config.restore.as_deref().map(Backup::read).transpose()?;
+            config.backup_to_load().map(Backup::read).transpose()?;
         }
         certificates::load_tls(&config)?;
         return Ok(());

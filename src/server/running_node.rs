@@ -26,7 +26,7 @@ use crate::{
     config::{Config, ConfigError},
     http::ClientPort,
     model::{Member, MemberRole, Role},
-    node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, StopReason, SystemClock},
+    node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, Remote, StopReason, SystemClock},
     peer::{self, Addresses, PeerHandlers, PeerService, Peers},
     raft::{Backup, Raft, RaftOptions, store_initial_state},
     registry::{Format, State},
@@ -117,6 +117,14 @@ impl Ports {
 }
 
 impl RunningNode {
+    /// Waits until the node has read all remote datacenters, but at most 10 s.
+    pub(super) async fn wait_for_mirrors(&self) {
+        let is_loading = |remote: &Arc<Remote>| remote.mirror().is_none() && remote.time_without_news().as_secs() < 10;
+        while self.node.datacenters().remotes.iter().any(is_loading) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Opens the data directory, starts serving on the node's ports, and joins the cluster.
     pub(super) async fn start(config: &Config, raft_runtime: &Handle) -> Result<Self, ServerError> {
         if DataDir::is_removed(&config.data_dir) {
@@ -154,6 +162,7 @@ impl RunningNode {
             store_first_snapshot(backup, &identity, config, bootstrap.initial_format(), members, &storage)?;
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
+        node.start_mirrors(&config.datacenters);
         if has_log {
             let check = check_peer_cluster_ids(&identity, raft.members(), &config.initial_cluster, &peers);
             timeout(CLUSTER_ID_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
@@ -305,7 +314,8 @@ fn prepare_first_start(config: &Config, storage: &NodeStorage) -> Result<Option<
     }
     match &config.restore {
         Some(path) if storage.has_log => log_ignored_backup(path, storage),
-        Some(path) => return Ok(Some(Backup::read(path)?.0)),
+        Some(path) if config.backup_to_load().is_some() => return Ok(Some(Backup::read(path)?.0)),
+        Some(_) => tracing::info!("waiting for the first node of the initial cluster to restore its backup"),
         None => {}
     }
     Ok(None)
@@ -341,12 +351,15 @@ async fn obtain_identity(
             nodes => nodes,
         };
         match bootstrap.form_cluster(initial_cluster, &config.join, peers).await {
+            Err(ServerError::AlreadyRunning { cluster_id, .. }) if is_new() && config.restore.is_some() => {
+                return Err(ServerError::Bootstrap(format!(
+                    "cannot restore the backup: cluster {cluster_id} is still running. Stop all its members and \
+                     empty their data directories, or remove --restore to join it"
+                )));
+            }
             Err(ServerError::AlreadyRunning { .. }) if is_new() && !config.join.is_empty() => {}
             result => return result,
         }
-    }
-    if config.restore.is_some() {
-        tracing::warn!("ignoring --restore: the cluster is already running");
     }
     Ok((bootstrap.join_as_learner(&config.seeds(), own, peers).await?, None))
 }

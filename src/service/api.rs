@@ -38,7 +38,10 @@ use super::{
     },
     shared::stream_body::wait_for_first_frame,
     status,
-    v1::{auth::AuthService, cluster::ClusterService, leases::LeasesService, registry::RegistryService},
+    v1::{
+        auth::AuthService, cluster::ClusterService, datacenters::DatacentersService, leases::LeasesService,
+        registry::RegistryService,
+    },
     xds::{Failover, XdsService},
 };
 use crate::{
@@ -49,8 +52,8 @@ use crate::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
         etcd::kv_server::KvServer,
         server_stubs::{
-            auth_server::AuthServer, cluster_server::ClusterServer, leases_server::LeasesServer,
-            registry_server::RegistryServer,
+            auth_server::AuthServer, cluster_server::ClusterServer, datacenters_server::DatacentersServer,
+            leases_server::LeasesServer, registry_server::RegistryServer,
         },
         xds::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer as XdsServer,
     },
@@ -59,6 +62,7 @@ use crate::{
 const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
 const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
+const DATACENTERS_SERVICE: &str = DatacentersServer::<DatacentersService>::NAME;
 const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
 
@@ -95,6 +99,7 @@ struct Services {
     registry: RegistryServer<RegistryService>,
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
+    datacenters: DatacentersServer<DatacentersService>,
     auth: AuthServer<AuthService>,
     xds: XdsServer<XdsService>,
     etcd_kv: KvServer<EtcdApi>,
@@ -110,6 +115,7 @@ impl Services {
             REGISTRY_SERVICE => self.registry.clone().call(request),
             LEASES_SERVICE => self.leases.clone().call(request),
             CLUSTER_SERVICE => self.cluster.clone().call(request),
+            DATACENTERS_SERVICE => self.datacenters.clone().call(request),
             AUTH_SERVICE => self.auth.clone().call(request),
             XDS_SERVICE => self.xds.clone().call(request),
             ETCD_KV_SERVICE => self.etcd_kv.clone().call(request),
@@ -175,6 +181,7 @@ impl Api {
             xds: XdsServer::new(XdsService { failover }).max_decoding_message_size(MESSAGE_MAX_BYTES),
             etcd_kv,
             etcd_others,
+            datacenters: DatacentersServer::new(DatacentersService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             cluster: ClusterServer::new(ClusterService::new())
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)

@@ -46,6 +46,7 @@ const METHODS: &[Method] = &[
     method("/roster.v1.Cluster/GetSettings", Status, Unary).reading_registry(),
     method("/roster.v1.Cluster/ChangeSettings", Change, Unary),
     method("/roster.v1.Cluster/GetStateHash", Status, Unary),
+    method("/roster.v1.Datacenters/ListDatacenters", Status, Unary),
     method("/roster.v1.Auth/CreateToken", Change, Unary),
     method("/roster.v1.Auth/ListTokens", Change, Unary).reading_registry(),
     method("/roster.v1.Auth/RevokeToken", Change, Unary),

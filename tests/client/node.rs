@@ -352,6 +352,7 @@ impl RegistryService for NodeService {
             instances,
             next_page_token,
             position: Some(self.registry.position()),
+            ..Default::default()
         })))
     }
 

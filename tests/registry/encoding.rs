@@ -567,12 +567,14 @@ proptest! {
             header: header.as_ref().map(|header| header.encode_to_vec().into()).unwrap_or_default(),
             instances: records.iter().map(|record| instance::encoded(record)).collect(),
             next_page_token: token.clone(),
+            datacenter: "west".into(),
             position: position.as_ref().map(|position| position.encode_to_vec().into()).unwrap_or_default(),
         };
         let message = v1::ListResponse {
             header: header.clone(),
             instances: records.iter().map(|record| instance::instance_to_proto(record)).collect(),
             next_page_token: token,
+            datacenter: "west".into(),
             position: position.clone(),
         };
         prop_assert_eq!(raw_response.encode_to_vec(), message.encode_to_vec());
@@ -592,6 +594,7 @@ proptest! {
             position,
             more: true,
             reset: Some(v1::Reset { reason: 2 }),
+            datacenter: "west".into(),
             status,
         };
         let raw_response = raw::WatchResponse::decode(message.encode_to_vec().as_slice()).unwrap();

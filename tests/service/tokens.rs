@@ -198,6 +198,7 @@ const REQUESTS: &[(&str, Permission, &str)] = &[
     ("Cluster/GetSettings", Permission::ReadAll, "{}"),
     ("Cluster/ChangeSettings", Permission::Admin, r#"{"settings": {}}"#),
     ("Cluster/GetStateHash", Permission::Admin, "{}"),
+    ("Datacenters/ListDatacenters", Permission::AnyGrant, "{}"),
     ("Auth/CreateToken", Permission::Admin, r#"{"name": "new"}"#),
     ("Auth/ListTokens", Permission::Admin, "{}"),
     ("Auth/RevokeToken", Permission::Admin, r#"{"name": "new"}"#),

@@ -94,11 +94,17 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["blocking", "metrics", "model", "registry", "lease_clock", "wire", "storage", "watch", "peer"],
         banned: &["rocksdb"],
     },
+    // `config` imports `raft` to convert settings into Raft options.
+    Layer {
+        name: "config",
+        imports: &["allowed_hosts", "model", "wire", "mount", "transport", "raft"],
+        banned: &["tonic", "openraft", "rocksdb"],
+    },
     Layer {
         name: "node",
         imports: &[
             "blocking", "model", "registry", "lease_clock", "throttle", "wire", "mount", "watch", "peer", "raft",
-            "metrics",
+            "metrics", "config",
         ],
         banned: &["tonic", "openraft", "rocksdb"],
     },
@@ -117,12 +123,6 @@ pub(crate) const LAYERS: &[Layer] = &[
             "allowed_hosts", "blocking", "fair_queue", "metrics", "model", "query", "quota", "wire", "mount", "service",
         ],
         banned: &["openraft", "rocksdb"],
-    },
-    // `config` imports `raft` to convert settings into Raft options.
-    Layer {
-        name: "config",
-        imports: &["allowed_hosts", "model", "wire", "mount", "transport", "raft"],
-        banned: &["tonic", "openraft", "rocksdb"],
     },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
     Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },

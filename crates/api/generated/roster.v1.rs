@@ -1117,6 +1117,137 @@ impl ::prost::Name for GetStateHashResponse {
         "/roster.v1.GetStateHashResponse".into()
     }
 }
+/// A request for the datacenters that a node knows.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDatacentersRequest {}
+impl ::prost::Name for ListDatacentersRequest {
+    const NAME: &'static str = "ListDatacentersRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListDatacentersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListDatacentersRequest".into()
+    }
+}
+/// The response to a ListDatacentersRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDatacentersResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The name of the node's own datacenter.
+    #[prost(string, tag = "2")]
+    pub local: ::prost::alloc::string::String,
+    /// The remote datacenters, in failover order.
+    #[prost(message, repeated, tag = "3")]
+    pub remotes: ::prost::alloc::vec::Vec<RemoteDatacenter>,
+}
+impl ::prost::Name for ListDatacentersResponse {
+    const NAME: &'static str = "ListDatacentersResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListDatacentersResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListDatacentersResponse".into()
+    }
+}
+/// The settings and the state of a node's mirror of another cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoteDatacenter {
+    /// The name of the datacenter.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The addresses of its nodes.
+    #[prost(string, repeated, tag = "2")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The pattern of the services that are mirrored, as in a grant.
+    #[prost(string, tag = "3")]
+    pub imported_services: ::prost::alloc::string::String,
+    /// The age above which the mirror isn't served.
+    #[prost(message, optional, tag = "4")]
+    pub max_age: ::core::option::Option<::prost_types::Duration>,
+    /// The state of the mirror.
+    #[prost(enumeration = "remote_datacenter::State", tag = "5")]
+    pub state: i32,
+    /// An upper bound on the age of the mirror. Unset while it is loading.
+    #[prost(message, optional, tag = "6")]
+    pub age: ::core::option::Option<::prost_types::Duration>,
+    /// The position in the remote cluster that the mirror reflects. Unset while it is loading.
+    #[prost(message, optional, tag = "7")]
+    pub position: ::core::option::Option<Position>,
+    /// The number of instances in the mirror.
+    #[prost(int64, tag = "8")]
+    pub instances: i64,
+    /// The reason why the mirror isn't following the remote cluster. Empty while it is.
+    #[prost(string, tag = "9")]
+    pub error: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `RemoteDatacenter`.
+pub mod remote_datacenter {
+    /// The state of a mirror.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// Never sent.
+        Unspecified = 0,
+        /// The node hasn't read the remote cluster since it started.
+        Loading = 1,
+        /// The mirror is less than 10 s old.
+        Current = 2,
+        /// The mirror is older, but still served.
+        Stale = 3,
+        /// The mirror is older than `max_age`, and isn't served.
+        Expired = 4,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::Loading => "LOADING",
+                Self::Current => "CURRENT",
+                Self::Stale => "STALE",
+                Self::Expired => "EXPIRED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "LOADING" => Some(Self::Loading),
+                "CURRENT" => Some(Self::Current),
+                "STALE" => Some(Self::Stale),
+                "EXPIRED" => Some(Self::Expired),
+                _ => None,
+            }
+        }
+    }
+}
+impl ::prost::Name for RemoteDatacenter {
+    const NAME: &'static str = "RemoteDatacenter";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RemoteDatacenter".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RemoteDatacenter".into()
+    }
+}
 /// The key of an instance. See roster.proto for the naming rules. Keys are ordered by namespace, service and id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InstanceKey {
@@ -1988,6 +2119,10 @@ impl ::prost::Name for Services {
 pub struct Match {
     /// The name of the field: "zone", "region", "version", "status", "tag" (each tag), "port" (the name of each port) or
     /// "metadata.KEY".
+    ///
+    /// "datacenter", with IN and one value, chooses the cluster to read. "any" needs a single service, and fails over to a
+    /// remote datacenter while no selected instance serves locally. A list must then ask for STALE, and the `max_age` of a
+    /// watch has no default. An unusable mirror gives NOT_READY or TOO_STALE.
     #[prost(string, tag = "1")]
     pub field: ::prost::alloc::string::String,
     /// The operator of the condition.
@@ -2139,6 +2274,10 @@ pub struct ListResponse {
     /// The position that all pages of the list reflect. Pass it as `after` to watch for later changes.
     #[prost(message, optional, tag = "4")]
     pub position: ::core::option::Option<Position>,
+    /// The datacenter of the instances, if the selector names one. The position, and the cluster id, revision and age in
+    /// the header, then belong to that datacenter.
+    #[prost(string, tag = "5")]
+    pub datacenter: ::prost::alloc::string::String,
 }
 impl ::prost::Name for ListResponse {
     const NAME: &'static str = "ListResponse";
@@ -2454,6 +2593,9 @@ pub struct WatchResponse {
     /// CANCELED only: the reason why the watch ended. Code 0 (OK) means that the client canceled it.
     #[prost(message, optional, tag = "8")]
     pub status: ::core::option::Option<::tonic_types::Status>,
+    /// The datacenter of the view, as in ListResponse. It changes with a snapshot whose reason is OTHER_CLUSTER.
+    #[prost(string, tag = "9")]
+    pub datacenter: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `WatchResponse`.
 pub mod watch_response {
@@ -4253,6 +4395,125 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Cluster", "GetStateHash"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated client implementations.
+pub mod datacenters_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Describes the other clusters that a node mirrors. To read their instances, see Match.
+    #[derive(Debug, Clone)]
+    pub struct DatacentersClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DatacentersClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DatacentersClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DatacentersClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DatacentersClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the mirrors of the node that receives the call. Works without a quorum.
+        pub async fn list_datacenters(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDatacentersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListDatacentersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Datacenters/ListDatacenters",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Datacenters", "ListDatacenters"));
             self.inner.unary(req, path, codec).await
         }
     }

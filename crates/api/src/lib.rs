@@ -2,6 +2,7 @@
 
 #![deny(missing_docs)]
 
+pub mod datacenter;
 pub mod error;
 pub mod input;
 pub mod limits;

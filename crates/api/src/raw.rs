@@ -70,6 +70,9 @@ pub struct ListResponse {
     /// The encoded position (cluster id and revision) at which the list was read. It is the same on every page.
     #[prost(bytes = "bytes", tag = "4")]
     pub position: Bytes,
+    /// The datacenter, if the selector names one.
+    #[prost(string, tag = "5")]
+    pub datacenter: String,
 }
 
 /// A `roster.v1.WatchResponse`.
@@ -99,6 +102,9 @@ pub struct WatchResponse {
     /// The reason why the watch terminated.
     #[prost(message, optional, tag = "8")]
     pub status: Option<Status>,
+    /// The datacenter, if the selector names one.
+    #[prost(string, tag = "9")]
+    pub datacenter: String,
 }
 
 /// A `roster.v1.WatchResponse` that is split into per-watcher fields and pre-encoded shared fields. Encoding

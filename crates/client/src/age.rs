@@ -3,6 +3,8 @@
 //! The age in a watch message omits the time that the message spends in transit, which is unbounded on a congested
 //! link. The watcher therefore notes the time and sends a linearizable read. Once the view has reached the position of
 //! the response, it includes every write that was acknowledged before that time. No clocks are compared.
+//!
+//! A mirror of another datacenter has no linearizable reads. The age that its response reports is added instead.
 
 use std::{
     sync::{Arc, Mutex},
@@ -11,6 +13,7 @@ use std::{
 
 use roster_api::{
     limits::NAME_MAX_BYTES,
+    time::duration_from_proto,
     v1::{self, r#match::Op, registry_client::RegistryClient, selector::Scope},
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -26,7 +29,9 @@ const PENDING_MAX: usize = 256;
 /// Sends reads to the node that serves a watch, and derives the view's age from them.
 #[derive(Debug)]
 pub(crate) struct AgeTracker {
-    request: v1::ListRequest,
+    watched: v1::Selector,
+    /// `None` until a message has named the datacenter that the view belongs to.
+    request: Option<v1::ListRequest>,
     interval: Duration,
     round_trips: Arc<Mutex<RoundTrips>>,
     task: Option<AbortOnDropHandle<()>>,
@@ -35,10 +40,11 @@ pub(crate) struct AgeTracker {
 impl AgeTracker {
     pub(crate) fn new(watched: v1::Selector, interval: Duration) -> Self {
         Self {
-            request: v1::ListRequest {
-                selector: Some(empty_selector(watched)),
-                ..Default::default()
-            },
+            request: watched
+                .datacenter()
+                .is_none()
+                .then(|| v1::ListRequest::latest(empty_selector(watched.clone()))),
+            watched,
             interval: interval.max(INTERVAL_MIN),
             round_trips: Arc::default(),
             task: None,
@@ -47,19 +53,37 @@ impl AgeTracker {
 
     /// Starts sending reads to `node`. A failed read causes no failover; it only lets the age grow.
     pub(crate) fn start(&mut self, client: Client, node: Arc<Node>) {
-        let request = self.request.clone();
+        let Some(request) = self.request.clone() else { return };
         let interval = self.interval;
         let round_trips = Arc::clone(&self.round_trips);
         self.task = Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 let sent_at = client.now();
-                match read_position(&client, &node, request.clone()).await {
-                    Ok(position) => lock(&round_trips).push(RoundTrip { sent_at, position }),
+                match read(&client, &node, request.clone()).await {
+                    Ok(response) => {
+                        if let Some((current_at, position)) = current_at(&response, sent_at).zip(response.position) {
+                            lock(&round_trips).push(RoundTrip { current_at, position });
+                        }
+                    }
                     Err(error) => tracing::debug!(%error, "cannot measure the age of the view"),
                 }
                 tokio::time::sleep(interval.saturating_sub(sent_at.elapsed())).await;
             }
         })));
+    }
+
+    /// Makes the reads go to the datacenter that a message of the watch has named.
+    pub(crate) fn follow_datacenter(&mut self, name: &str, client: &Client, node: &Arc<Node>) {
+        let current = self
+            .request
+            .as_ref()
+            .and_then(|request| request.selector.as_ref()?.datacenter());
+        if !name.is_empty() && current != Some(name) {
+            self.request = Some(v1::ListRequest::latest(
+                empty_selector(self.watched.clone()).in_datacenter(name),
+            ));
+            self.start(client.clone(), Arc::clone(node));
+        }
     }
 
     pub(crate) fn stop(&mut self) {
@@ -72,12 +96,20 @@ impl AgeTracker {
     }
 }
 
-async fn read_position(client: &Client, node: &Node, request: v1::ListRequest) -> Result<v1::Position, Error> {
+async fn read(client: &Client, node: &Node, request: v1::ListRequest) -> Result<v1::ListResponse, Error> {
     let mut stub = RegistryClient::new(node.channel(&client.options)?);
     let response = node
         .await_response(READ_TIMEOUT, stub.list(node.request(request)))
         .await?;
-    Ok(response.into_inner().position.unwrap_or_default())
+    Ok(response.into_inner())
+}
+
+/// Returns the time at which the response to a request of `sent_at` is known to have been current.
+pub(crate) fn current_at(response: &v1::ListResponse, sent_at: ClockInstant) -> Option<ClockInstant> {
+    match &response.header {
+        Some(header) if header.stale => sent_at.checked_before(duration_from_proto(header.age?)?),
+        _ => Some(sent_at),
+    }
 }
 
 /// Returns a selector that needs no grant beyond `watched`, is cheap to scan, and matches nothing. A list with
@@ -109,7 +141,7 @@ fn empty_selector(watched: v1::Selector) -> v1::Selector {
 
 #[derive(Debug)]
 struct RoundTrip {
-    sent_at: ClockInstant,
+    current_at: ClockInstant,
     position: v1::Position,
 }
 
@@ -126,13 +158,13 @@ impl RoundTrips {
         self.0.push(round_trip);
     }
 
-    /// Returns the send time of the latest round trip that `view` has reached, and forgets the earlier ones.
+    /// Returns the time of the latest round trip that `view` has reached, and forgets the earlier ones.
     fn advance(&mut self, view: &v1::Position) -> Option<ClockInstant> {
         let is_reached =
             |it: &RoundTrip| it.position.cluster_id == view.cluster_id && it.position.revision <= view.revision;
         let latest = self.0.iter().rposition(is_reached)?;
         self.0.drain(..latest);
-        self.0.first().map(|it| it.sent_at)
+        self.0.first().map(|it| it.current_at)
     }
 }
 
@@ -152,7 +184,7 @@ mod tests {
         let mut round_trips = RoundTrips::default();
         for revision in 1..=1_000 {
             round_trips.push(RoundTrip {
-                sent_at: time(revision),
+                current_at: time(revision),
                 position: position("a", revision),
             });
             assert!(round_trips.0.len() <= PENDING_MAX + 1);

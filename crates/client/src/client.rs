@@ -87,6 +87,7 @@ pub struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) options: Options,
     pub(crate) namespace: String,
+    pub(crate) datacenter: Option<String>,
     call_token: Option<Token>,
 }
 
@@ -99,8 +100,17 @@ impl Client {
             nodes,
             options,
             namespace: String::new(),
+            datacenter: None,
             call_token: None,
         }
+    }
+
+    /// Makes the methods that look up a service by its name, such as [`Client::discover`], read another datacenter.
+    /// With `any`, they fail over while no local instance serves. Registrations always stay local.
+    #[must_use]
+    pub fn with_datacenter(mut self, name: impl Into<String>) -> Self {
+        self.datacenter = Some(name.into());
+        self
     }
 
     /// Sets the namespace for the methods that take the name of a service, such as [`Client::discover`]. A request

@@ -57,7 +57,17 @@ impl ClockInstant {
         }
     }
 
-    pub(crate) fn elapsed(self) -> Duration {
+    /// Returns this instant minus `duration`, or `None` if that precedes the start of the clock.
+    pub(crate) fn checked_before(self, duration: Duration) -> Option<Self> {
+        Some(Self(match self.0 {
+            ClockReading::Boot(reading) => ClockReading::Boot(reading.checked_sub(duration)?),
+            ClockReading::Runtime(instant) => ClockReading::Runtime(instant.checked_sub(duration)?),
+        }))
+    }
+
+    /// Returns the time since this instant, or zero if it lies ahead.
+    #[must_use]
+    pub fn elapsed(self) -> Duration {
         match self.0 {
             ClockReading::Boot(reading) => since_boot().saturating_sub(reading),
             ClockReading::Runtime(instant) => instant.elapsed(),

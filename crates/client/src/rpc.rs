@@ -5,8 +5,8 @@ use std::time::Duration;
 use roster_api::{
     error::Reason,
     v1::{
-        self, auth_client::AuthClient, cluster_client::ClusterClient, leases_client::LeasesClient,
-        registry_client::RegistryClient, renew_result::Outcome,
+        self, auth_client::AuthClient, cluster_client::ClusterClient, datacenters_client::DatacentersClient,
+        leases_client::LeasesClient, registry_client::RegistryClient, renew_result::Outcome,
     },
 };
 use tokio::time::Instant;
@@ -193,6 +193,12 @@ impl Client {
     pub async fn node_status(&self) -> Result<v1::GetNodeStatusResponse, Error> {
         let request = v1::GetNodeStatusRequest {};
         read_rpc!(self, ClusterClient::get_node_status, request)
+    }
+
+    /// Returns the datacenters that the responding node knows, and the state of its mirrors.
+    pub async fn datacenters(&self) -> Result<v1::ListDatacentersResponse, Error> {
+        let request = v1::ListDatacentersRequest {};
+        read_rpc!(self, DatacentersClient::list_datacenters, request)
     }
 
     /// Returns the status of every member. Members that the responding node can't reach are listed with an error.

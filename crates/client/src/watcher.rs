@@ -52,6 +52,7 @@ impl Step {
 
 /// An event reported by a [`Watcher`].
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a box would change the public type")]
 pub enum WatchEvent {
     /// A snapshot or a set of changes was applied to the view.
     Step(Step),
@@ -245,6 +246,9 @@ impl Watcher {
         self.stable_at = self
             .stable_at
             .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));
+        if let Some(tracker) = &mut self.age_tracker {
+            tracker.follow_datacenter(&message.datacenter, &self.client, &self.node);
+        }
         self.client.discover_members(&self.node);
         Ok(message)
     }

@@ -12,6 +12,7 @@ const MEMBERS_INTERVAL_MS = 1000;
 const SETTINGS_INTERVAL_MS = 10_000;
 /** The age at which a node stops being ready (see /readyz). An election takes less than this. */
 const MAX_AGE_S = 2;
+const MIRROR_TONES = { LOADING: "starting", CURRENT: "up", STALE: "draining", EXPIRED: "down" };
 
 /** Starts to follow the cluster. Returns a function that returns its current state, which the views below take. */
 export function followCluster(sources) {
@@ -116,10 +117,11 @@ function otherNodes({ node, members }) {
 
 export function openCluster(sources) {
   const settings = sources.poll(SETTINGS_INTERVAL_MS, () => get("/v1/settings", { stale: true }));
-  return { title: "Cluster", isForEveryToken: true, view: (cluster) => view(cluster, settings.data) };
+  const datacenters = sources.poll(MEMBERS_INTERVAL_MS, () => get("/v1/datacenters"));
+  return { title: "Cluster", isForEveryToken: true, view: (cluster) => view(cluster, settings.data, datacenters) };
 }
 
-function view(cluster, settings) {
+function view(cluster, settings, datacenters) {
   if (!cluster.node || cluster.members.length === 0) return [heading({ title: "Cluster" }), loading()];
   const voters = cluster.members.filter(({ member }) => member.role === "VOTER");
   const healthy = voters.filter((entry) => roleOf(entry, cluster).tone === "up").length;
@@ -136,6 +138,7 @@ function view(cluster, settings) {
       { label: "Revision", value: number(header.revision), note: "of the registry" },
       leaseClock(cluster)),
     h("div.members", cluster.members.map((entry) => memberCard(entry, cluster))),
+    remotesCard(datacenters),
     settings && settingsCard(settings),
   ];
 }
@@ -186,6 +189,28 @@ function nodeFacts(node) {
     ["Free disk space", node.diskFreeBytes && byteSize(Number(node.diskFreeBytes))],
     ["Quorum contact", node.sinceQuorum ? `${contact} ago` : "Never"],
   ];
+}
+
+function remotesCard({ data, error }) {
+  return data?.remotes?.length > 0 && card("Remote datacenters",
+    h("p.muted", `${data.header.node} is in ${data.local}. These are its own mirrors, in failover order.`),
+    h("ul.remotes", data.remotes.map((remote) => remoteItem(remote, Boolean(error)))));
+}
+
+/** After a failed poll, the last state and age would make the mirror look more recent than it is. */
+function remoteItem(remote, isOutdated) {
+  const state = isOutdated ? "UNKNOWN" : String(remote.state);
+  const age = Math.ceil(seconds(remote.age));
+  return h("li.wide", { key: remote.name },
+    h("div.title", h("strong", remote.name), status(MIRROR_TONES[state] ?? "unknown", capitalize(state))),
+    facts([
+      ["Age", !isOutdated && remote.age && `up to ${number(age)}\u00a0s`],
+      ["Max. age", duration(seconds(remote.maxAge))],
+      ["Instances", remote.position && number(remote.instances)],
+      ["Import", h("code", remote.importedServices)],
+      ["Endpoints", remote.endpoints.map((endpoint) => h("div", h("code", endpoint)))],
+    ]),
+    remote.error && h("p", h("strong", "Error: "), remote.error));
 }
 
 function settingsCard({ header, settings, format }) {

@@ -15,6 +15,7 @@ use crate::{
 
 /// A sixth of the sync time that the default timings are made for.
 const SLOW_SYNC: Duration = Duration::from_millis(250);
+const REMOTE_STALE_AGE: Duration = Duration::from_secs(30);
 
 /// Returns the problems detected on this node. Reports a lost quorum if the node hasn't heard from a quorum for
 /// `contact_timeout`.
@@ -31,6 +32,7 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
         (AlarmKind::MemberLagging, text_if(is_silent && is_behind, "is behind the leader: its reads are stale")),
         (AlarmKind::DiskSpaceLow, describe_disk_space(node.raft().disk_space(), disk)),
         (AlarmKind::DiskSlow, describe_slow_disk(disk, sources.storage.log.typical_sync())),
+        (AlarmKind::RemoteStale, describe_stale_remotes(node)),
         (AlarmKind::Overloaded, text_if(service::is_overloaded(), "is overloaded: it delays or rejects new calls")),
         (AlarmKind::TooManyConnections, describe_high_connection_usage(&sources.quotas.connections)),
         (AlarmKind::CertificateExpiring, tls.filter(|tls| tls.expires_soon()).map(describe_cert_expiry)),
@@ -53,6 +55,13 @@ fn check_quorum_disk_space(node: &Node) -> Option<Problem> {
     let is_full = status.role == Role::Leader && status.lease_clock_running && !node.raft().quorum_has_space();
     let text = "too few voters have free disk space: registrations and other writes that add data fail";
     is_full.then(|| Problem::new(AlarmKind::DiskFull, None, text))
+}
+
+fn describe_stale_remotes(node: &Node) -> Option<String> {
+    let remotes = node.datacenters().remotes.iter();
+    let stale = remotes.filter(|remote| remote.time_without_news() > REMOTE_STALE_AGE.min(remote.config.max_age));
+    let names = Vec::from_iter(stale.map(|remote| remote.config.name.as_str()));
+    (!names.is_empty()).then(|| format!("has no recent copy of the datacenter {}", names.join(", or of ")))
 }
 
 fn describe_high_connection_usage(connections: &Quota) -> Option<String> {

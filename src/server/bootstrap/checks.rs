@@ -108,12 +108,16 @@ pub(super) fn check_node_id(hello: &HelloResponse, position: u64) -> Result<(), 
 }
 
 /// Checks that another node can accept an identity. `cluster_id` is set if the first node resumes a bootstrap.
-pub(super) fn check_is_waiting(hello: &HelloResponse, cluster_id: Option<ClusterId>) -> Result<(), ServerError> {
+pub(super) fn check_is_waiting(
+    hello: &HelloResponse,
+    cluster_id: Option<ClusterId>,
+    has_backup: bool,
+) -> Result<(), ServerError> {
     let name = &hello.name;
-    if hello.restoring {
+    if hello.restoring && !has_backup {
         return bootstrap_error(format!(
-            "{name} is waiting to restore a backup, but --initial-cluster lists this node first: use the \
-             same order on all nodes"
+            "{name} is waiting to restore a backup, but --initial-cluster lists this node first: pass \
+             --restore to this node too, and use the same order on all nodes"
         ));
     }
     if !hello.empty && cluster_id.is_none() {

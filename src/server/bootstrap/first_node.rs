@@ -42,7 +42,7 @@ impl Bootstrap {
                 };
                 check_node_id(&hello, node_id)?;
                 if *name != self.name {
-                    check_is_waiting(&hello, cluster_id)?;
+                    check_is_waiting(&hello, cluster_id, self.ancestor.is_some())?;
                 }
                 self.common_format.fetch_min(hello.format, Ordering::SeqCst);
                 infos.push(NodeInfo {

@@ -53,8 +53,10 @@ pub(super) struct Bootstrap {
     name: NodeName,
     client_address: String,
     nonce: u64,
-    /// The id of the cluster that the backup was taken from, if this node is restoring a backup.
+    /// The id of the cluster that the backup was taken from, if this node loads a backup.
     ancestor: Option<ClusterId>,
+    /// True if this node started with `--restore` and without data, even if another node loads the backup.
+    is_restoring: bool,
     role: Option<MemberRole>,
     /// See [`Config::bootstrap_delay`].
     delay: Duration,
@@ -74,6 +76,7 @@ impl Bootstrap {
             client_address,
             nonce,
             ancestor: None,
+            is_restoring: false,
             role: None,
             delay: Duration::ZERO,
             other_clusters: OtherClusters::default(),
@@ -89,9 +92,10 @@ impl Bootstrap {
         Self { ancestor, ..self }
     }
 
-    /// Sets the role and the delay from `config`, and the place where calls from running clusters are recorded.
+    /// Applies `config`, and sets the place where calls from running clusters are recorded.
     pub(super) fn with_config(self, config: &Config, other_clusters: OtherClusters) -> Self {
         Self {
+            is_restoring: config.restore.is_some() && !self.is_complete.load(Ordering::SeqCst),
             role: config.role,
             delay: config.bootstrap_delay,
             other_clusters,
@@ -229,7 +233,7 @@ impl BootstrapHandler for Bootstrap {
             bootstrapped: self.is_complete.load(Ordering::SeqCst) || calling_cluster.is_some(),
             role: self.role.map_or("", MemberRole::name).to_owned(),
             nonce: self.nonce,
-            restoring: self.ancestor.is_some(),
+            restoring: self.is_restoring,
             format: FORMAT,
         }
     }

@@ -14,14 +14,17 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     model::{Instance, InstanceKey, SecretHash, Selector, limits::MESSAGE_MAX_BYTES},
-    node::{Freshness, Node, NodeError},
+    node::{Freshness, Node, NodeError, Source},
     peer::PeerError,
     registry::State,
     service::{
-        call::{RpcResult, deadline, header},
+        call::{RpcResult, deadline},
         caller::Caller,
         limits::Limits,
-        shared::reads::read,
+        shared::{
+            reads::read,
+            sources::{Wanted, source_header},
+        },
         status::read_error,
     },
     wire::{
@@ -56,22 +59,41 @@ struct AlreadyForwarded;
 /// Serves one page of a list. Calls `respond` with the current state for the first page, and with the pinned state for
 /// later pages. If another node issued the page token, forwards the call to that node, where
 /// [`dispatch_page_request`] passes it to the handler for `method`.
-pub(in crate::service) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
+pub(in crate::service) fn serve_page<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
     node: &'a Node,
+    method: &str,
+    call: &Request<impl Message>,
+    request: PageRequest<C>,
+    respond: impl FnOnce(v1::Header, Page<'a, C>) -> F,
+) -> impl Future<Output = RpcResult<R>> {
+    serve_page_from(node, None, method, call, request, respond)
+}
+
+/// Like [`serve_page`], for a list that may name a datacenter.
+pub(in crate::service) async fn serve_page_from<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
+    node: &'a Node,
+    wanted: Option<&Wanted>,
     method: &str,
     call: &Request<impl Message>,
     request: PageRequest<C>,
     respond: impl FnOnce(v1::Header, Page<'a, C>) -> F,
 ) -> RpcResult<R> {
     let deadline = deadline(call.metadata());
-    let (header, state) = match &request.token {
-        None => read(node, request.read, deadline).await?,
+    let (source, header, state) = match &request.token {
+        None if let Some(wanted) = wanted => Box::pin(wanted.read(node, request.read, deadline)).await?,
+        None => {
+            let (header, state) = read(node, request.read, deadline).await?;
+            (Source::Local, header, state)
+        }
         Some(token) if token.cluster_id != node.cluster_id() => {
             let errors = FieldErrors::single(&Path::Root.field("page_token"), "belongs to another cluster");
             return Err(read_error(errors));
         }
         Some(token) if token.node_id == node.node_id() => {
-            let state = node.pins().get(token.pin_id).ok_or_else(page_expired)?;
+            let mirrors = wanted.into_iter().flat_map(|_| node.datacenters().mirrors());
+            let mut sources = mirrors.map(Source::Mirror).chain([Source::Local]);
+            let pinned = sources.find_map(|source| Some((source.pins(node).get(token.pin_id)?, source)));
+            let (state, source) = pinned.ok_or_else(page_expired)?;
             // Check the revision, because the client may have tampered with the page token.
             if state.revision() != token.revision {
                 return Err(page_expired());
@@ -82,7 +104,8 @@ pub(in crate::service) async fn serve_page<'a, C, R: Message + Default, F: Futur
                 Consistency::Linearizable => Freshness::Linearizable,
                 Consistency::Stale { .. } => Freshness::Stale(None),
             };
-            (header(node, state.revision(), freshness), state)
+            let header = source_header(node, &source, state.revision(), freshness);
+            (source, header, state)
         }
         Some(_) if call.extensions().get::<AlreadyForwarded>().is_some() => return Err(page_expired()),
         // The node that issued the page token relies on this node to authorize the call. If this node has missed the
@@ -112,6 +135,7 @@ pub(in crate::service) async fn serve_page<'a, C, R: Message + Default, F: Futur
         owner,
         request,
         state,
+        source,
     };
     respond(header, page).await.map(Response::new)
 }
@@ -138,6 +162,7 @@ pub(in crate::service) struct Page<'a, C> {
     owner: Option<SecretHash>,
     request: PageRequest<C>,
     pub(in crate::service) state: State,
+    pub(in crate::service) source: Source,
 }
 
 impl<C: Cursor> Page<'_, C> {
@@ -166,14 +191,14 @@ impl<C: Cursor> Page<'_, C> {
         let pin_id = self.request.token.as_ref().map(|token| token.pin_id);
         let Some(after) = last else {
             if let Some(pin_id) = pin_id {
-                self.node.pins().unpin(pin_id);
+                self.source.pins(self.node).unpin(pin_id);
             }
             return String::new();
         };
         let token = PageToken {
             cluster_id: self.node.cluster_id(),
             node_id: self.node.node_id(),
-            pin_id: pin_id.unwrap_or_else(|| self.node.pins().pin(self.state.clone(), self.owner)),
+            pin_id: pin_id.unwrap_or_else(|| self.source.pins(self.node).pin(self.state.clone(), self.owner)),
             revision: self.state.revision(),
             request_hash: self.request.request_hash,
             after,
@@ -246,7 +271,7 @@ pub(in crate::service) async fn collect_instance_page(
     page.map_err(|_| NodeError::ShuttingDown)
 }
 
-fn is_cheap_to_filter(state: &State, selector: &Selector) -> bool {
+pub(super) fn is_cheap_to_filter(state: &State, selector: &Selector) -> bool {
     let limit = INLINE_SCAN_MAX_COST / selector.cost();
     let scope = || Selector::new(selector.namespace.clone(), selector.scope.clone());
     state.instance_count() <= limit || state.select(&scope(), None).nth(limit).is_none()

@@ -2,15 +2,16 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `registry`, `leases`, `cluster`, `auth` | the services |
+//! | `registry`, `leases`, `cluster`, `datacenters`, `auth` | the services |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
-//! | `watch`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
+//! | `watch`, `watch_feed`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
 //! | `explain` | the recent changes of an instance |
 
 pub(super) mod auth;
 mod backup;
 pub(super) mod cluster;
+pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
 mod keep_alive;
@@ -18,5 +19,6 @@ pub(super) mod leases;
 pub(super) mod members;
 pub(super) mod registry;
 mod watch;
+mod watch_feed;
 mod watch_many;
 mod watch_services;

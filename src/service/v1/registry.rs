@@ -19,8 +19,9 @@ use crate::{
         call::{RpcResult, deadline, encode},
         caller::Caller,
         shared::{
-            paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page},
+            paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page, serve_page_from},
             reads::read,
+            sources::Wanted,
             stream_body::{PlaceholderStream, respond},
             writes::{execute, unexpected_outcome, validate_write, write},
         },
@@ -138,12 +139,19 @@ impl Registry for RegistryService {
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
-        let (selector, page) = request::list(request.get_ref().clone()).map_err(read_error)?;
+        let (datacenter, selector, page) =
+            request::list_in_datacenter(request.get_ref().clone()).map_err(read_error)?;
         let caller = Caller::of(&request);
         let node = caller.authorize_selector(Role::Read, &selector)?;
         let limits = caller.limits();
-        serve_page(node, LIST_METHOD, &request, page, |header, page| async move {
-            let (selector, after) = (Arc::new(selector), page.after().cloned());
+        let selector = Arc::new(selector);
+        let wanted = datacenter.map(|datacenter| Wanted {
+            datacenter,
+            selector: Arc::clone(&selector),
+        });
+        let wanted = wanted.as_ref();
+        serve_page_from(node, wanted, LIST_METHOD, &request, page, |header, page| async move {
+            let after = page.after().cloned();
             let records =
                 collect_instance_page(limits, &page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
             let records = records.map_err(read_error)?;
@@ -152,7 +160,10 @@ impl Registry for RegistryService {
                 header: encode(&header),
                 instances: records.elements.iter().map(|record| encoded(record)).collect(),
                 next_page_token: page.next_token(last.map(|record| record.key().clone())),
-                position: encode(&position_to_proto(node.position(page.state.revision()))),
+                position: encode(&position_to_proto(page.source.position(node, page.state.revision()))),
+                datacenter: wanted
+                    .map(|_| page.source.name(node).as_str().into())
+                    .unwrap_or_default(),
             })
         })
         .await

@@ -8,7 +8,7 @@
 //! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
 //! sends its first change immediately.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,12 +16,13 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 use tracing::Instrument as _;
 
+use super::watch_feed::Feed;
 use crate::{
-    model::{Position, Revision, Role},
-    node::{Freshness, Node, NodeError},
+    model::{Position, Revision, Role, datacenter::Datacenter},
+    node::{CALL_TIMEOUT, Node, NodeError, Source},
     registry::State,
     service::{
-        call::{deadline, encode, header},
+        call::{deadline, encode},
         caller::Caller,
         limits::{
             Limits,
@@ -29,21 +30,22 @@ use crate::{
         },
         shared::{
             paging::{collect_instance_page, fill},
+            sources::Wanted,
             stream::{self, Permit, ResponseStream, spawn_stream},
             watches::{
                 MIN_BATCH_WINDOW, Result, UNTHROTTLED_MESSAGE_MAX_BYTES, age_check_delay, api_error, batching_window,
-                check_age, ensure_recent, is_busy,
+                check_age, is_busy,
             },
         },
         status::{read_error, with_quota},
     },
-    watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
+    watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, WatchChange},
     wire::{
         ApiError, Path, Reason,
         instance::{encoded_put, encoded_put_at, encoded_removal},
         member::position_to_proto,
         raw::{SharedWatchResponse, WatchResponse},
-        request,
+        request::{self, WatchStart},
         time::duration_to_proto,
         v1::{self, watch_response::Kind},
     },
@@ -58,6 +60,8 @@ const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
 /// was pinned. Watches share the old records, so this limit also bounds the total size retained by all watches.
 const REPLACED_MAX_BYTES: u64 = 512 << 20;
 const REPLACED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a watch that names a datacenter checks whether it must switch or fail.
+const SOURCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) type Sender = stream::Sender<SharedWatchResponse>;
 
@@ -67,10 +71,12 @@ pub(super) async fn serve_watch(
     request: Request<v1::WatchRequest>,
 ) -> Result<ResponseStream<SharedWatchResponse>, Status> {
     let deadline = deadline(request.metadata());
-    let request = request::watch(request.into_inner(), &Path::Root).map_err(read_error)?;
+    let mut request = request.into_inner();
+    let datacenter = request::take_watched_datacenter(&mut request).map_err(read_error)?;
+    let request = request::watch(request, &Path::Root).map_err(read_error)?;
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let stop = node.stopping();
-    let watch = RunningWatch::open(caller.limits(), node, caller.holder(), 0, request, deadline).await;
+    let watch = RunningWatch::open(caller.limits(), node, caller.holder(), 0, request, datacenter, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
     Ok(spawn_stream(caller.clone(), 1, |tx| async move {
         let error = tokio::select! {
@@ -85,17 +91,12 @@ pub(super) async fn serve_watch(
 pub(super) struct RunningWatch {
     node: Node,
     watch_id: i64,
-    watch: Watch,
+    feed: Feed,
+    wanted: Option<Wanted>,
     _limits: (Share, Share),
     progress_interval: Duration,
     max_age: Option<Duration>,
-    /// The header of the last message, reused to avoid allocations.
-    header: v1::Header,
     sent_at: Instant,
-    /// The last time the watcher had no unread changes.
-    synced_at: Instant,
-    /// The age of the node's state at `synced_at`.
-    age_at_sync: Option<Duration>,
 }
 
 impl RunningWatch {
@@ -106,28 +107,38 @@ impl RunningWatch {
         holder: Option<Holder>,
         watch_id: i64,
         request: request::Watch,
+        datacenter: Option<Datacenter>,
         deadline: Instant,
     ) -> Result<Self> {
         let memory = limits
             .streams
             .reserve_memory(request.selector.estimated_bytes(), holder)?;
         let share = limits.streams.reserve_watch(holder)?;
-        ensure_recent(&node, request.max_age, deadline).await?;
-        // Read the age of the node's state before opening the watch, so that the watch's initial state is no older than
-        // the recorded age.
-        let (synced_at, age_at_sync) = (Instant::now(), node.age());
-        let watch = node.watch(request.selector, request.start, deadline).await;
+        let wanted = datacenter.map(|datacenter| Wanted {
+            datacenter,
+            selector: Arc::new(request.selector.clone()),
+        });
+        let source = match &wanted {
+            Some(wanted) => wanted.choose(&node, request.max_age).await?,
+            None => Source::Local,
+        };
         Ok(Self {
-            watch: watch.map_err(api_error)?,
+            feed: Feed::open(
+                &node,
+                source,
+                request.selector,
+                request.start,
+                request.max_age,
+                deadline,
+            )
+            .await?,
+            wanted,
             _limits: (memory, share),
-            header: header(&node, Revision(0), Freshness::Stale(None)),
             node,
             watch_id,
             progress_interval: request.progress_interval,
             max_age: request.max_age,
             sent_at: Instant::now(),
-            synced_at,
-            age_at_sync,
         })
     }
 
@@ -139,11 +150,11 @@ impl RunningWatch {
     }
 
     async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
-        if self.watch.is_lagged() {
+        if self.feed.watch.is_lagged() {
             self.node.hub().wait_for_scan_turn().await;
         }
         // The first message is sent immediately, to tell the client that the watch is open.
-        match self.watch.try_next() {
+        match self.feed.watch.try_next() {
             Some(delivery) => self.deliver(tx, delivery).await?,
             None => self.send_progress(tx).await?,
         }
@@ -153,11 +164,12 @@ impl RunningWatch {
         loop {
             tokio::select! {
                 biased;
-                delivery = self.watch.next() => {
+                delivery = self.feed.watch.next() => {
                     self.deliver(tx, delivery).await?;
-                    check_age(&self.node, self.max_age)?;
+                    self.check_local_age()?;
                 }
                 () = &mut timer => {
+                    self.switch_if_needed(tx).await?;
                     if self.sent_at.elapsed() >= self.progress_interval {
                         self.send_progress(tx).await?;
                     }
@@ -167,18 +179,68 @@ impl RunningWatch {
         }
     }
 
+    /// Moves to another cluster and sends its snapshot, if the watch must. Returns true if it has.
+    async fn switch_if_needed(&mut self, tx: &Sender) -> Result<bool> {
+        let Some(wanted) = self.wanted.clone() else {
+            return Ok(false);
+        };
+        // The box keeps the task of each watch small.
+        Box::pin(async move {
+            let source = wanted.choose(&self.node, self.max_age).await?;
+            if Arc::ptr_eq(source.hub(&self.node), self.feed.source.hub(&self.node)) {
+                return Ok(false);
+            }
+            let (selector, deadline) = (Arc::unwrap_or_clone(wanted.selector), Instant::now() + CALL_TIMEOUT);
+            let feed = Feed::open(
+                &self.node,
+                source,
+                selector,
+                WatchStart::Snapshot,
+                self.max_age,
+                deadline,
+            )
+            .await?;
+            // A drain waits for the old watch until the client has been sent other instances.
+            let _old = mem::replace(&mut self.feed, feed);
+            if let Some(Delivery::Snapshot { state, .. }) = self.feed.watch.try_next() {
+                self.send_snapshot(tx, &state, Some(ResetReason::OtherCluster)).await?;
+            }
+            Ok(true)
+        })
+        .await
+    }
+
+    /// Returns the time until the next check. Fails if the watch reads the local state, and that exceeds `max_age`.
+    fn check_local_age(&self) -> Result<Duration> {
+        let remaining = check_age(&self.node, self.max_age.filter(|_| self.feed.source.mirror().is_none()))?;
+        Ok(if self.wanted.is_some() {
+            remaining.min(SOURCE_CHECK_INTERVAL)
+        } else {
+            remaining
+        })
+    }
+
+    fn position(&self, revision: Revision) -> Position {
+        self.feed.source.position(&self.node, revision)
+    }
+
     /// Returns the time of the next progress message or age check. Fails if `max_age` is already exceeded.
     fn next_deadline(&self) -> Result<Instant> {
-        let remaining = check_age(&self.node, self.max_age)?;
+        let remaining = self.check_local_age()?;
         Ok((Instant::now() + age_check_delay(remaining)).min(self.sent_at + self.progress_interval))
     }
 
     /// Sends a snapshot or a batch of changes. If no unread changes remain afterwards, sleeps until the end of the
     /// batching window.
     async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
+        // Switch first, so that the client doesn't see its last instance go while another datacenter has one.
+        if self.switch_if_needed(tx).await? {
+            return Ok(());
+        }
         let (changes, revision) = match delivery {
             // The box keeps the task of each watch small.
             Delivery::Snapshot { state, reset } => {
+                let reset = self.feed.reset.take().or(reset);
                 return Box::pin(async move { self.send_snapshot(tx, &state, reset).await }).await;
             }
             Delivery::Changes { changes, revision } => (changes, revision),
@@ -190,26 +252,26 @@ impl RunningWatch {
             if tx.connection.limits.is_memory_exhausted() && is_large(&changes[next..]) {
                 drop(Box::pin(self.charge_while(tx, Some(&changes), tx.connection.limits.wait_for_memory())).await);
             }
-            let response = encode_changes(&changes, &mut next, self.node.position(revision));
+            let response = encode_changes(&changes, &mut next, self.position(revision));
             self.send(permit, revision, response);
         }
         drop(changes);
-        let window = batching_window(self.node.hub().watch_count(), busy);
-        if self.watch.reached_end() && window >= MIN_BATCH_WINDOW {
+        let window = batching_window(self.node.watch_count(), busy);
+        if self.feed.watch.reached_end() && window >= MIN_BATCH_WINDOW {
             tokio::time::sleep(time_until_window_end(self.node.uptime(), window)).await;
         }
         Ok(())
     }
 
     async fn send_snapshot(&mut self, tx: &Sender, state: &State, mut reset: Option<ResetReason>) -> Result<()> {
-        let position = self.node.position(state.revision());
+        let position = self.position(state.revision());
         let mut after = None;
         loop {
             let permit = self.reserve(tx, None).await?;
             let page = collect_instance_page(
                 tx.connection.limits,
                 state,
-                self.watch.selector(),
+                self.feed.watch.selector(),
                 after,
                 MAX_CHANGES_PER_MESSAGE,
                 MAX_CHANGE_BYTES_PER_MESSAGE,
@@ -217,7 +279,7 @@ impl RunningWatch {
             let page = tokio::select! {
                 biased;
                 page = page => page.map_err(api_error)?,
-                error = wait_until_too_far_behind(|| self.watch.replaced_bytes()) => return Err(error),
+                error = wait_until_too_far_behind(|| self.feed.watch.replaced_bytes()) => return Err(error),
             };
             let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
             let mut response = new_response(Kind::Snapshot, changes, position, page.has_more);
@@ -240,7 +302,7 @@ impl RunningWatch {
             tokio::select! {
                 biased;
                 permit = self.charge_while(tx, unsent, tx.reserve("watch")) => permit,
-                error = wait_until_too_far_behind(|| self.watch.replaced_bytes()) => Err(error),
+                error = wait_until_too_far_behind(|| self.feed.watch.replaced_bytes()) => Err(error),
             }
         };
         Box::pin(wait).await
@@ -252,7 +314,10 @@ impl RunningWatch {
         let (mut wait, mut is_charged) = (pin!(wait), tx.connection.limits.is_memory_exhausted());
         loop {
             let charged = unsent.filter(|_| is_charged);
-            let _charge = charged.map(|changes| tx.connection.charge(changes.bytes_per_watcher(self.node.hub())));
+            let _charge = charged.map(|changes| {
+                tx.connection
+                    .charge(changes.bytes_per_watcher(self.feed.source.hub(&self.node)))
+            });
             if let Ok(result) = tokio::time::timeout(REPLACED_CHECK_INTERVAL, &mut wait).await {
                 return result;
             }
@@ -262,7 +327,7 @@ impl RunningWatch {
 
     async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
         let permit = tx.reserve("watch").await?;
-        let position = self.node.position(self.watch.position());
+        let position = self.position(self.feed.watch.position());
         let response = new_response(Kind::Progress, Vec::new(), position, false);
         self.send(permit, position.revision, response);
         Ok(())
@@ -270,22 +335,19 @@ impl RunningWatch {
 
     /// Fills in the watch id and the header of a response, and queues the response on the client's stream.
     fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
-        // Read the age of the node's state before checking for unread changes. A concurrent write can then only cause
-        // the age to be overestimated, which is safe.
-        let (now, node_age) = (Instant::now(), self.node.age());
-        if self.watch.is_up_to_date() {
-            (self.synced_at, self.age_at_sync) = (now, node_age);
-        }
-        let age = self.age_at_sync.map(|age| age + (now - self.synced_at));
-        self.header.age = age.map(duration_to_proto);
-        self.header.revision = revision.as_i64();
-        self.header.term = self.node.term().as_i64();
-        self.header.leader.clear();
+        let now = Instant::now();
+        self.feed.header.age = self.feed.age(&self.node, now).map(duration_to_proto);
+        self.feed.header.revision = revision.as_i64();
+        self.feed.header.term = self.node.term().as_i64();
+        self.feed.header.leader.clear();
         if let Some(leader) = self.node.leader() {
-            self.header.leader.push_str(leader.name.as_str());
+            self.feed.header.leader.push_str(leader.name.as_str());
         }
-        response.per_watcher.header = encode(&self.header);
+        response.per_watcher.header = encode(&self.feed.header);
         response.per_watcher.watch_id = self.watch_id;
+        if self.wanted.is_some() {
+            response.per_watcher.datacenter = self.feed.source.name(&self.node).as_str().into();
+        }
         permit.send(heap_bytes(&response), response);
         self.sent_at = now;
     }

@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 use super::watch::{RunningWatch, Sender, heap_bytes};
 use crate::{
     fair_queue::for_client,
-    model::{Role, limits::WATCHES_PER_STREAM_MAX},
+    model::{Role, datacenter::Datacenter, limits::WATCHES_PER_STREAM_MAX},
     node::{CALL_TIMEOUT, Node, NodeError},
     service::{
         call::{encode, stale_header},
@@ -92,17 +92,23 @@ impl WatchManyStream {
                 }
                 request = requests.message(), if !half_closed => match request.map_err(map_stream_error)? {
                     None => half_closed = true,
-                    Some(request) => self.handle(request::watch_many(request).map_err(read_error)?).await?,
+                    Some(request) => self.handle(request).await?,
                 }
             }
         }
         Ok(())
     }
 
-    async fn handle(&mut self, request: WatchMany) -> Result<(), Status> {
-        match request {
+    async fn handle(&mut self, mut request: v1::WatchManyRequest) -> Result<(), Status> {
+        let datacenter = match &mut request.request {
+            Some(v1::watch_many_request::Request::Create(create)) => {
+                create.watch.as_mut().map_or(Ok(None), request::take_watched_datacenter)
+            }
+            _ => Ok(None),
+        };
+        match request::watch_many(request).map_err(read_error)? {
             WatchMany::Create { watch_id, watch } => {
-                if let Err(error) = self.create(watch_id, watch) {
+                if let Err(error) = self.create(watch_id, watch.and_then(|watch| Ok((watch, datacenter?)))) {
                     // Waiting for buffer space applies backpressure to a client that doesn't read.
                     self.send_canceled(watch_id, Some(error)).await?;
                 }
@@ -116,8 +122,12 @@ impl WatchManyStream {
         Ok(())
     }
 
-    fn create(&mut self, watch_id: i64, request: Result<request::Watch, FieldErrors>) -> Result<(), Box<ApiError>> {
-        let request = request.map_err(ApiError::from)?;
+    fn create(
+        &mut self,
+        watch_id: i64,
+        request: Result<(request::Watch, Option<Datacenter>), FieldErrors>,
+    ) -> Result<(), Box<ApiError>> {
+        let (request, datacenter) = request.map_err(ApiError::from)?;
         let allowed = self.caller.authorize_selector(Role::Read, &request.selector);
         let node = allowed.map_err(Denied::into_api_error)?.clone();
         if self.watches.contains_key(&watch_id) {
@@ -136,7 +146,15 @@ impl WatchManyStream {
         self.tasks.spawn(async move {
             let run = for_client(tx.connection.client_key(), async {
                 let deadline = Instant::now() + CALL_TIMEOUT;
-                let open = RunningWatch::open(tx.connection.limits, node, holder, watch_id, request, deadline);
+                let open = RunningWatch::open(
+                    tx.connection.limits,
+                    node,
+                    holder,
+                    watch_id,
+                    request,
+                    datacenter,
+                    deadline,
+                );
                 match Box::pin(open).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,

@@ -5,11 +5,11 @@
 //! ensures that none of these cases occurs.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
-use super::target::Target;
+use super::{layers::Layer, target::Target};
 use crate::{
     model::{Instance, Status},
     registry::State,
@@ -22,11 +22,40 @@ const WEIGHT_SUM_MAX: u64 = 1 << 31;
 pub(super) fn load_assignment(
     name: &str,
     target: &Target,
-    state: &State,
+    layers: &[Layer],
     preferred_zone: Option<&str>,
 ) -> xds::ClusterLoadAssignment {
-    let mut instances = latest_by_address(target, state);
-    instances.retain(|_, instance| instance.is_serving() || instance.status() == Status::Draining);
+    let (mut endpoints, mut taken) = (Vec::<xds::LocalityLbEndpoints>::new(), BTreeSet::new());
+    for (remote, state) in layers {
+        let mut instances = latest_by_address(target, state);
+        instances.retain(|address, it| (it.is_serving() || it.status() == Status::Draining) && taken.insert(*address));
+        let priority = endpoints
+            .iter()
+            .map(|locality| locality.priority + 1)
+            .max()
+            .unwrap_or(0);
+        // Zones of the same name in two datacenters have nothing in common.
+        let prefix = remote.as_ref().map(|name| format!("{name}-")).unwrap_or_default();
+        endpoints.extend(localities(
+            &instances,
+            &prefix,
+            priority,
+            preferred_zone.filter(|_| remote.is_none()),
+        ));
+    }
+    xds::ClusterLoadAssignment {
+        cluster_name: name.into(),
+        endpoints,
+    }
+}
+
+/// Returns the localities of one datacenter, which have `priority`, or the next one outside the preferred zone.
+fn localities(
+    instances: &BTreeMap<SocketAddr, &Instance>,
+    prefix: &str,
+    priority: u32,
+    preferred_zone: Option<&str>,
+) -> Vec<xds::LocalityLbEndpoints> {
     let serving = || instances.values().filter(|instance| instance.is_serving());
     let preferred_zone = preferred_zone.filter(|zone| serving().any(|instance| instance.spec.zone == *zone));
     let weight_sum: u64 = serving().map(|instance| u64::from(instance.spec.weight)).sum();
@@ -36,7 +65,7 @@ pub(super) fn load_assignment(
 
     // gRPC's round robin ignores the weights of endpoints, so each weight needs a locality of its own.
     let mut localities: BTreeMap<_, Vec<xds::LbEndpoint>> = BTreeMap::new();
-    for (address, instance) in &instances {
+    for (address, instance) in instances {
         let spec = &instance.spec;
         let endpoint = endpoint(*address, instance, spec.weight.div_ceil(divisor).max(1));
         localities
@@ -53,18 +82,15 @@ pub(super) fn load_assignment(
             locality: Some(xds::Locality {
                 region: region.to_string(),
                 zone: zone.to_string(),
-                sub_zone: format!("weight-{weight}"),
+                sub_zone: format!("{prefix}weight-{weight}"),
             }),
             lb_endpoints,
             // Envoy rejects a weight of 0.
             load_balancing_weight: Some(weight_sum.max(1)),
-            priority: preferred_zone.is_some_and(|preferred| *zone != preferred).into(),
+            priority: priority + u32::from(preferred_zone.is_some_and(|preferred| *zone != preferred)),
         }
     });
-    xds::ClusterLoadAssignment {
-        cluster_name: name.into(),
-        endpoints: localities.collect(),
-    }
+    localities.collect()
 }
 
 /// Returns the target's instances, keyed by socket address. Skips instances that lack the target's port or whose host

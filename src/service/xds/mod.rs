@@ -9,6 +9,7 @@
 
 mod endpoints;
 mod failover;
+mod layers;
 mod resources;
 mod session;
 mod target;
@@ -17,11 +18,15 @@ mod tests;
 
 use std::{collections::BTreeSet, future, iter, sync::Arc, time::Duration};
 
+use futures_util::future::select_all;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Status, Streaming};
 
-use self::session::{ChangedServices, Session};
+use self::{
+    layers::Remotes,
+    session::{ChangedServices, Session},
+};
 use super::{
     call::RpcResult,
     caller::{Caller, Denied},
@@ -35,7 +40,7 @@ use super::{
 use crate::{
     model::{InstanceKey, Role},
     node::{Node, NodeError},
-    watch::{ChangeKind, Delivery, Watch},
+    watch::{ChangeKind, Delivery, Start, Watch},
     wire::{
         request::ReadOptions,
         text::truncate,
@@ -49,6 +54,8 @@ pub(super) use self::failover::Failover;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after an update, so that a burst of changes results in few responses.
 const UPDATE_PAUSE: Duration = Duration::from_millis(10);
+/// The interval at which a stream checks whether a mirror has been loaded, has aged, or has been replaced.
+const REMOTE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct XdsService {
     pub(super) failover: Arc<Failover>,
@@ -102,8 +109,8 @@ async fn serve(
         .await
         .is_ok();
     let _share = caller.reserve_watch().map_err(|error| error.into_status())?;
-    let mut session = Session::default();
-    let (mut watch, mut memory) = (None, None);
+    let mut session = Session::new(Arc::clone(node.datacenters()));
+    let (mut watches, mut memory, mut check_at) = (Vec::new(), None, None);
     loop {
         let has_backlog = session.has_backlog();
         let changed = tokio::select! {
@@ -118,13 +125,26 @@ async fn serve(
                 }
                 authorize(caller, &session)?;
                 reserve_memory(&mut memory, caller, session.estimated_bytes())?;
-                // Open the new watch before draining the old one, so that no change is missed.
-                let opened = session.selector().map(|selector| node.watch_from_now(selector));
-                let mut old = std::mem::replace(&mut watch, opened.transpose().map_err(read_error)?);
-                changed_services(take_deliveries(&mut old))
+                check_at = session.remote_selector().map(|_| Instant::now());
+                // Open the new watches before draining the old ones, so that no change is missed.
+                if check_at.is_some() && reassess(node, &mut session) {
+                    watches = open_watches(node, &session)?;
+                    ChangedServices::All
+                } else {
+                    let mut old = std::mem::replace(&mut watches, open_watches(node, &session)?);
+                    changed_services(take_deliveries(&mut old))
+                }
             }
-            delivery = next_delivery(&mut watch), if !has_backlog => {
-                changed_services(iter::once(delivery).chain(take_deliveries(&mut watch)))
+            delivery = next_delivery(&mut watches), if !has_backlog => {
+                changed_services(iter::once(delivery).chain(take_deliveries(&mut watches)))
+            }
+            () = sleep_until(check_at.unwrap_or_else(Instant::now)), if !has_backlog && check_at.is_some() => {
+                check_at = Some(Instant::now() + REMOTE_CHECK_INTERVAL);
+                if !reassess(node, &mut session) {
+                    continue;
+                }
+                watches = open_watches(node, &session)?;
+                ChangedServices::All
             }
         };
         let node = node.clone();
@@ -193,15 +213,42 @@ fn handle_request(session: &mut Session, mut request: DiscoveryRequest, logs: &L
     Ok(is_changed)
 }
 
-async fn next_delivery(watch: &mut Option<Watch>) -> Delivery {
-    match watch {
-        Some(watch) => watch.next().await,
-        None => future::pending().await,
+/// Updates the session's mirrors. Returns true if they, or their order, have changed.
+fn reassess(node: &Node, session: &mut Session) -> bool {
+    let previous = std::mem::replace(&mut session.remotes, Remotes::assess(node.datacenters()));
+    !previous.is_same(&session.remotes)
+}
+
+fn open_watches(node: &Node, session: &Session) -> Result<Vec<Watch>, Status> {
+    let local = session.selector().map(|selector| node.watch_from_now(selector));
+    let selector = session.remote_selector();
+    let remote = session.remotes.mirrors().filter_map(|mirror| {
+        Some(
+            node.open_watch(&mirror.hub, selector.clone()?, Start::Now)
+                .map(Watch::without_coalescing),
+        )
+    });
+    local
+        .into_iter()
+        .chain(remote)
+        .collect::<Result<_, _>>()
+        .map_err(read_error)
+}
+
+async fn next_delivery(watches: &mut [Watch]) -> Delivery {
+    match watches {
+        [] => future::pending().await,
+        [only] => only.next().await,
+        _ => {
+            select_all(watches.iter_mut().map(|watch| Box::pin(watch.next())))
+                .await
+                .0
+        }
     }
 }
 
-fn take_deliveries(watch: &mut Option<Watch>) -> impl Iterator<Item = Delivery> {
-    iter::from_fn(|| watch.as_mut()?.try_next())
+fn take_deliveries(watches: &mut [Watch]) -> impl Iterator<Item = Delivery> {
+    watches.iter_mut().flat_map(|watch| iter::from_fn(|| watch.try_next()))
 }
 
 fn changed_services(deliveries: impl Iterator<Item = Delivery>) -> ChangedServices {

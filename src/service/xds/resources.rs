@@ -6,8 +6,8 @@
 use prost::Message;
 use prost_types::Any;
 
-use super::{endpoints::load_assignment, target::Target};
-use crate::{registry::State, wire::xds};
+use super::{endpoints::load_assignment, layers::Layer, target::Target};
+use crate::wire::xds;
 
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 const CONNECTION_MANAGER_TYPE: &str =
@@ -43,10 +43,10 @@ impl ResourceType {
     }
 
     /// Builds and encodes the resource of this type that is named `name`.
-    pub(super) fn build(self, name: &str, target: &Target, state: &State, preferred_zone: Option<&str>) -> Vec<u8> {
+    pub(super) fn build(self, name: &str, target: &Target, layers: &[Layer], preferred_zone: Option<&str>) -> Vec<u8> {
         match self {
-            Self::Cluster => cluster(name, uses_http2(target, state)).encode_to_vec(),
-            Self::Endpoints => load_assignment(name, target, state, preferred_zone).encode_to_vec(),
+            Self::Cluster => cluster(name, uses_http2(target, layers)).encode_to_vec(),
+            Self::Endpoints => load_assignment(name, target, layers, preferred_zone).encode_to_vec(),
             Self::Listener => listener(name).encode_to_vec(),
             Self::Route => route(name).encode_to_vec(),
         }
@@ -109,9 +109,10 @@ fn cluster(name: &str, uses_http2: bool) -> xds::Cluster {
 }
 
 /// Returns true if the target's port speaks HTTP/2, according to the first instance that has the port.
-fn uses_http2(target: &Target, state: &State) -> bool {
+fn uses_http2(target: &Target, layers: &[Layer]) -> bool {
     let is_http2 = |text: &str| text.eq_ignore_ascii_case("grpc") || text.eq_ignore_ascii_case("http2");
-    match target.instances(state).find_map(|instance| target.port_of(instance)) {
+    let mut instances = layers.iter().flat_map(|(_, state)| target.instances(state));
+    match instances.find_map(|instance| target.port_of(instance)) {
         Some(port) => is_http2(&port.name) || is_http2(&port.protocol),
         None => target.port.as_deref().is_some_and(is_http2),
     }

@@ -4,15 +4,19 @@
 //! can ignore nonces and versions. The session responds to a request that subscribes to a new name. An ACK or NACK has
 //! no effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use prost_types::{Any, value::Kind};
 use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
-use super::{resources::ResourceType, target::Target};
+use super::{layers::Remotes, resources::ResourceType, target::Target};
 use crate::{
-    model::{Scope, Selector, ServiceKey},
+    model::{Scope, Selector, ServiceKey, datacenter::Datacenter},
+    node::Datacenters,
     registry::State,
     wire::{
         FieldErrors, Path,
@@ -47,6 +51,9 @@ pub(super) struct Session {
     preferred_zone: Option<String>,
     subscriptions: BTreeMap<ResourceType, Subscription>,
     last_nonce: u64,
+    datacenters: Arc<Datacenters>,
+    /// The mirrors that the stream watches.
+    pub(super) remotes: Remotes,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +76,13 @@ struct Subscription {
 }
 
 impl Session {
+    pub(super) fn new(datacenters: Arc<Datacenters>) -> Self {
+        Self {
+            datacenters,
+            ..Self::default()
+        }
+    }
+
     /// Applies a discovery request. Returns true if a subscription changed, in which case the caller must call
     /// [`Session::build_responses`]. On error, the caller must close the stream.
     pub(super) fn subscribe(&mut self, request: DiscoveryRequest) -> Result<bool, FieldErrors> {
@@ -96,7 +110,7 @@ impl Session {
         let is_new = !self.subscriptions.contains_key(&kind);
         let subscription = self.subscriptions.entry(kind).or_default();
         subscription.needs_response |= is_new;
-        let is_changed = subscription.set_names(request.resource_names.into_iter().collect());
+        let is_changed = subscription.set_names(request.resource_names.into_iter().collect(), &self.datacenters);
         if is_changed && subscription.max_names_per_service() > NAMES_PER_SERVICE_MAX {
             let description = format!("must have at most {NAMES_PER_SERVICE_MAX} names per service");
             return Err(invalid("resource_names", description));
@@ -113,15 +127,25 @@ impl Session {
         (!services.is_empty()).then(|| Selector::new(None, Scope::Services(services)))
     }
 
+    /// Returns a selector that covers the subscriptions that name a datacenter, or `None` if there are none.
+    pub(super) fn remote_selector(&self) -> Option<Selector> {
+        let targets = self.targets().filter(|target| target.datacenter.is_some());
+        let services = BTreeSet::from_iter(targets.map(|target| target.service.1.clone()));
+        (!services.is_empty()).then(|| Selector::new(None, Scope::Services(services)))
+    }
+
     pub(super) fn wants_all_services(&self) -> bool {
         let clusters = self.subscriptions.get(&ResourceType::Cluster);
         clusters.is_some_and(|clusters| clusters.is_wildcard)
     }
 
     pub(super) fn named_services(&self) -> impl Iterator<Item = &ServiceKey> {
+        self.targets().map(|target| &target.service)
+    }
+
+    fn targets(&self) -> impl Iterator<Item = &Target> {
         let subscriptions = self.subscriptions.values();
-        let targets = subscriptions.flat_map(|subscription| subscription.names.values().flatten());
-        targets.map(|target| &target.service)
+        subscriptions.flat_map(|subscription| subscription.names.values().flatten())
     }
 
     /// Estimates the session's memory usage.
@@ -167,7 +191,7 @@ impl Session {
                     subscription.sent.remove(name);
                 }
             }
-            let updates = subscription.update(kind, state, changed, self.preferred_zone.as_deref());
+            let updates = subscription.update(kind, state, &self.remotes, changed, self.preferred_zone.as_deref());
             if kind == ResourceType::Cluster {
                 changed_clusters.extend(updates.iter().map(|(name, _)| name.clone()));
             }
@@ -201,7 +225,7 @@ impl Session {
 
 impl Subscription {
     /// Replaces the requested names. Returns true if the subscription changed.
-    fn set_names(&mut self, mut names: BTreeSet<String>) -> bool {
+    fn set_names(&mut self, mut names: BTreeSet<String>, datacenters: &Datacenters) -> bool {
         self.has_subscribed_by_name |= !names.is_empty();
         let is_wildcard = names.remove(WILDCARD) || !self.has_subscribed_by_name;
         if is_wildcard == self.is_wildcard && names.iter().eq(self.names.keys()) {
@@ -213,7 +237,7 @@ impl Subscription {
         self.is_wildcard = is_wildcard;
         self.names = names
             .into_iter()
-            .map(|name| (name.clone(), Target::parse(&name)))
+            .map(|name| (name.clone(), parse_known_target(&name, datacenters)))
             .collect();
         true
     }
@@ -232,6 +256,7 @@ impl Subscription {
         &mut self,
         kind: ResourceType,
         state: &State,
+        remotes: &Remotes,
         changed: &ChangedServices,
         preferred_zone: Option<&str>,
     ) -> Vec<(String, Option<Vec<u8>>)> {
@@ -244,7 +269,11 @@ impl Subscription {
                 updates.extend(self.sent.remove(&name).map(|_| (name, None)));
                 continue;
             }
-            let resource = kind.build(&name, &target, state, preferred_zone);
+            let layers = remotes.layers(&target, state);
+            if layers.is_none() && (kind == ResourceType::Endpoints || self.sent.contains_key(&name)) {
+                continue;
+            }
+            let resource = kind.build(&name, &target, &layers.unwrap_or_default(), preferred_zone);
             bytes += resource.len();
             let fingerprint = if kind.needs_complete_responses() {
                 resource.clone()
@@ -302,6 +331,16 @@ impl Subscription {
         };
         self.names.iter().filter_map(to_error).collect()
     }
+}
+
+fn parse_known_target(name: &str, datacenters: &Datacenters) -> Result<Target, String> {
+    let target = Target::parse(name)?;
+    if let Some(Datacenter::Named(name)) = &target.datacenter {
+        datacenters
+            .find(name, &target.selector())
+            .map_err(|error| format!("invalid datacenter: {error}"))?;
+    }
+    Ok(target)
 }
 
 fn preferred_zone(node: &xds::Node) -> Option<String> {

@@ -1,9 +1,9 @@
-//! The names of xDS resources: `[NAMESPACE/]SERVICE[:PORT]`.
+//! The names of xDS resources: `[NAMESPACE/]SERVICE[@DATACENTER][:PORT]`.
 
 use std::sync::Arc;
 
 use crate::{
-    model::{Instance, Namespace, Port, ServiceKey, ServiceName},
+    model::{Instance, Namespace, Port, Scope, Selector, ServiceKey, ServiceName, datacenter::Datacenter},
     registry::State,
 };
 
@@ -15,13 +15,14 @@ const PORT_MAX_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) service: ServiceKey,
+    pub(super) datacenter: Option<Datacenter>,
     /// The name or number of a port.
     pub(super) port: Option<String>,
 }
 
 impl Target {
     pub(super) fn parse(name: &str) -> Result<Self, String> {
-        let invalid = |reason: String| format!("{reason}; expected [NAMESPACE/]SERVICE[:PORT]");
+        let invalid = |reason: String| format!("{reason}; expected [NAMESPACE/]SERVICE[@DATACENTER][:PORT]");
         let (path, port) = match name.split_once(':') {
             Some((_, "")) => return Err(invalid("the port is empty".into())),
             Some((_, port)) if port.len() > PORT_MAX_BYTES || port.contains('/') => {
@@ -30,6 +31,12 @@ impl Target {
             Some((path, port)) => (path, Some(port.to_owned())),
             None => (name, None),
         };
+        let (path, datacenter) = path
+            .split_once('@')
+            .map_or((path, None), |(path, name)| (path, Some(Datacenter::parse(name))));
+        let datacenter = datacenter
+            .transpose()
+            .map_err(|error| invalid(format!("the datacenter {error}")))?;
         let (namespace, service) = match path.split_once('/') {
             Some((namespace, service)) => (Namespace::parse(namespace), service),
             None => (Ok(Namespace::default()), path),
@@ -37,7 +44,11 @@ impl Target {
         let namespace = namespace.map_err(|error| invalid(format!("the namespace {error}")))?;
         let service = ServiceName::parse(service).map_err(|error| invalid(format!("the service {error}")))?;
         let service = (namespace, service);
-        Ok(Self { service, port })
+        Ok(Self {
+            service,
+            datacenter,
+            port,
+        })
     }
 
     /// Returns the shortest resource name that refers to a service's default port, and the corresponding target.
@@ -46,7 +57,19 @@ impl Target {
             (namespace, service) if *namespace == Namespace::default() => service.to_string(),
             (namespace, service) => format!("{namespace}/{service}"),
         };
-        (name, Self { service, port: None })
+        (
+            name,
+            Self {
+                service,
+                datacenter: None,
+                port: None,
+            },
+        )
+    }
+
+    pub(super) fn selector(&self) -> Selector {
+        let (namespace, service) = self.service.clone();
+        Selector::new(Some(namespace), Scope::Services([service].into()))
     }
 
     pub(super) fn instances<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Arc<Instance>> {

@@ -152,7 +152,7 @@ fn summary(responses: &[DiscoveryResponse]) -> Vec<String> {
 #[test]
 fn target_has_optional_namespace_and_port() {
     let parse = |name| {
-        let Target { service, port } = Target::parse(name).ok()?;
+        let Target { service, port, .. } = Target::parse(name).ok()?;
         Some(format!("{} {} {}", service.0, service.1, port.unwrap_or_default()))
     };
     assert_eq!(parse("web").unwrap(), "default web ");
@@ -339,9 +339,10 @@ fn lagged_stream_notices_a_short_lived_instance() {
     assert_eq!(fixture.localities(), ["priority 0 weight 1: 10.0.0.1 HEALTHY"]);
     fixture.remove("web/a");
     hub.publish(fixture.registry.state().clone(), LogIndex(2), fixture.history, &[]);
-    let responses = fixture
-        .session
-        .build_responses(fixture.registry.state(), &changed_services(take_deliveries(&mut watch)));
+    let responses = fixture.session.build_responses(
+        fixture.registry.state(),
+        &changed_services(take_deliveries(watch.as_mut_slice())),
+    );
     assert_eq!(summary(&responses), ["Endpoints: web"]);
 }
 

@@ -148,7 +148,7 @@ def invalid_target_fails_with_a_reason(harness):
         caller = mesh.start_xds_caller("-invalid-", GRPC_EXPERIMENTAL_XDS_DATA_ERROR_HANDLING="true")
         first = poll("a call finishes", caller.calls, TIMEOUT_S)[0]
         duration_s = first.ended_at - first.started_at
-        require(first.error and "[NAMESPACE/]SERVICE[:PORT]" in first.error, f"first call: {first}")
+        require(first.error and "[NAMESPACE/]SERVICE[@DATACENTER][:PORT]" in first.error, f"first call: {first}")
         require(duration_s < IMMEDIATELY_S, f"the first call took {duration_s:.1f} s")
     return first.error
 

@@ -231,7 +231,9 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
             )
         }
         "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases" | "GetNodeStatus"
-        | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" => DynamicMessage::new(input),
+        | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" | "ListDatacenters" => {
+            DynamicMessage::new(input)
+        }
         _ => valid_write(method),
     }
 }

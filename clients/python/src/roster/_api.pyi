@@ -236,16 +236,18 @@ class ListRequest(_message.Message):
     def __init__(self, selector: _Optional[_Union[Selector, _Mapping]] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListResponse(_message.Message):
-    __slots__ = ("header", "instances", "next_page_token", "position")
+    __slots__ = ("header", "instances", "next_page_token", "position", "datacenter")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     INSTANCES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    DATACENTER_FIELD_NUMBER: _ClassVar[int]
     header: Header
     instances: _containers.RepeatedCompositeFieldContainer[Instance]
     next_page_token: str
     position: Position
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    datacenter: str
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., datacenter: _Optional[str] = ...) -> None: ...
 
 class Match(_message.Message):
     __slots__ = ("field", "op", "values")
@@ -533,7 +535,7 @@ class WatchRequest(_message.Message):
     def __init__(self, selector: _Optional[_Union[Selector, _Mapping]] = ..., snapshot: _Optional[bool] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., now: _Optional[bool] = ..., progress_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("watch_id", "header", "kind", "changes", "position", "more", "reset", "status")
+    __slots__ = ("watch_id", "header", "kind", "changes", "position", "more", "reset", "status", "datacenter")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         KIND_UNSPECIFIED: _ClassVar[WatchResponse.Kind]
@@ -554,6 +556,7 @@ class WatchResponse(_message.Message):
     MORE_FIELD_NUMBER: _ClassVar[int]
     RESET_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
+    DATACENTER_FIELD_NUMBER: _ClassVar[int]
     watch_id: int
     header: Header
     kind: WatchResponse.Kind
@@ -562,7 +565,8 @@ class WatchResponse(_message.Message):
     more: bool
     reset: Reset
     status: Status
-    def __init__(self, watch_id: _Optional[int] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., kind: _Optional[_Union[WatchResponse.Kind, str]] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., more: _Optional[bool] = ..., reset: _Optional[_Union[Reset, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ...) -> None: ...
+    datacenter: str
+    def __init__(self, watch_id: _Optional[int] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., kind: _Optional[_Union[WatchResponse.Kind, str]] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., more: _Optional[bool] = ..., reset: _Optional[_Union[Reset, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., datacenter: _Optional[str] = ...) -> None: ...
 
 class WatcherCount(_message.Message):
     __slots__ = ("node", "watchers", "seen", "error")

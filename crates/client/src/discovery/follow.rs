@@ -12,8 +12,8 @@ use roster_api::{
 };
 use tokio::time::sleep;
 
-use super::list::SharedList;
-use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher};
+use super::list::{Origin, SharedList};
+use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher, age::current_at};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between the linearizable reads that bound the age.
@@ -24,21 +24,24 @@ const PATIENCE_DOUBLINGS_MAX: usize = 3;
 /// The maximum backoff after an error that the watcher doesn't retry, such as a revoked token.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// The result of a linearizable list.
+/// The result of a list.
 pub(super) struct Listed {
     pub(super) view: View,
-    pub(super) sent_at: ClockInstant,
+    pub(super) origin: Origin,
 }
 
 impl Listed {
     pub(super) async fn read(client: &Client, selector: &v1::Selector) -> Result<Self, Error> {
         let sent_at = client.now();
-        let request = v1::ListRequest {
-            selector: Some(selector.clone()),
-            ..Default::default()
+        let response = client.list_all(v1::ListRequest::latest(selector.clone())).await?;
+        let origin = Origin {
+            datacenter: response.datacenter.clone(),
+            current_at: current_at(&response, sent_at),
         };
-        let view = View::from_list(client.list_all(request).await?);
-        Ok(Self { view, sent_at })
+        Ok(Self {
+            view: View::from_list(response),
+            origin,
+        })
     }
 }
 
@@ -91,12 +94,13 @@ impl Follower {
 
     async fn read_list(&mut self) -> Result<Listed, Error> {
         let listed = Listed::read(&self.client, &self.selector).await?;
-        self.publish(&listed.view, true, listed.sent_at);
+        self.publish(&listed.view, true, listed.origin.clone());
         Ok(listed)
     }
 
     /// Applies the changes after `listed`, until the watch fails permanently. Returns `None` if a node belongs to
-    /// another cluster, because only a new linearizable list shows which cluster is the current one.
+    /// another cluster, because only a new linearizable list shows which cluster is the current one. With a
+    /// datacenter in the selector, the node makes that choice.
     async fn watch(&mut self, listed: Listed) -> Option<Error> {
         let request = v1::WatchRequest {
             selector: Some(self.selector.clone()),
@@ -107,12 +111,18 @@ impl Follower {
         let mut watcher = Watcher::new(self.client.clone(), request)
             .with_age_interval(AGE_INTERVAL)
             .with_view(listed.view);
+        let mut listed_at = listed.origin.current_at;
         loop {
             watcher.set_message_timeout(self.patience());
-            let (header, is_changed) = match watcher.next().await {
-                Ok(WatchEvent::Step(step)) if step.reset == Some(v1::reset::Reason::OtherCluster) => return None,
-                Ok(WatchEvent::Step(mut step)) => (step.messages.pop().and_then(|last| last.header), true),
-                Ok(WatchEvent::Progress(message)) => (message.header, false),
+            let (message, is_changed) = match watcher.next().await {
+                Ok(WatchEvent::Step(mut step)) => {
+                    if step.reset == Some(v1::reset::Reason::OtherCluster) {
+                        self.selector.datacenter()?;
+                        listed_at = None;
+                    }
+                    (step.messages.pop().unwrap_or_default(), true)
+                }
+                Ok(WatchEvent::Progress(message)) => (message, false),
                 Ok(WatchEvent::Resumed(_)) => continue,
                 Ok(WatchEvent::Interrupted(error)) => {
                     self.slow_nodes += usize::from(matches!(error.kind, ErrorKind::Timeout(_)));
@@ -121,10 +131,13 @@ impl Follower {
                 }
                 Err(error) => return Some(error),
             };
-            let current_at = watcher.current_at().unwrap_or(listed.sent_at);
-            self.publish(watcher.view(), is_changed, current_at);
+            let origin = Origin {
+                datacenter: message.datacenter,
+                current_at: watcher.current_at().or(listed_at),
+            };
+            self.publish(watcher.view(), is_changed, origin);
 
-            let age = header.map_or(Duration::ZERO, |header| node_age(&header));
+            let age = message.header.map_or(Duration::ZERO, |header| node_age(&header));
             if age > self.patience() {
                 self.slow_nodes += 1;
                 let detail = ApiError::new(Reason::TooStale, "the node has lost contact with the quorum");
@@ -146,7 +159,7 @@ impl Follower {
     }
 
     /// Shows `view` to the readers, unless it has just become empty.
-    fn publish(&mut self, view: &View, is_changed: bool, current_at: ClockInstant) {
+    fn publish(&mut self, view: &View, is_changed: bool, origin: Origin) {
         if view.is_empty() && !self.list.instances().is_empty() {
             let now = self.client.now();
             if !self.keep_until.get_or_insert(now.after(self.empty_grace)).has_passed() {
@@ -154,9 +167,16 @@ impl Follower {
             }
         }
         if self.keep_until.take().is_some() || is_changed {
+            // The old age must never stand for the list of another datacenter.
+            if self.list.origin().datacenter != origin.datacenter {
+                self.list.set_origin(Origin {
+                    current_at: None,
+                    ..origin.clone()
+                });
+            }
             self.list.replace(view.instances().cloned().collect());
         }
-        self.list.set_current_at(current_at);
+        self.list.set_origin(origin);
     }
 }
 

@@ -1,9 +1,6 @@
 //! The list that a discovery's task writes, and that its readers share.
 
-use std::{
-    sync::{Arc, Mutex, Weak},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex, Weak};
 
 use roster_api::v1;
 use tokio::sync::watch;
@@ -18,12 +15,20 @@ pub(crate) trait Subscriber: Send + Sync {
     fn on_change(&self, instances: &Instances);
 }
 
+/// Where and when a list was read.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Origin {
+    /// Empty unless the selector names a datacenter.
+    pub(super) datacenter: String,
+    /// The list includes every write that was acknowledged there before this time.
+    pub(super) current_at: Option<ClockInstant>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SharedList {
     instances: watch::Sender<Instances>,
     subscribers: Mutex<Vec<Weak<dyn Subscriber>>>,
-    /// The list includes every write that was acknowledged before this time.
-    current_at: Mutex<Option<ClockInstant>>,
+    origin: Mutex<Origin>,
     error: Mutex<Option<Error>>,
 }
 
@@ -52,12 +57,12 @@ impl SharedList {
         subscribers.push(Arc::downgrade(subscriber));
     }
 
-    pub(super) fn age(&self) -> Option<Duration> {
-        lock(&self.current_at).map(ClockInstant::elapsed)
+    pub(super) fn origin(&self) -> Origin {
+        lock(&self.origin).clone()
     }
 
-    pub(super) fn set_current_at(&self, time: ClockInstant) {
-        *lock(&self.current_at) = Some(time);
+    pub(super) fn set_origin(&self, origin: Origin) {
+        *lock(&self.origin) = origin;
     }
 
     pub(super) fn error(&self) -> Option<Error> {

@@ -16,7 +16,7 @@ use self::{
     follow::{Follower, Listed},
     list::SharedList,
 };
-use crate::{Client, Error};
+use crate::{Client, ClockInstant, Error};
 
 /// The optional behaviour of a [`Discovery`].
 #[derive(Clone, Debug, Default)]
@@ -60,13 +60,17 @@ impl Client {
     /// Returns the selector for the instances of a service that can receive traffic.
     #[must_use]
     pub fn serving_selector(&self, service: &str) -> v1::Selector {
-        v1::Selector {
+        let selector = v1::Selector {
             namespace: self.namespace.clone(),
             scope: Some(Scope::Services(v1::Services {
                 names: vec![service.into()],
             })),
             serving: true,
             ..Default::default()
+        };
+        match &self.datacenter {
+            Some(name) => selector.in_datacenter(name),
+            None => selector,
         }
     }
 
@@ -79,7 +83,7 @@ impl Client {
 
 impl Discovery {
     /// Reads the list and starts following it. The list includes every write that was acknowledged before this call,
-    /// unless it comes from the cache file.
+    /// unless it comes from the cache file, or the selector names a datacenter.
     pub async fn start(
         client: Client,
         selector: v1::Selector,
@@ -94,7 +98,7 @@ impl Discovery {
         let listed = match (Listed::read(&client, &selector).await, cached) {
             (Ok(listed), _) => {
                 list.replace(listed.view.instances().cloned().collect());
-                list.set_current_at(listed.sent_at);
+                list.set_origin(listed.origin.clone());
                 Some(listed)
             }
             (Err(error), Some(cached)) if !error.is_permanent() => {
@@ -130,10 +134,16 @@ impl Discovery {
     /// Returns an upper bound on the age of the list: it includes every write that was acknowledged longer ago. With a
     /// healthy cluster, the bound stays below 3 s, and changes arrive within milliseconds.
     ///
-    /// Returns `None` for a list from the cache file.
+    /// Returns `None` for a list from the cache file, and for a moment after a change of datacenters.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        self.list.age()
+        self.list.origin().current_at.map(ClockInstant::elapsed)
+    }
+
+    /// Returns the datacenter that the list comes from, if the selector names one.
+    #[must_use]
+    pub fn datacenter(&self) -> Option<String> {
+        Some(self.list.origin().datacenter).filter(|name| !name.is_empty())
     }
 
     /// Returns the latest error while no node serves the watch.

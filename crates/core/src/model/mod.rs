@@ -3,6 +3,7 @@
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
 
+pub mod datacenter;
 mod deprecated;
 mod id;
 mod instance;

@@ -120,6 +120,31 @@ impl State {
         Some(before)
     }
 
+    /// Like [`Self::put`], for the mirror of another cluster, which has neither drains nor leases.
+    #[doc(hidden)]
+    pub fn put_mirrored(&mut self, mut instance: Arc<Instance>) {
+        if let Some(Instance { spec, .. }) = Arc::get_mut(&mut instance) {
+            spec.key = self.summaries.intern(&spec.key);
+        }
+        let before = self.instances.insert(instance.key().clone(), Arc::clone(&instance));
+        self.summaries.update(before.as_deref(), Some(&instance));
+        self.record_bytes += estimated_bytes(&instance);
+        self.account_for_replaced_record(before.as_deref());
+    }
+
+    #[doc(hidden)]
+    pub fn remove_mirrored(&mut self, key: &InstanceKey) {
+        if let Some(before) = self.instances.remove(key) {
+            self.summaries.update(Some(&before), None);
+            self.account_for_replaced_record(Some(&before));
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn set_mirrored_revision(&mut self, revision: Revision) {
+        self.revision = revision;
+    }
+
     fn update_kept(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
         let [before, after] = [before, after].map(|record| {
             let record = record.filter(|record| record.marks.kept)?;

@@ -4,11 +4,13 @@
 //! These functions enforce the [limits](crate::model::limits) on their requests, and no later code checks them again.
 //! The registry validates anything that depends on the state, such as whether a lease exists.
 
+mod datacenter;
 mod deprecated;
 mod members;
 mod reads;
 mod watches;
 
+pub use datacenter::*;
 pub use deprecated::*;
 pub use members::*;
 pub use reads::*;

@@ -7,6 +7,7 @@ use prost::Message as _;
 use crate::{
     model::{
         InstanceId, InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey, ServiceName,
+        datacenter::Datacenter,
         limits::{EXPLAIN_EVENTS_DEFAULT, EXPLAIN_EVENTS_MAX, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
     registry::DrainScope,
@@ -75,10 +76,27 @@ pub fn get(request: v1::GetRequest) -> Result<(InstanceKey, ReadOptions)> {
 }
 
 pub fn list(request: v1::ListRequest) -> Result<(Selector, PageRequest<InstanceKey>)> {
+    list_named("instances", request)
+}
+
+/// Like [`list`], but the selector may name a datacenter.
+pub fn list_in_datacenter(
+    mut request: v1::ListRequest,
+) -> Result<(Option<Datacenter>, Selector, PageRequest<InstanceKey>)> {
+    let datacenter = super::take_datacenter(request.selector.as_mut())?;
+    let (selector, page) = match &datacenter {
+        Some(datacenter) => list_named(&format!("instances@{}", datacenter.as_str()), request)?,
+        None => list(request)?,
+    };
+    Ok((datacenter, selector, page))
+}
+
+/// Page tokens are only valid for a list with the same `name`.
+fn list_named(name: &str, request: v1::ListRequest) -> Result<(Selector, PageRequest<InstanceKey>)> {
     Validator::run(|validator| {
         let selector = validator.selector(&Path::Root.field("selector"), request.selector);
         let canonical = selector.as_ref().map(selector_to_proto).unwrap_or_default();
-        let hash = request_hash("instances", &canonical.encode_to_vec());
+        let hash = request_hash(name, &canonical.encode_to_vec());
         selector.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
     })
 }

@@ -1,5 +1,7 @@
 //! `roster dev`: runs a whole cluster in one process, for trying Roster out and for testing code that uses it.
 
+mod site;
+
 use std::{
     convert::Infallible,
     fs, io,
@@ -16,13 +18,13 @@ use roster_api::{
 use roster_client::{Client, Endpoint, Options, Token};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+use self::site::Site;
 use super::{RunningNode, error::ServerError, parse_log_filter, run_process};
 use crate::{
     agent::{self, Agent},
     config::{Config, ConfigError, PortConfig, Settings},
     files,
     model::{ADMIN_SOCKET_FILE, Grant, Namespace, limits::VOTERS_MAX},
-    storage::DataDir,
     transport::{Authority, CA_FILE, NODE_VALIDITY, TlsConfig},
     wire::access::new_token,
 };
@@ -42,11 +44,15 @@ Examples:
   roster dev
   roster dev --nodes 3 --data-dir ./roster-data
   roster dev --nodes 3 --tls
+  roster dev --datacenters east,west
   roster dev --agent")]
 pub struct DevOptions {
     /// Number of nodes
     #[arg(long, default_value_t = DevOptions::default().nodes, value_parser = parse_node_count)]
     pub nodes: usize,
+    /// Run one cluster for each name, which mirror each other; each starts 10 ports higher, and the first has the agent
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub datacenters: Vec<String>,
     /// Directory for the data [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -77,6 +83,7 @@ impl Default for DevOptions {
     fn default() -> Self {
         Self {
             nodes: 1,
+            datacenters: Vec::new(),
             data_dir: None,
             port: 7400,
             tls: false,
@@ -114,6 +121,8 @@ pub struct DevCluster {
     pub token_file: Option<PathBuf>,
     /// The name and listen address of each additional protocol that `--agent` enables.
     pub protocols: Vec<(&'static str, String)>,
+    /// The other datacenters, with their names.
+    pub remotes: Vec<(String, DevCluster)>,
 }
 
 fn parse_node_count(text: &str) -> Result<usize, String> {
@@ -136,14 +145,12 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
     };
     run_process(log_filter, options.log_json, async |raft_runtime, mut signals| {
         let root = &std::path::absolute(root).map_err(ServerError::system("cannot resolve --data-dir"))?;
-        let mut configs = node_configs(root, options.nodes, options.port)?;
-        configs.retain(|config| !DataDir::is_removed(&config.data_dir));
-        let ca = options.tls.then(|| enable_tls(root, &mut configs)).transpose()?;
+        let mut sites = Site::plan(options, root)?;
         let agent = options
             .agent
-            .then(|| agent_config(options, root, &mut configs))
+            .then(|| agent_config(options, root, &mut sites[0].configs))
             .transpose()?;
-        let startup = try_join_all(configs.iter().map(async |config| {
+        let startup = try_join_all(sites.iter().flat_map(|site| &site.configs).map(async |config| {
             let node = RunningNode::start(config, raft_runtime).await?;
             node.wait_ready().await;
             Ok::<_, ServerError>(node)
@@ -152,20 +159,19 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
             result = startup => result?,
             _ = signals.next() => return Ok(()),
         };
-        let scheme = if options.tls { "https://" } else { "" };
-        let endpoints = nodes.iter().map(|node| format!("{scheme}{}", node.addresses.client));
-        let mut cluster = DevCluster {
-            endpoints: endpoints.collect(),
-            ca,
-            token_file: if options.tls {
-                Some(create_token(root, &configs[0]).await?)
-            } else {
-                None
-            },
-            protocols: Vec::new(),
-        };
+        let mut addresses = nodes.iter().map(|node| node.addresses.client.as_str());
+        let mut cluster = sites[0].describe(&mut addresses).await?;
+        for site in &sites[1..] {
+            cluster
+                .remotes
+                .push((site.name.to_string(), site.describe(&mut addresses).await?));
+        }
+        tokio::select! {
+            _ = join_all(nodes.iter().map(RunningNode::wait_for_mirrors)) => {}
+            _ = signals.next() => return Ok(()),
+        }
         let _agent = match agent {
-            Some(config) => Some(start_agent(config, &configs[0], &mut cluster).await?),
+            Some(config) => Some(start_agent(config, &sites[0].configs[0], &mut cluster).await?),
             None => None,
         };
         on_ready(&cluster);

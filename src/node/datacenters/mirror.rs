@@ -1,0 +1,120 @@
+//! What a node knows of one remote datacenter.
+
+use std::{sync::Arc, time::Duration};
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use roster_client::{Clock, ClockInstant};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    config::RemoteConfig,
+    model::{
+        ClusterId, LogIndex,
+        datacenter::{DatacenterName, Usability},
+    },
+    node::pins::Pins,
+    registry::State,
+    watch::{Hub, HubLimits},
+};
+
+/// No watch resumes from a mirror's history, so that only serves the watchers that lag.
+const HISTORY_CHANGES: usize = 4_096;
+const HISTORY_BYTES: usize = 4 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Remote {
+    pub(crate) config: RemoteConfig,
+    pub(super) mirror: ArcSwapOption<Mirror>,
+    pub(super) error: Mutex<Option<String>>,
+    started_at: Instant,
+}
+
+/// The instances of one cluster. A restored cluster gets a new mirror, because its revision may be lower.
+#[derive(Debug)]
+pub(crate) struct Mirror {
+    pub(crate) name: DatacenterName,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) pins: Arc<Pins>,
+    pub(super) age: Mutex<MeasuredAge>,
+    _pin_eviction: AbortOnDropHandle<()>,
+}
+
+/// An upper bound on an age, and a time that precedes its measurement.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MeasuredAge(ClockInstant, Duration);
+
+impl MeasuredAge {
+    pub(super) fn measure(age: impl FnOnce() -> Option<Duration>) -> Option<Self> {
+        Some(Self(Clock::default().now(), age()?))
+    }
+}
+
+impl Remote {
+    pub(super) fn new(config: RemoteConfig) -> Self {
+        Self {
+            config,
+            mirror: ArcSwapOption::empty(),
+            error: Mutex::default(),
+            started_at: Instant::now(),
+        }
+    }
+
+    /// Returns `None` until the remote cluster has been read.
+    pub(crate) fn mirror(&self) -> Option<Arc<Mirror>> {
+        self.mirror.load_full()
+    }
+
+    /// Returns the mirror and its usability for a reader that accepts `max_age`.
+    pub(crate) fn assess(&self, max_age: Option<Duration>) -> (Usability, Option<Arc<Mirror>>) {
+        let mirror = self.mirror();
+        let age = mirror.as_ref().map(|mirror| mirror.age());
+        // A reader's limit says nothing about how long a first copy may take.
+        let max_age = self.max_age(age.and(max_age));
+        (Usability::of(age, max_age, self.started_at.elapsed()), mirror)
+    }
+
+    pub(super) fn max_age(&self, of_reader: Option<Duration>) -> Duration {
+        of_reader.unwrap_or(Duration::MAX).min(self.config.max_age)
+    }
+
+    /// Returns the mirror's age, or else the time for which the node has been waiting for it.
+    pub(crate) fn time_without_news(&self) -> Duration {
+        self.mirror()
+            .map_or_else(|| self.started_at.elapsed(), |mirror| mirror.age())
+    }
+
+    pub(crate) fn error(&self) -> Option<String> {
+        self.error.lock().clone()
+    }
+}
+
+impl Mirror {
+    pub(super) fn new(name: DatacenterName, cluster_id: ClusterId, state: State, age: MeasuredAge) -> Self {
+        let hub = Hub::new(HubLimits {
+            history_changes: HISTORY_CHANGES,
+            history_bytes: HISTORY_BYTES,
+            ..HubLimits::default()
+        });
+        hub.replace(state, LogIndex::default());
+        let pins = Arc::new(Pins::default());
+        Self {
+            name,
+            cluster_id,
+            hub: Arc::clone(&hub),
+            pins: Arc::clone(&pins),
+            age: Mutex::new(age),
+            _pin_eviction: AbortOnDropHandle::new(tokio::spawn(async move {
+                pins.evict_periodically(|| hub.view().state.clone()).await;
+            })),
+        }
+    }
+
+    /// Returns an upper bound on the age of any state that is read after this call.
+    pub(crate) fn age(&self) -> Duration {
+        let MeasuredAge(measured_at, age) = *self.age.lock();
+        age + measured_at.elapsed()
+    }
+}
