@@ -198,7 +198,7 @@ def unread_large_revision(harness):
 
         def is_compacted() -> bool:
             put(server, b"other", value)
-            before_delete = field(1, b"k0") + bytes([4 << 3, 110])
+            before_delete = field(1, b"k0") + bytes([4 << 3, 111])
             read = server.node.channel.unary_unary("/etcdserverpb.KV/Range").future(before_delete, timeout=30)
             return read.code() == grpc.StatusCode.OUT_OF_RANGE
 

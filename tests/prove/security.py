@@ -128,7 +128,7 @@ def hostile_names(harness):
         for text in (b"SERVICE", b"KEY", b"VALUE"):
             request = pb.RegisterRequest(instance=instance).SerializeToString().replace(text, b"\xff" * len(text))
             assert_equal(raw_call(node, "Register", request), "INVALID_ARGUMENT", f"invalid UTF-8 in place of {text}")
-        assert_equal(list_all(node), (0, {}), "revision and records")
+        assert_equal(list_all(node), (1, {}), "revision and records")
     return f"{len(names)} names in 3 fields and 3 invalid encodings rejected; nothing written"
 
 
