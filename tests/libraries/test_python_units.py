@@ -105,6 +105,8 @@ def test_invalid_registration_names_the_cause(options, cause):
         ("web", {"policy": "random"}, "'least_load'"),
         ("web", {"port": 80}, "port name"),
         ("web", {"ttl": 5}, "unknown option 'ttl'"),
+        ("web", {"datacenter": ""}, "invalid datacenter"),
+        ("web", {"datacenter": "east,west"}, "invalid datacenter"),
         ("web", {"empty_grace": -1}, "at least 0"),
         ("web", {"cache_file": "/missing/directory/file"}, "directory doesn't exist"),
     ],

@@ -12,6 +12,7 @@ from . import _options
 from ._balancer import Balancer, Pick, Policy
 from ._cache import CacheFile
 from ._config import load_config
+from ._datacenter import in_datacenter
 from ._errors import Error, RejectedError, UnavailableError
 from ._follower import Follower
 from ._instance import Instance
@@ -33,7 +34,10 @@ class Worker:
         self.service = _options.name("service", service)
         self._config = load_config(options)
         self._selector = pb.Selector(
-            namespace=self._config.namespace, services=pb.Services(names=[service]), serving=True
+            namespace=self._config.namespace,
+            services=pb.Services(names=[service]),
+            serving=True,
+            matches=in_datacenter(_options.datacenter(options.get("datacenter"))),
         )
         zone, port, cache_file = options.get("zone"), options.get("port"), options.get("cache_file")
         balancer = Balancer(
@@ -154,8 +158,14 @@ class BaseDiscovery:
 
     @property
     def age(self) -> float | None:
-        """An upper bound on the age of the list in seconds, or `None` if the list is from the cache file."""
+        """An upper bound on the age of the list in seconds. `None` for a list from the cache file, and for a moment
+        after a change of datacenters."""
         return self._view.age()
+
+    @property
+    def datacenter(self) -> str | None:
+        """The datacenter of the list. `None` without the option `datacenter`, and for a list from the cache file."""
+        return self._view.datacenter
 
     def pick(self) -> Pick:
         """Chooses an instance for one call. Raises `NoInstanceError` if there is none."""

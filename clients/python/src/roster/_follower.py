@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from . import _api as pb
-from ._age import RoundTrips
+from ._age import RoundTrips, reported_age
 from ._clock import backoff, now, patience
+from ._datacenter import latest
 from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
 from ._instance import Instance, from_record
 from ._node import LIST, WATCH, Node
@@ -30,7 +32,10 @@ class Follower:
         self._view = view
         self._instances: dict[str, Instance] = {}
         self._position: pb.Position | None = None
+        # The datacenter of the position, if the selector names one.
+        self._datacenter: str | None = None
         self._round_trips = RoundTrips()
+        self._probe: asyncio.Task[None] | None = None
         self._step: list[pb.WatchResponse] = []
         self._failures = 0
         self._timeouts = 0
@@ -38,9 +43,10 @@ class Follower:
         self._healthy_since = 0.0
 
     async def load(self, on_error: Callable[[Error], None]) -> None:
-        """Reads all pages of a linearizable list. Keeps trying until it succeeds or is rejected."""
-        request = pb.ListRequest(selector=self._selector, page_size=_PAGE_SIZE)
+        """Reads all pages of the latest list. Keeps trying until it succeeds or is rejected."""
+        request = latest(self._selector, _PAGE_SIZE)
         sent_at = now()
+        age_s = 0.0
         instances: dict[str, Instance] = {}
 
         def on_attempt_failed(error: Error) -> None:
@@ -59,13 +65,17 @@ class Follower:
                 request.page_token = ""
                 instances.clear()
                 continue
+            if not request.page_token:
+                age_s = reported_age(page.header)
             instances.update((record.key.id, from_record(record)) for record in page.instances)
             if not page.next_page_token:
                 break
             request.page_token = page.next_page_token
         self._instances = instances
         self._position = page.position
-        self._round_trips.add(sent_at, page.position)
+        if page.datacenter:
+            self._switch_to(page.datacenter)
+        self._round_trips.add(sent_at, page.position, age_s)
         self._view.replace(instances)
         self._update_age()
 
@@ -73,6 +83,7 @@ class Follower:
         """Keeps the view up to date. Even a rejection is retried, because the alternative is a frozen list.
 
         Returns if a node has another history. Only a new linearizable list shows which history is the current one.
+        With a datacenter in the selector, the node makes that choice.
         """
         rejection = None
         while True:
@@ -97,21 +108,39 @@ class Follower:
         request.max_age.FromSeconds(0)
         self._step = []
         self._healthy_since = self._received_at = now()
-        probe = spawn(self._round_trips.probe(node, self._selector, self._update_age))
+        self._start_probe(node)
         try:
-            await node.stream(WATCH, request, self._patience(), self._receive)
+            await node.stream(WATCH, request, self._patience(), partial(self._receive, node))
         finally:
-            probe.cancel()
+            self._stop_probe()
         raise UnavailableError(f"{node.endpoint} closed the watch")
 
-    def _receive(self, message: pb.WatchResponse) -> float:
-        if message.reset.reason == pb.Reset.OTHER_CLUSTER:
+    def _start_probe(self, node: Node) -> None:
+        self._stop_probe()
+        self._probe = spawn(self._round_trips.probe(node, self._selector, self._datacenter, self._update_age))
+
+    def _stop_probe(self) -> None:
+        if self._probe is not None:
+            self._probe.cancel()
+
+    def _switch_to(self, datacenter: str) -> None:
+        if self._datacenter not in (None, datacenter):
+            log.info("following %s in the datacenter %s", self._selector.services.names[0], datacenter)
+        self._datacenter = datacenter
+        self._round_trips = RoundTrips()
+        self._view.switch_to(datacenter)
+
+    def _receive(self, node: Node, message: pb.WatchResponse) -> float:
+        if message.reset.reason == pb.Reset.OTHER_CLUSTER and not message.datacenter:
             raise UnavailableError(f"node {message.header.node} belongs to another cluster", "OTHER_CLUSTER")
         if message.kind in (pb.WatchResponse.SNAPSHOT, pb.WatchResponse.CHANGES):
             if message.HasField("reset") or (self._step and self._step[0].kind != message.kind):
                 self._step = []
             self._step.append(message)
             if not message.more:
+                if self._step[0].reset.reason == pb.Reset.OTHER_CLUSTER:
+                    self._switch_to(message.datacenter)
+                    self._start_probe(node)
                 self._apply_step()
         if not self._step and message.HasField("position"):
             self._position = message.position
@@ -132,9 +161,7 @@ class Follower:
         self._view.replace(self._instances)
 
     def _check_health(self, header: pb.Header) -> None:
-        age_s = header.age.ToNanoseconds() / 1e9
-        if header.stale and not header.HasField("age"):
-            age_s = float("inf")
+        age_s = reported_age(header)
         # Leaving in the middle of a large step would start it again on the next node.
         if not self._step and age_s > min(self._patience(), _NODE_AGE_MAX_S):
             raise SlowNodeError(f"the state of node {header.node} is outdated")

@@ -51,6 +51,7 @@ class RegisterOptions(ClusterOptions, UpdateOptions, total=False):
 class DiscoverOptions(ClusterOptions, total=False):
     """Configures a discovery and its balancer."""
 
+    datacenter: str | None
     policy: Policy
     zone: str | None
     port: str | None
@@ -93,6 +94,15 @@ def choice(what: str, value: object, literal: object) -> str:
     if value not in get_args(literal):
         raise ValueError(f"invalid {what} {value!r}: expected one of {', '.join(map(repr, get_args(literal)))}")
     return str(value)
+
+
+def datacenter(value: object) -> str | None:
+    if value is None:
+        return None
+    checked = text("datacenter", value)
+    if not re.fullmatch(r"[A-Za-z0-9_-]{1,63}", checked):
+        raise ValueError(f"invalid datacenter {value!r}: expected 'any', or 1 to 63 ASCII letters, digits, '-' or '_'")
+    return checked.lower()
 
 
 def name(what: str, value: object, punctuation: str = "._-") -> str:

@@ -13,6 +13,8 @@ class View:
     def __init__(self, balancer: Balancer, empty_grace_s: float) -> None:
         self.balancer = balancer
         self.instances: tuple[Instance, ...] = ()
+        self.datacenter: str | None = None
+        self._latest_datacenter: str | None = None
         self.on_change: Callable[[], None] = lambda: None
         self._empty_grace_s = empty_grace_s
         self._grace: asyncio.TimerHandle | None = None
@@ -23,6 +25,11 @@ class View:
     def age(self) -> float | None:
         confirmed_at = self._shown_confirmed_at
         return None if confirmed_at is None else now() - confirmed_at
+
+    def switch_to(self, datacenter: str) -> None:
+        """Records that the next list comes from `datacenter`, and that no earlier confirmation applies to it."""
+        self._latest_datacenter = datacenter
+        self._confirmed_at = None
 
     def replace(self, instances: Mapping[str, Instance]) -> None:
         if instances or not self.instances or not self._empty_grace_s:
@@ -46,7 +53,11 @@ class View:
         if self._grace is not None:
             self._grace.cancel()
             self._grace = None
+        if self._confirmed_at is None:
+            # Another thread must not see the new list with the old age.
+            self._shown_confirmed_at = None
         self.balancer.set_instances(instances)
         self.instances = instances
+        self.datacenter = self._latest_datacenter
         self._shown_confirmed_at = self._confirmed_at
         self.on_change()
