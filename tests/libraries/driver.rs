@@ -72,6 +72,7 @@ impl Driver {
                 self.balancers.insert(name.into(), (balancer, Vec::new()));
             }
             "view" => return Ok(view(self.balancer(name)?.0.discovery())),
+            "origin" => return Ok(json!({ "datacenter": self.balancer(name)?.0.discovery().datacenter() })),
             "pick" => {
                 let (balancer, held) = self.balancer(name)?;
                 return pick(balancer, held, request);
@@ -132,12 +133,16 @@ fn describe(state: RegistrationState) -> Value {
 }
 
 async fn discover(client: &Client, request: &Request) -> Result<Balancer> {
+    let client = match request.text("datacenter") {
+        Some(name) => client.clone().with_datacenter(name),
+        None => client.clone(),
+    };
     let selector = client.serving_selector(request.text("service").ok_or("no service")?);
     let options = DiscoveryOptions {
         cache_file: request.text("cache_file").map(Into::into),
         empty_grace: request.duration("empty_grace_ms").unwrap_or_default(),
     };
-    let discovery = Discovery::start(client.clone(), selector, options).await?;
+    let discovery = Discovery::start(client, selector, options).await?;
     let options = BalancerOptions {
         policy: match request.text("policy") {
             None => Policy::default(),

@@ -13,8 +13,9 @@ fields, which default to the library's defaults.
     state                                                         {"state": STATE, "reason": REASON or null}
     drain                                                         {}, once the library's drain has returned
     discover  service, policy?, zone?, port_name?, cache_file?,   {}, once there is a list
-              empty_grace_ms?
+              empty_grace_ms?, datacenter?
     view                                                          {"ids": [ID, …] sorted, "age_ms": NUMBER or null}
+    origin                                                        {"datacenter": NAME or null}
     pick      count, then? ("hold" or "refuse")                   {"addresses": ["HOST:PORT", …]}
     release                                                       {}, after ending all picks that are held
     close                                                         {}, after deregistering, or ending the discovery

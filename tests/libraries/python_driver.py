@@ -50,6 +50,9 @@ class Operations:
         ids = [instance.id for instance in self.objects[name].instances]
         return {"ids": ids, "age_ms": None if age is None else age * 1000}
 
+    async def origin(self, name: str) -> dict[str, str | None]:
+        return {"datacenter": self.objects[name].datacenter}
+
     async def pick(self, name, count, then=None):
         addresses = []
         for _ in range(count):

@@ -1,9 +1,11 @@
 """Calls the service `greeter` at the addresses that the library picks, and reports as tests/clients/caller.py does.
 
 Each call has a new connection and is never repeated, so a single pick of a closed port shows up as a failure.
+The optional argument is a datacenter.
 """
 
 import json
+import sys
 import time
 
 import grpc
@@ -12,7 +14,7 @@ import roster
 
 CALL_INTERVAL_S = 0.003
 
-greeters = roster.discover("greeter", policy="round_robin")
+greeters = roster.discover("greeter", policy="round_robin", datacenter=sys.argv[1] if sys.argv[1:] else None)
 while True:
     started_at, greeter, error = time.monotonic(), None, None
     try:

@@ -1,4 +1,5 @@
 //! Calls the service `greeter` through a `ServiceChannel`, and reports each call as `tests/clients/caller.py` does.
+//! The optional argument is a datacenter.
 
 #![allow(clippy::print_stdout, reason = "the test reads the output")]
 
@@ -22,7 +23,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         random_start: false,
         ..Options::default()
     };
-    let client = Client::new(Client::from_env()?.endpoints().clone(), options);
+    let mut client = Client::new(Client::from_env()?.endpoints().clone(), options);
+    if let Some(name) = std::env::args().nth(1) {
+        client = client.with_datacenter(name);
+    }
     let channel = ServiceChannel::new(&client.discover("greeter").await?, Policy::RoundRobin);
     let now = || Duration::try_from(clock_gettime(ClockId::Monotonic)).map(|time| time.as_secs_f64());
     loop {

@@ -418,6 +418,17 @@ def stuck_change(harness):
         harness.close_fixture("stuck")
 
 
+@alarm_check("for-a-stale-remote", "REMOTE_STALE")
+def stale_remote(harness) -> None:
+    with closing(harness.new_cluster("east", size=1)) as east, closing(harness.new_cluster("west", size=1)) as west:
+        config = east["n1"].flags["config"] = east.root / "roster.toml"
+        config.write_text(f'[[remote]]\nname = "west"\nendpoints = ["{west.endpoints}"]\nmax-age = "3s"\n')
+        east.start()
+        expect_raised(east["n1"], "REMOTE_STALE", "no recent copy of the datacenter west")
+        west.start()
+        expect_cleared(east["n1"], "REMOTE_STALE")
+
+
 @alarm_check("for-a-stuck-replacement", "REPLACEMENT_STUCK", timeout_s=2 * REPLACEMENT_STUCK_AFTER_S)
 def stuck_replacement(harness):
     cluster = unrepaired_cluster(harness)

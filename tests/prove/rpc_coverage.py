@@ -358,6 +358,12 @@ def _test_get_cluster_status(node):
     assert_equal(sorted(m.status.role for m in members), ["follower", "follower", "leader"], "roles")
 
 
+@rpc_test("Datacenters/ListDatacenters")
+def _test_list_datacenters(node) -> None:
+    response = check_header(node.datacenters.ListDatacenters(pb.ListDatacentersRequest()))
+    assert_equal((response.local, list(response.remotes)), ("dc1", []), "datacenters")
+
+
 @rpc_test("Cluster/ListMembers")
 def _test_list_members(node):
     members = check_header(node.cluster.ListMembers(pb.ListMembersRequest())).members

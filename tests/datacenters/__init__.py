@@ -1,0 +1,1 @@
+"""Tests clusters that mirror each other."""
