@@ -22,7 +22,7 @@ from prove.client import batch_register, grant_lease, new_instance
 from prove.cluster import Server
 from prove.logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS
 
-from . import ui_keys, ui_tokens  # noqa: F401 - importing a module registers its checks
+from . import ui_datacenters, ui_keys, ui_tokens  # noqa: F401 - importing a module registers its checks
 from .etcd_keys import Keys
 from .support import request, run_suite, start_tls_cluster, url
 from .ui_browser import PHONE, frame_watcher, new_page, painted_at, require_accessible, rows, set_hidden, visit, within
