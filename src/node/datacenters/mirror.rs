@@ -1,4 +1,4 @@
-//! What a node knows of one remote datacenter.
+//! A node's copy of one remote datacenter.
 
 use std::{sync::Arc, time::Duration};
 

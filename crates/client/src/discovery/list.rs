@@ -15,7 +15,7 @@ pub(crate) trait Subscriber: Send + Sync {
     fn on_change(&self, instances: &Instances);
 }
 
-/// Where and when a list was read.
+/// The datacenter and the age of a list.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Origin {
     /// Empty unless the selector names a datacenter.

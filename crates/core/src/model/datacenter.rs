@@ -71,7 +71,7 @@ impl Datacenter {
     }
 }
 
-/// What a copy of a remote datacenter is good for. The better states sort first.
+/// The state of a copy of a remote datacenter. The better states sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Usability {
     Current,
@@ -97,7 +97,7 @@ impl Usability {
     }
 }
 
-/// Where `any` reads if no local instance serves.
+/// The choice of `any` if no local instance serves.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Failover<T> {
     To(T),

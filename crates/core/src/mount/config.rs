@@ -45,7 +45,7 @@ pub enum ValueConfig {
     Nested(BTreeMap<String, Json>),
 }
 
-/// What the scores of a Redis sorted set stand for.
+/// The meaning of the scores in a Redis sorted set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ScoreKind {

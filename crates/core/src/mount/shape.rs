@@ -23,7 +23,7 @@ pub(super) enum Shape {
     Object(BTreeMap<String, Self>),
 }
 
-/// What the placeholders stand for.
+/// The record that fills the placeholders.
 #[derive(Clone, Copy)]
 pub(super) struct Subject<'a> {
     pub(super) spec: &'a InstanceSpec,

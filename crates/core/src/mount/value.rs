@@ -32,7 +32,7 @@ pub(super) struct ValueFormat {
     pub(super) annotations: AnnotationNames,
 }
 
-/// What a value says besides the mapped fields.
+/// The contents of a value besides the mapped fields.
 #[derive(Default)]
 pub(super) struct Unmapped {
     members: Option<Json>,

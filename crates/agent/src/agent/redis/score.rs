@@ -42,7 +42,7 @@ pub(super) fn parse_score(text: &str) -> Result<f64> {
     score.ok_or_else(|| Error::Invalid("value is not a valid float".into()))
 }
 
-/// What a record keeps of its score. Numbers are text, which JSON carries without loss.
+/// The stored form of a score. Numbers are text, which JSON carries without loss.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum KeptScore {

@@ -27,7 +27,7 @@ pub(super) const CONTENTION_KEY: &str = "/zookeeper/contention";
 /// Stands for the revision of a write that isn't committed yet.
 pub(super) const PENDING: i64 = -1;
 
-/// What ZooKeeper knows about a node, and a key doesn't. Its JSON form is stored.
+/// The state that a ZooKeeper node has, and a key lacks. Its JSON form is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stats {

@@ -68,7 +68,7 @@ pub struct Operation {
     pub(super) action: Action,
 }
 
-/// What a write does. A `version` of `None` matches any node.
+/// The effect of a write. A `version` of `None` matches any node.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Create {
