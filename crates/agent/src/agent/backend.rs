@@ -25,6 +25,7 @@ use crate::{
     mount::{needs_annotations, requests},
     wire::{
         Reason,
+        instance::key_from_proto,
         v1::{self, renew_result::Outcome},
     },
 };
@@ -65,10 +66,22 @@ impl Backend {
     }
 
     async fn has_second_format(&self) -> Result<bool> {
-        if !self.is_upgraded.load(Ordering::Relaxed) && self.client.settings().await?.format >= 2 {
+        if !self.is_upgraded.load(Ordering::Relaxed) && self.accepts_second_format().await? {
             self.is_upgraded.store(true, Ordering::Relaxed);
         }
         Ok(self.is_upgraded.load(Ordering::Relaxed))
+    }
+
+    async fn accepts_second_format(&self) -> Result<bool> {
+        match self.client.settings().await {
+            // Only a token for all services may read the format. A node that knows datacenters also knows format 2,
+            // so it rejects a write that the cluster can't store yet.
+            Err(error) if error.reason() == Some(Reason::NotAllowed) => match self.client.datacenters().await {
+                Err(error) if error.code() == tonic::Code::Unimplemented => Ok(false),
+                result => Ok(result.map(|_| true)?),
+            },
+            result => Ok(result?.format >= 2),
+        }
     }
 
     /// Fails unless all nodes know the additions of format 2, which an older node would ignore.
@@ -85,7 +98,10 @@ impl Backend {
     /// Like [`Self::put`], for a record that a mount has parsed. In format 1, it does without annotations if it can.
     pub(super) async fn put_mounted(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
         if spec.annotations.is_empty() || self.has_second_format().await? {
-            return self.put(snapshot, spec, lease).await;
+            match self.put(snapshot, spec, lease).await {
+                Err(Error::OldFormat) => {}
+                result => return result,
+            }
         }
         if needs_annotations(spec) {
             return Err(Error::Invalid(Error::OldFormat.to_string()));
@@ -110,6 +126,9 @@ impl Backend {
     }
 
     pub(super) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
+        if let Ok(key) = key_from_proto(request.instance.as_ref().and_then(|instance| instance.key.clone())) {
+            self.view.import().require_instance(&key)?;
+        }
         let is_annotated = request.instance.as_ref().is_some_and(has_annotation);
         let response = match self.client.register(request).await {
             Err(error) if error.reason() == Some(Reason::FormatNotActive) => return Err(Error::OldFormat),

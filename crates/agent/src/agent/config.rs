@@ -15,13 +15,14 @@ use roster_api::input::{
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{
-    consul_model::{DATACENTER_DEFAULT, Extras, Identity, Node, ServiceDefinition},
+    consul_model::{Extras, Identity, Node, ServiceDefinition},
+    import::Import,
     local::{CheckKind, CheckSpec, Registration},
 };
 use crate::{
     allowed_hosts::AllowedHosts,
     health_check::{HealthCheck, ProbeSpec},
-    model::{Namespace, NodeName},
+    model::{Namespace, NodeName, ServicePattern, Text},
     mount::{MountConfig, Mounts},
     wire::{config_file, field::address_violation, text::parse_duration, v1},
 };
@@ -122,9 +123,20 @@ pub struct Settings {
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     #[serde(deserialize_with = "config_file::list")]
     pub allowed_host: Vec<String>,
-    /// Name of the datacenter in Consul's API and in DNS [default: dc1]
+    /// Name of the datacenter in Consul's API and in DNS, if the nodes have none [default: that of the nodes]
     #[arg(long, value_name = "NAME")]
     pub datacenter: Option<String>,
+    /// Only load and serve these services: NAME or PREFIX*, optionally after NAMESPACE/ [default: *]
+    #[arg(long, value_name = "PATTERN")]
+    pub import: Option<String>,
+    /// Don't load or serve the services of other datacenters
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub no_remotes: bool,
+    /// Never fail over to members that aren't in --endpoints, for example to stay on replicas
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub only_endpoints: bool,
     /// Metadata of this agent's node in Consul's API; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     #[serde(deserialize_with = "config_file::list")]
@@ -190,6 +202,10 @@ pub struct Config {
     pub(super) data_dir: Option<PathBuf>,
     pub(super) allowed_hosts: AllowedHosts,
     pub(super) identity: Arc<Identity>,
+    pub(super) datacenter: Option<Text>,
+    pub(super) import: Import,
+    pub(super) no_remotes: bool,
+    pub(super) only_endpoints: bool,
     pub(super) shared_node: bool,
     pub(super) enable_script_checks: bool,
     pub(super) dns_ttl: Duration,
@@ -200,6 +216,14 @@ pub struct Config {
 }
 
 impl Config {
+    pub(super) fn serves(&self, protocol: Protocol) -> bool {
+        self.listeners.iter().any(|(own, _)| *own == protocol)
+    }
+
+    pub(super) fn serves_consul_or_dns(&self) -> bool {
+        self.serves(Protocol::Consul) || self.serves(Protocol::Dns)
+    }
+
     /// Returns an address for services, such as `0.0.0.0`, that other hosts can't connect to.
     pub(super) fn wildcard_address(&self) -> Option<&str> {
         let services = self.services.iter().map(|service| &service.definition.address);
@@ -228,6 +252,9 @@ impl Settings {
             insecure: self.insecure.or(file.insecure),
             allowed_host: [self.allowed_host, file.allowed_host].concat(),
             datacenter: self.datacenter.or(file.datacenter),
+            import: self.import.or(file.import),
+            no_remotes: self.no_remotes || file.no_remotes,
+            only_endpoints: self.only_endpoints || file.only_endpoints,
             node_meta: [file.node_meta, self.node_meta].concat(),
             shared_node: self.shared_node || file.shared_node,
             enable_script_checks: self.enable_script_checks || file.enable_script_checks,
@@ -272,11 +299,15 @@ impl Settings {
             metadata: parse_node_meta(&self.node_meta)?,
             ..Node::default()
         };
-        let datacenter = parse_datacenter(self.datacenter.as_deref().unwrap_or(DATACENTER_DEFAULT))?;
+        let import = ServicePattern::parse(self.import.as_deref().unwrap_or("*"));
         let consul = listeners.iter().find(|(protocol, _)| *protocol == Protocol::Consul);
         let consul_port = consul.map(|(_, address)| address.port());
         Ok(Config {
-            identity: Arc::new(Identity::new(datacenter, &namespace, &node, consul_port)),
+            identity: Arc::new(Identity::new(&namespace, &node, consul_port)),
+            datacenter: self.datacenter.as_deref().map(parse_datacenter).transpose()?,
+            import: Import(import.map_err(|error| format!("--import: the pattern {error}"))?),
+            no_remotes: self.no_remotes,
+            only_endpoints: self.only_endpoints,
             shared_node: self.shared_node,
             enable_script_checks: self.enable_script_checks,
             listeners,
@@ -327,7 +358,7 @@ impl Settings {
     }
 }
 
-fn parse_datacenter(text: &str) -> Result<String, String> {
+fn parse_datacenter(text: &str) -> Result<Text, String> {
     let name = text.to_ascii_lowercase();
     let is_label = (1..=DNS_LABEL_MAX_BYTES).contains(&name.len())
         && name
@@ -338,7 +369,7 @@ fn parse_datacenter(text: &str) -> Result<String, String> {
             "--datacenter: invalid name {text:?}: expected a DNS label other than service, node and addr"
         ));
     }
-    Ok(name)
+    Ok(name.into())
 }
 
 /// Parses `KEY=VALUE`, or Consul's `KEY:VALUE`.

@@ -10,9 +10,11 @@ use super::{
     config::Config,
     consul::kv::keeper::SessionKeeper,
     counts::Counts,
+    datacenters::Datacenters,
     error,
     local::LocalState,
     redis::Relay,
+    snapshot::Snapshot,
     zookeeper::{NodeStore, Sessions},
 };
 use crate::blocking::SerialQueue;
@@ -21,6 +23,7 @@ use crate::blocking::SerialQueue;
 pub(super) struct Context {
     pub(super) config: Config,
     pub(super) backend: Arc<Backend>,
+    pub(super) datacenters: Datacenters,
     pub(super) local: LocalState,
     pub(super) sessions: Sessions,
     pub(super) session_keeper: SessionKeeper,
@@ -32,6 +35,19 @@ pub(super) struct Context {
     pub(super) eureka: super::eureka::State,
     /// The runtime that runs the tasks for the view and the local services.
     pub(super) main_runtime: Handle,
+}
+
+impl Context {
+    pub(super) fn ensure_ready(&self) -> error::Result<()> {
+        self.backend.view.ensure_recent()?;
+        self.datacenters.topology().ensure_agreed()
+    }
+
+    /// Waits for the local registry and the names of the datacenters, but not for any remote one.
+    pub(super) async fn wait_until_loaded(&self) -> Arc<Snapshot> {
+        self.datacenters.wait_until_confirmed().await;
+        self.backend.view.wait_until_loaded().await
+    }
 }
 
 /// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they

@@ -22,6 +22,8 @@ pub(super) enum Error {
     Failed(String),
     #[error("{0}")]
     Forbidden(String),
+    #[error("not imported: {0}")]
+    NotImported(String),
     #[error("the cluster cannot store this registration until all nodes are upgraded and use log format 2")]
     OldFormat,
     #[error("the agent has not loaded the registry yet: check that it can reach a cluster with a quorum")]
@@ -65,9 +67,9 @@ impl Error {
         }
     }
 
-    /// Returns true if the agent's or the caller's token doesn't permit the request.
+    /// Returns true if the agent's or the caller's token, or an import, doesn't permit the request.
     pub(super) fn is_not_allowed(&self) -> bool {
-        matches!(self, Self::Forbidden(_)) || self.reason() == Some(Reason::NotAllowed)
+        matches!(self, Self::Forbidden(_) | Self::NotImported(_)) || self.reason() == Some(Reason::NotAllowed)
     }
 
     /// Returns true if a record or a lease has changed since the write has read it.
@@ -84,7 +86,9 @@ impl Error {
     /// Returns true if the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::TooLarge(_) | Self::NotFound(_) | Self::Forbidden(_) => false,
+            Self::Invalid(_) | Self::TooLarge(_) | Self::NotFound(_) | Self::Forbidden(_) | Self::NotImported(_) => {
+                false
+            }
             Self::Call(error) => error.code() != Code::InvalidArgument && !self.is_not_allowed(),
             _ => true,
         }

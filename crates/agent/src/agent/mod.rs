@@ -4,6 +4,7 @@
 //! consul ──► local ─────┐              registrations that the agent keeps alive and checks
 //! consul, dns, eureka ──┼──► backend   a watched view of the registry; writes wait for the view to catch up
 //! redis, zookeeper ─────┘              through mounts
+//! consul, dns ──► datacenters          a view of each remote datacenter that the nodes mirror
 //! consul, zookeeper ──► keys           stored keys; only those of ZooKeeper have a copy in the agent
 //! ```
 //!
@@ -22,10 +23,12 @@ pub mod consul;
 mod consul_model;
 mod context;
 mod counts;
+mod datacenters;
 pub mod dns;
 mod error;
 pub mod eureka;
 mod http_server;
+mod import;
 #[doc(hidden)]
 pub mod key_watch;
 mod keys;
@@ -36,6 +39,7 @@ mod node_index;
 mod path_index;
 pub mod redis;
 mod snapshot;
+mod subscription;
 mod threads;
 mod view;
 pub mod zookeeper;
@@ -43,7 +47,7 @@ pub mod zookeeper;
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc};
 
 use futures_util::FutureExt as _;
-use roster_client::Client;
+use roster_client::{Client, Options};
 use tokio::{
     net::{TcpListener, UdpSocket},
     runtime::Handle,
@@ -52,14 +56,15 @@ use tokio::{
 #[doc(hidden)]
 pub use self::consul::instance_from_consul;
 use self::{
-    backend::Backend, context::Context, keys::KeyStore, local::LocalState, threads::BackgroundRuntime, view::View,
+    backend::Backend, context::Context, datacenters::Datacenters, keys::KeyStore, local::LocalState,
+    node_index::NodeIndex, path_index::PathIndex, threads::BackgroundRuntime, view::View,
 };
 pub use self::{
     config::{Config, Protocol, Settings},
     error::StartError,
     snapshot::Snapshot,
 };
-use crate::listen::listen;
+use crate::{listen::listen, mount::Adapter};
 
 const THREADS_PER_ADAPTER: usize = 2;
 
@@ -134,7 +139,7 @@ pub struct Agent {
 
 impl Agent {
     /// Binds the ports, and loads the registrations of the previous run.
-    pub async fn start(config: Config, client: Client) -> Result<Self, StartError> {
+    pub async fn start(config: Config, mut client: Client) -> Result<Self, StartError> {
         if let Some(address) = config.wildcard_address() {
             tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
         }
@@ -150,17 +155,25 @@ impl Agent {
             })?);
         }
         let renewal_thread = BackgroundRuntime::start("renewals", 1).map_err(StartError::Threads)?;
+        if config.only_endpoints {
+            let options = Options {
+                discover_members: false,
+                ..client.options().clone()
+            };
+            client = Client::new(client.endpoints().clone(), options);
+        }
         let client = client.with_runtime(Handle::current());
-        let view = View::new(client.clone(), config.mounts.clone());
+        let view = View::new(client.clone(), config.import.clone(), empty_snapshot(&config));
         let backend = Arc::new(Backend {
             client,
             view,
             is_upgraded: false.into(),
         });
         let local = LocalState::open(&config, Arc::clone(&backend)).await?;
-        let stores_nodes = config.keys && listeners.iter().any(|it| it.protocol == Protocol::Zookeeper);
+        let stores_nodes = config.keys && config.serves(Protocol::Zookeeper);
         let nodes = stores_nodes.then(|| zookeeper::NodeStore::new(backend.client.clone()));
         let context = Arc::new(Context {
+            datacenters: Datacenters::new(&config),
             config,
             backend,
             local,
@@ -189,8 +202,8 @@ impl Agent {
 
     /// Returns a future that completes once the running agent has loaded the registry.
     pub fn ready(&self) -> impl Future<Output = ()> + use<> {
-        let backend = Arc::clone(&self.context.backend);
-        async move { drop(backend.view.wait_until_loaded().await) }
+        let context = Arc::clone(&self.context);
+        async move { drop(context.wait_until_loaded().await) }
     }
 
     /// Serves clients until the future is dropped. The agent's instances then remain registered until their leases
@@ -213,10 +226,25 @@ impl Agent {
             never = zookeeper::run(&context) => never,
             never = context.relay.run(&context.backend) => never,
             never = context.backend.view.run() => never,
+            never = context.datacenters.run(&context.backend) => never,
             never = log_readiness(&context) => never,
             never = eureka::run(&context) => never,
         }
     }
+}
+
+/// Returns a snapshot with only the indexes that the enabled protocols use.
+fn empty_snapshot(config: &Config) -> Snapshot {
+    let adapters = [
+        config.serves(Protocol::Zookeeper).then_some(Adapter::Zookeeper),
+        config.serves(Protocol::Redis).then_some(Adapter::RedisHash),
+    ];
+    let paths = PathIndex::new(config.mounts.clone(), adapters.into_iter().flatten());
+    // The data directory may have alias checks, which look up nodes.
+    Snapshot::new(
+        paths,
+        NodeIndex::new(config.serves_consul_or_dns() || config.data_dir.is_some()),
+    )
 }
 
 async fn renew_leases(context: Arc<Context>) -> Infallible {
@@ -235,7 +263,7 @@ async fn keep_sessions(context: Arc<Context>) -> Infallible {
 }
 
 async fn log_readiness(context: &Context) -> Infallible {
-    let revision = context.backend.view.wait_until_loaded().await.revision;
+    let revision = context.wait_until_loaded().await.revision;
     tracing::info!(target: "roster::agent", name = context.config.name, %revision, "ready");
     std::future::pending().await
 }

@@ -15,10 +15,26 @@ pub(super) struct NodeIndex {
     /// Pairs of a hash and a key. The key is only `None` in the bound of a range.
     entries: OrdSet<(u64, Option<InstanceKey>)>,
     hasher: RandomState,
+    is_disabled: bool,
 }
 
 impl NodeIndex {
+    /// Returns an index that stays empty unless `is_enabled`.
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self {
+            is_disabled: !is_enabled,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.entries.clear();
+    }
+
     pub(super) fn update(&mut self, key: &InstanceKey, before: Option<Entry<'_>>, after: Option<Entry<'_>>) {
+        if self.is_disabled {
+            return;
+        }
         let before = before.map(|entry| self.hashes(entry)).unwrap_or_default();
         let after = after.map(|entry| self.hashes(entry)).unwrap_or_default();
         if before == after {

@@ -12,11 +12,12 @@ use crate::{
 /// Holds the path of the stored ZooKeeper node that a record follows. Clients see that node there, and not the record.
 pub(super) const STORED_NODE_ANNOTATION: &str = "zookeeper.node";
 
-/// An index of the visible records by path. It covers ZooKeeper mounts, and Redis hash mounts that publish messages.
+/// An index of the visible records by path. It can cover ZooKeeper mounts, and Redis hashes that publish messages.
 /// Lookups in other mounts find nothing, and `PathIndex::default()` covers no mounts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathIndex {
     mounts: Option<Mounts>,
+    adapters: Arc<[Adapter]>,
     records: OrdMap<Key, Arc<Instance>>,
 }
 
@@ -53,9 +54,10 @@ impl Key {
 }
 
 impl PathIndex {
-    pub(super) fn new(mounts: Mounts) -> Self {
+    pub(super) fn new(mounts: Mounts, adapters: impl IntoIterator<Item = Adapter>) -> Self {
         Self {
             mounts: Some(mounts),
+            adapters: adapters.into_iter().collect(),
             records: OrdMap::new(),
         }
     }
@@ -69,8 +71,8 @@ impl PathIndex {
             return;
         };
         let stored_at = record.spec.annotations.get(STORED_NODE_ANNOTATION);
-        let publishing = mounts.for_adapter(Adapter::RedisHash).filter(|mount| mount.publishes());
-        for mount in mounts.for_adapter(Adapter::Zookeeper).chain(publishing) {
+        let mounts = self.adapters.iter().flat_map(|adapter| mounts.for_adapter(*adapter));
+        for mount in mounts.filter(|mount| mount.adapter() == Adapter::Zookeeper || mount.publishes()) {
             let path = mount.path_of(&record.spec).filter(|_| mount.shows(record));
             let Some(path) = path.filter(|path| stored_at.is_none_or(|stored_at| stored_at != path)) else {
                 continue;

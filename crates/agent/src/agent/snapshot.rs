@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     model::{Instance, InstanceId, InstanceKey, LeaseId, Namespace, Revision, Scope, Selector, ServiceKey},
-    mount::{Mount, Mounts, PathRecords},
+    mount::{Mount, PathRecords},
     wire::{
         instance::{instance_from_proto, key_from_proto},
         v1,
@@ -145,10 +145,11 @@ impl Change {
 }
 
 impl Snapshot {
-    /// Creates an empty snapshot with a path index for `mounts`. [`Self::path_changes`] depends on this index.
-    pub(super) fn new(mounts: Mounts) -> Self {
+    /// Creates an empty snapshot. [`Self::path_changes`] depends on `paths`.
+    pub(super) fn new(paths: PathIndex, nodes: NodeIndex) -> Self {
         Self {
-            paths: PathIndex::new(mounts),
+            paths,
+            nodes,
             ..Self::default()
         }
     }
@@ -350,7 +351,7 @@ impl Snapshot {
             self.instance_count = 0;
             self.by_folded_name.clear();
             self.paths.clear();
-            self.nodes = NodeIndex::default();
+            self.nodes.clear();
             self.emptied_at = self.revision;
         }
         self.apply_changes(changes, self.revision);
@@ -397,7 +398,7 @@ fn old_and_new<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> [Option<&'a V>;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mount::{Adapter, MountConfig};
+    use crate::mount::{Adapter, MountConfig, Mounts};
 
     /// Returns the snapshot that results from registering the instance `id` at the address `h:1`, or from removing it
     /// if `exists` is false.
@@ -437,7 +438,10 @@ mod tests {
     fn path_stays_while_another_record_shares_it() {
         let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
         let mount = mounts.for_adapter(Adapter::Zookeeper).next().unwrap();
-        let mut snapshot = Snapshot::new(mounts.clone());
+        let mut snapshot = Snapshot::new(
+            PathIndex::new(mounts.clone(), [Adapter::Zookeeper]),
+            NodeIndex::default(),
+        );
         for (id, exists, expected) in [
             ("a", true, Some([None, Some("a")])),
             ("b", true, Some([Some("a"), Some("b")])),
@@ -458,7 +462,10 @@ mod tests {
     fn index_lists_each_child_once() {
         let mounts = Mounts::new(MountConfig::agent_defaults()).unwrap();
         let mount = mounts.find(Adapter::Zookeeper, "/services/a/h:1").unwrap();
-        let mut snapshot = Snapshot::new(mounts.clone());
+        let mut snapshot = Snapshot::new(
+            PathIndex::new(mounts.clone(), [Adapter::Zookeeper]),
+            NodeIndex::default(),
+        );
         // "-" sorts before the path separator "/", and "0" sorts after it.
         for service in ["a", "a-b", "a0", "b"] {
             for id in ["x", "y", "z"] {

@@ -6,8 +6,7 @@
 
 use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
-use roster_api::time::duration_to_proto;
-use roster_client::{Client, WatchEvent, Watcher};
+use roster_client::{Client, WatchEvent};
 use tokio::{
     sync::{broadcast, watch},
     time::{Instant, sleep, timeout},
@@ -15,26 +14,19 @@ use tokio::{
 
 use super::{
     error::{Error, Result},
+    import::Import,
     snapshot::{Change, Snapshot},
+    subscription::Subscription,
 };
-use crate::{mount::Mounts, throttle::Throttle, wire::v1};
+use crate::{model::Text, throttle::Throttle};
 
-/// The interval between progress messages on the watch. If a revision changes no instance (for example, a lease grant),
-/// the view only learns of it from a progress message. Writes wait for the view to catch up, so the interval is as
-/// short as the API allows.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval between the round trips that measure the age of the view.
-const AGE_INTERVAL: Duration = Duration::from_millis(500);
-/// The watch fails over to another node if the current node has sent nothing for this long.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The watch also fails over if the node's state is older than this. With slow disks and links, a healthy node's age
-/// can reach 4 s.
-const NODE_MAX_AGE: Duration = Duration::from_secs(5);
 /// The maximum time that a write waits for the view to catch up. This is long enough for the watch to fail over once.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// If its view is older than this, the agent warns, and reports that it isn't ready.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// While its node's mirror is stale, a view looks for a better node at this interval.
+const MIRROR_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The number of snapshots that are buffered for cursors. A cursor that lags by more than this number skips to the
 /// newest snapshot.
@@ -42,8 +34,9 @@ const CURSOR_BACKLOG: usize = 256;
 
 /// The current snapshot, and the task that updates it.
 pub(super) struct View {
-    client: Client,
-    mounts: Mounts,
+    subscription: Subscription,
+    /// A snapshot without instances, which determines the indexes.
+    empty: Snapshot,
     /// `None` until the agent has loaded the registry.
     current: watch::Sender<Option<Arc<Snapshot>>>,
     changes: broadcast::Sender<Arc<Snapshot>>,
@@ -51,14 +44,41 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) fn new(client: Client, mounts: Mounts) -> Self {
+    pub(super) fn new(client: Client, import: Import, empty: Snapshot) -> Self {
+        Self::of(
+            Subscription {
+                client,
+                import,
+                remote: None,
+            },
+            empty,
+        )
+    }
+
+    /// Returns a view of a remote datacenter, for Consul's API and DNS.
+    pub(super) fn of_mirror(client: Client, import: Import, name: Text) -> Self {
+        Self::of(
+            Subscription {
+                client,
+                import,
+                remote: Some(name),
+            },
+            Snapshot::default(),
+        )
+    }
+
+    fn of(subscription: Subscription, empty: Snapshot) -> Self {
         Self {
-            client,
-            mounts,
+            subscription,
+            empty,
             current: watch::Sender::new(None),
             changes: broadcast::Sender::new(CURSOR_BACKLOG),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
+    }
+
+    pub(super) fn import(&self) -> &Import {
+        &self.subscription.import
     }
 
     /// Returns the last known state.
@@ -74,7 +94,7 @@ impl View {
 
     /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.
     pub(super) async fn sync(&self) -> Result<Arc<Snapshot>> {
-        let header = self.read_header().await?;
+        let header = self.subscription.read_header().await?;
         self.wait_for_revision(&header.cluster_id, header.revision).await
     }
 
@@ -113,23 +133,17 @@ impl View {
     }
 
     async fn follow(&self) -> Result<Infallible, roster_client::Error> {
-        let request = v1::WatchRequest {
-            selector: Some(v1::Selector {
-                all_namespaces: true,
-                scope: Some(v1::selector::Scope::AllServices(true)),
-                ..Default::default()
-            }),
-            start: None,
-            progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
-            max_age: Some(duration_to_proto(NODE_MAX_AGE)),
-        };
-        let watcher = Watcher::new(self.client.clone(), request).with_age_interval(AGE_INTERVAL);
-        let mut watcher = watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT);
-        let mut next = self
-            .snapshot()
-            .as_deref()
-            .cloned()
-            .unwrap_or_else(|_| Snapshot::new(self.mounts.clone()));
+        let client = self.subscription.watch_client();
+        loop {
+            self.follow_with(&client).await?;
+        }
+    }
+
+    /// Returns once `client` has moved to a node with a more recent mirror.
+    async fn follow_with(&self, client: &Client) -> Result<(), roster_client::Error> {
+        let mut watcher = self.subscription.watch(client, self.snapshot().ok().as_deref());
+        let mut next = self.snapshot().as_deref().unwrap_or(&self.empty).clone();
+        let mut search_at = Instant::now() + MIRROR_SEARCH_INTERVAL;
         let mut changes = Vec::new();
         loop {
             let event = watcher.next_with(|index, received| {
@@ -140,15 +154,28 @@ impl View {
             });
             match event.await? {
                 WatchEvent::Step(step) => next.apply_step(&step, take(&mut changes)),
-                WatchEvent::Progress(message) => next.record_progress(&message),
+                WatchEvent::Progress(message) => {
+                    next.record_progress(&message);
+                    if self.subscription.is_from_stale_mirror(&message) && Instant::now() >= search_at {
+                        if self.subscription.find_current_mirror(client).await {
+                            return Ok(());
+                        }
+                        search_at = Instant::now() + MIRROR_SEARCH_INTERVAL;
+                    }
+                }
                 WatchEvent::Interrupted(error) => self.warn_if_outdated(&error),
-                WatchEvent::Resumed(node) => tracing::info!(target: "roster::agent::view", %node, "watch resumed"),
+                WatchEvent::Resumed(node) => {
+                    let datacenter = self.subscription.remote.as_deref();
+                    tracing::info!(target: "roster::agent::view", %node, datacenter, "watch resumed");
+                }
             }
-            // The age is only known once the watch has caught up with a linearizable read from the same cluster.
+            // The age is only known once the watch has caught up with a read from the same cluster.
             let now = Instant::now();
             if let Some(age) = watcher.age() {
                 next.current_at = now.checked_sub(age);
-                if let Some(old) = self.snapshot().ok().filter(|old| old.cluster_id != next.cluster_id) {
+                if let Some(old) = self.snapshot().ok().filter(|old| old.cluster_id != next.cluster_id)
+                    && self.subscription.remote.is_none()
+                {
                     next.rolled_back_leases = next.changed_leases(&old);
                 }
                 self.publish(Arc::new(next.clone()));
@@ -164,6 +191,7 @@ impl View {
             {
                 tracing::warn!(
                     target: "roster::agent::view",
+                    datacenter = self.subscription.remote.as_deref(),
                     old = current.cluster_id,
                     new = snapshot.cluster_id,
                     "the cluster has been replaced"
@@ -180,19 +208,14 @@ impl View {
         });
     }
 
-    /// Makes a minimal linearizable read to learn the cluster id and the current revision.
-    async fn read_header(&self) -> Result<v1::Header, roster_client::Error> {
-        let request = v1::ListNamespacesRequest {
-            page_size: 1,
-            ..Default::default()
-        };
-        Ok(self.client.list_namespaces(request).await?.header.unwrap_or_default())
-    }
-
     fn warn_if_outdated(&self, error: &roster_client::Error) {
         let age = self.snapshot().ok().and_then(|snapshot| snapshot.age());
         if age.is_none_or(|age| age > VIEW_MAX_AGE) && self.warnings.allow() {
             let age_s = age.map(|age| age.as_secs());
+            if let Some(datacenter) = self.subscription.remote.as_deref() {
+                // The nodes raise an alarm for this.
+                return tracing::info!(target: "roster::agent::view", datacenter, age_s, %error, "cannot watch a mirror");
+            }
             tracing::warn!(
                 target: "roster::agent::view",
                 age_s,

@@ -65,6 +65,18 @@ async fn change_node(
     name: &str,
     change: impl Fn(&mut NodeEdit<'_>) -> Result<()>,
 ) -> Result<()> {
+    // Every service on a node has a copy of it, so the view must have them all.
+    if !context
+        .config
+        .import
+        .0
+        .covers_prefix(Some(&context.config.namespace), "")
+    {
+        let namespace = &context.config.namespace;
+        return Err(Error::NotImported(format!(
+            "a write to the catalog needs an --import that covers {namespace}/*"
+        )));
+    }
     let change = &change;
     // The second pass repairs the copies of the node in services that were registered concurrently.
     for is_repair in [false, true] {

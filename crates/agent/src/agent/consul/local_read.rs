@@ -8,11 +8,11 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    catalog::LONG_READS,
     filter::{Filter, Shape},
     json_writer::JsonWriter,
     output::{self, JsonResponse, Service},
     params::Params,
+    scheduling::LONG_READS,
     token::Access,
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
         local::{Host, LocalService, unknown_id_error},
         snapshot::Snapshot,
     },
-    model::{Role, Status},
+    model::{Role, Status, Text},
     wire::text::truncate,
 };
 
@@ -39,6 +39,7 @@ pub(super) enum HealthOf<'a> {
 pub(super) struct LocalRead {
     pub(super) context: Arc<Context>,
     pub(super) host: String,
+    pub(super) datacenter: Text,
     pub(super) access: Access,
 }
 
@@ -217,7 +218,7 @@ impl LocalRead {
         let (config, definition) = (&self.context.config, &service.definition);
         let record = || snapshot.consul_entry(&definition.key(&config.namespace, &self.host));
         let overridden = definition.extras.enable_tag_override.then(record).flatten();
-        output::local_service(service, overridden, &config.identity.datacenter)
+        output::local_service(service, overridden, &self.datacenter)
     }
 }
 

@@ -12,7 +12,9 @@ mod local_write;
 mod output;
 mod params;
 mod query;
+mod remote_read;
 mod render;
+mod scheduling;
 mod token;
 
 use std::{
@@ -37,7 +39,7 @@ use self::{
     local_read::{HealthOf, LocalRead},
     local_write::LocalWrite,
     output::JsonResponse,
-    params::{Params, check_datacenter},
+    params::Params,
     query::Query,
     token::Access,
 };
@@ -146,7 +148,7 @@ impl Caller {
     }
 
     async fn route(self: Arc<Self>, head: Parts, body: Bytes) -> Result<JsonResponse> {
-        let params = Params::parse(head.uri.query().unwrap_or_default(), self.datacenter())?;
+        let params = Params::parse(head.uri.query().unwrap_or_default())?;
         let path = percent_decode_str(head.uri.path()).decode_utf8_lossy().into_owned();
         let access = Access::new(&self.context, token::presented(&head, &params)).await?;
         if head.method == Method::GET {
@@ -166,6 +168,8 @@ impl Caller {
 
     async fn write(&self, path: &str, params: &Params, body: &[u8], access: &Access) -> Result<JsonResponse> {
         let context = &self.context;
+        let topology = context.datacenters.topology();
+        topology.require_local(params.first("dc"))?;
         let local = LocalWrite {
             context,
             access,
@@ -190,13 +194,13 @@ impl Caller {
             }
             ["catalog", "register"] => {
                 let request = CatalogRegistration::parse(body).map_err(Error::Invalid)?;
-                check_datacenter(request.datacenter.as_deref(), self.datacenter())?;
+                topology.require_local(request.datacenter.as_deref())?;
                 catalog_write::register(context, access, &request).await?;
                 return Ok(json!(true).into());
             }
             ["catalog", "deregister"] => {
                 let request = CatalogDeregistration::parse(body).map_err(Error::Invalid)?;
-                check_datacenter(request.datacenter.as_deref(), self.datacenter())?;
+                topology.require_local(request.datacenter.as_deref())?;
                 catalog_write::deregister(context, access, &request).await?;
                 return Ok(json!(true).into());
             }
@@ -210,13 +214,19 @@ impl Caller {
         if let Some(query) = Query::parse(path, params, &self.host)? {
             return catalog::serve(context, query, params, access).await;
         }
+        let topology = context.datacenters.topology();
+        if path == "/v1/catalog/datacenters" {
+            topology.find(params.first("dc"))?;
+            return Ok(json!(topology.names()?).into());
+        }
+        topology.require_local(params.first("dc"))?;
         let local = LocalRead {
+            datacenter: topology.local.clone(),
             context: Arc::clone(context),
             host: self.host.clone(),
             access,
         };
         match segments(path)[..] {
-            ["catalog", "datacenters"] => Ok(json!([self.datacenter()]).into()),
             ["status", "leader"] => Ok(json!(self.leader_and_peers().await?.0).into()),
             ["status", "peers"] => Ok(json!(self.leader_and_peers().await?.1).into()),
             ["agent", "self"] => Ok(self.describe_agent().await.into()),
@@ -231,7 +241,7 @@ impl Caller {
                 let member = Some(self.member(params.flag("wan")?)).filter(|member| filter.accepts(member));
                 Ok(Json::from_iter(member).into())
             }
-            _ if path == "/readyz" => context.backend.view.ensure_recent().map(|()| json!("ready").into()),
+            _ if path == "/readyz" => context.ensure_ready().map(|()| json!("ready").into()),
             _ if path == "/" => Ok(json!("Roster agent, serving Consul's API under /v1/").into()),
             ["agent", "services"] => local.services(params).await,
             ["agent", "checks"] => local.checks(params).await,
@@ -248,8 +258,8 @@ impl Caller {
         }
     }
 
-    fn datacenter(&self) -> &str {
-        &self.context.config.identity.datacenter
+    fn datacenter(&self) -> String {
+        self.context.datacenters.topology().local.to_string()
     }
 
     fn member(&self, with_datacenter: bool) -> Json {

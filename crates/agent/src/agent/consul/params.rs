@@ -20,7 +20,7 @@ const PARAMS_MAX: usize = 128;
 pub(super) struct Params(Vec<(String, String)>);
 
 impl Params {
-    pub(super) fn parse(text: &str, datacenter: &str) -> Result<Self> {
+    pub(super) fn parse(text: &str) -> Result<Self> {
         if text.split('&').count() > PARAMS_MAX {
             return Err(Error::Invalid(format!("the URL has more than {PARAMS_MAX} parameters")));
         }
@@ -34,9 +34,11 @@ impl Params {
                 )));
             }
         }
-        params
-            .all("dc")
-            .try_for_each(|name| check_datacenter(Some(name), datacenter))?;
+        if let Some(first) = params.first("dc")
+            && params.all("dc").any(|name| !name.eq_ignore_ascii_case(first))
+        {
+            return Err(Error::Invalid("invalid dc: expected one datacenter".into()));
+        }
         Ok(params)
     }
 
@@ -85,13 +87,4 @@ impl Params {
             }
         }
     }
-}
-
-pub(super) fn check_datacenter(requested: Option<&str>, own: &str) -> Result<()> {
-    if requested.is_some_and(|name| !name.eq_ignore_ascii_case(own)) {
-        return Err(Error::Invalid(format!(
-            "No path to datacenter: the only one is {own}, which --datacenter sets"
-        )));
-    }
-    Ok(())
 }

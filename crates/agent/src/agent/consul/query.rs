@@ -11,7 +11,9 @@ use crate::{
     agent::{
         consul_model::{CONSUL_SERVICE, CheckStatus, Entry, NodeRef, agreed_node, service_name},
         context::Context,
+        datacenters::Source,
         error::{Error, Result},
+        import::Import,
         snapshot::Snapshot,
     },
     model::{Role, ServiceKey},
@@ -99,6 +101,27 @@ impl Query {
         }))
     }
 
+    /// Returns true if `import` has the query's service, or else any service of the namespace.
+    pub(super) fn is_imported(&self, context: &Context, import: &Import) -> bool {
+        let namespace = &context.config.namespace;
+        match &self.scope {
+            Scope::Service(name) => {
+                name.eq_ignore_ascii_case(CONSUL_SERVICE) || import.has_ignoring_case(namespace.as_str(), name)
+            }
+            Scope::All | Scope::Node(_) | Scope::Nothing => import.overlaps_namespace(namespace),
+        }
+    }
+
+    /// Returns Consul's blocking-query index for the result: the revision of its last change, plus one. Clients
+    /// busy-loop on index 0. Clamping to 1 would hide the first registration, because two revisions would share an index.
+    pub(super) fn index(&self, context: &Context, snapshot: &Snapshot) -> u64 {
+        let revision = match &self.scope {
+            Scope::Service(name) => snapshot.service_changed_at(&context.config.namespace, name),
+            Scope::All | Scope::Node(_) | Scope::Nothing => snapshot.changed_at,
+        };
+        revision.0 + 1
+    }
+
     /// Returns true if the query visits at most `limit` instances.
     pub(super) fn is_within(&self, context: &Context, snapshot: &Snapshot, limit: usize) -> bool {
         let namespace = &context.config.namespace;
@@ -117,7 +140,8 @@ impl Query {
     }
 
     /// Returns the entries in the query's scope, including the records of nodes, ordered by node and id.
-    pub(super) fn entries<'a>(&self, context: &'a Context, snapshot: &'a Snapshot) -> Vec<Entry<'a>> {
+    pub(super) fn entries<'a>(&self, context: &'a Context, source: &'a Source) -> Vec<Entry<'a>> {
+        let snapshot = &*source.snapshot;
         let namespace = &context.config.namespace;
         let mut entries: Vec<_> = match &self.scope {
             Scope::All => {
@@ -135,7 +159,7 @@ impl Query {
             Scope::Service(name) => name.eq_ignore_ascii_case(CONSUL_SERVICE),
             _ => self.covers_node(&context.config.name),
         };
-        if covers_agent && spellings(context, snapshot, CONSUL_SERVICE).is_empty() {
+        if covers_agent && source.is_local() && spellings(context, snapshot, CONSUL_SERVICE).is_empty() {
             entries.push(context.config.identity.entry());
         }
         entries.sort_by_cached_key(|entry| {
@@ -175,18 +199,20 @@ impl Query {
     pub(super) fn nodes<'a>(
         &self,
         context: &'a Context,
+        source: &Source,
         access: &Access,
         entries: &[Entry<'a>],
     ) -> Vec<(NodeRef<'a>, Vec<Entry<'a>>)> {
         let own = context.config.identity.node();
         let sort_key = |name: &str| (self.is_far(name), name.to_ascii_lowercase());
-        let mut groups = BTreeMap::from_iter(self.covers_node(&own.name).then(|| (sort_key(&own.name), Vec::new())));
+        let covers_agent = source.is_local() && self.covers_node(&own.name);
+        let mut groups = BTreeMap::from_iter(covers_agent.then(|| (sort_key(&own.name), Vec::new())));
         for entry in entries {
             groups.entry(sort_key(entry.node().name)).or_default().push(*entry);
         }
         let mut nodes = Vec::new();
         for ((_, name), entries) in groups {
-            if name.eq_ignore_ascii_case(&own.name) {
+            if source.is_local() && name.eq_ignore_ascii_case(&own.name) {
                 nodes.push((own.into(), entries));
             } else if let Some(readable) = entries.iter().find(|entry| access.allows(Role::Read, entry.name())) {
                 let name = readable.node().name;

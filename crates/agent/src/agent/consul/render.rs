@@ -14,9 +14,9 @@ use crate::{
     agent::{
         consul_model::{CheckState, CheckStatus, Entry},
         context::Context,
+        datacenters::Source,
         error::Result,
         local::{Check, Host},
-        snapshot::Snapshot,
     },
     model::{Role, Status},
 };
@@ -29,15 +29,29 @@ pub(super) struct Renderer<'a> {
     pub(super) context: &'a Context,
     pub(super) query: &'a Query,
     pub(super) access: &'a Access,
+    pub(super) source: &'a Source,
 }
 
 impl Renderer<'_> {
-    pub(super) fn render(&self, snapshot: &Snapshot) -> Result<Vec<u8>> {
-        let entries = self.query.entries(self.context, snapshot);
+    pub(super) fn render(&self) -> Result<Vec<u8>> {
+        self.render_entries(&self.query.entries(self.context, self.source))
+    }
+
+    /// Returns true if the result for a service includes a serving instance.
+    pub(super) fn has_serving_instance(&self) -> bool {
+        let entries = self.query.entries(self.context, self.source);
+        let passes_filter =
+            |entry| !self.query.filter.is_set() || !matches!(self.render_entries(&[entry]).as_deref(), Ok(b"[]"));
+        self.services(&entries)
+            .filter(|entry| entry.instance.is_serving())
+            .any(passes_filter)
+    }
+
+    fn render_entries(&self, entries: &[Entry<'_>]) -> Result<Vec<u8>> {
         let mut array = JsonWriter::array(ENTRY_BYTES * entries.len().min(PREALLOCATED_ENTRIES_MAX));
         match self.query.results {
             Results::HealthEntries => {
-                for entry in self.services(&entries) {
+                for entry in self.services(entries) {
                     let (node, service) = (entry.node(), &output::service(entry));
                     let checks = self.checks(entry).into_iter();
                     let checks = checks
@@ -48,13 +62,13 @@ impl Renderer<'_> {
                 }
             }
             Results::CatalogEntries => {
-                for entry in self.services(&entries) {
+                for entry in self.services(entries) {
                     self.push(&mut array, &output::catalog_entry(entry, self.datacenter()))?;
                 }
             }
-            Results::ServiceChecks => self.push_service_checks(&mut array, &entries, None)?,
+            Results::ServiceChecks => self.push_service_checks(&mut array, entries, None)?,
             Results::AllChecks(status) => {
-                for (node, entries) in self.query.nodes(self.context, self.access, &entries) {
+                for (node, entries) in self.query.nodes(self.context, self.source, self.access, entries) {
                     for check in self.node_checks(node.name, &entries) {
                         if status.is_none_or(|status| status == check.status) {
                             self.push(&mut array, &output::check(check, node.name, None))?;
@@ -64,18 +78,18 @@ impl Renderer<'_> {
                 }
             }
             Results::Nodes => {
-                for (node, _) in self.query.nodes(self.context, self.access, &entries) {
+                for (node, _) in self.query.nodes(self.context, self.source, self.access, entries) {
                     self.push(&mut array, &output::node(node, self.datacenter()))?;
                 }
             }
-            Results::ServiceNames => return self.render_service_names(&entries),
-            Results::NodeWithMap | Results::NodeWithList => return self.render_node(&entries),
+            Results::ServiceNames => return self.render_service_names(entries),
+            Results::NodeWithMap | Results::NodeWithList => return self.render_node(entries),
         }
         Ok(array.finish())
     }
 
     fn datacenter(&self) -> &str {
-        &self.context.config.identity.datacenter
+        &self.source.datacenter
     }
 
     /// Returns the selected services. Like Consul, leaves out those that the caller may not read.
@@ -125,7 +139,7 @@ impl Renderer<'_> {
 
     fn render_node(&self, entries: &[Entry<'_>]) -> Result<Vec<u8>> {
         let is_map = matches!(self.query.results, Results::NodeWithMap);
-        let Some((node, entries)) = self.query.nodes(self.context, self.access, entries).pop() else {
+        let Some((node, entries)) = self.query.nodes(self.context, self.source, self.access, entries).pop() else {
             return Ok(if is_map {
                 "null"
             } else {
@@ -159,9 +173,16 @@ impl Renderer<'_> {
         Ok(object.finish())
     }
 
+    /// Reads a host of this agent. A remote node with the same name is another host.
+    fn read_host(&self, name: &str, read: impl FnOnce(Option<&Host>)) {
+        if self.source.is_local() {
+            self.context.local.read_host(name, read);
+        }
+    }
+
     fn checks<'e>(&self, entry: Entry<'e>) -> Vec<CheckState<'e>> {
         let mut checks = entry.checks();
-        self.context.local.read_host(entry.node_and_id().0, |host| {
+        self.read_host(entry.node_and_id().0, |host| {
             if let Some(host) = host {
                 add_local_details(&mut checks, entry, host);
             }
@@ -173,7 +194,7 @@ impl Renderer<'_> {
     fn node_checks<'e>(&self, name: &str, entries: &[Entry<'e>]) -> Vec<CheckState<'e>> {
         let has_agent = entries.is_empty() || entries.iter().any(|entry| !entry.is_external());
         let mut checks = Vec::from_iter(has_agent.then(CheckState::serf_health));
-        self.context.local.read_host(name, |host| {
+        self.read_host(name, |host| {
             checks.extend(
                 host.into_iter()
                     .flat_map(Host::check_states)

@@ -13,20 +13,18 @@ use crate::{
     wire::instance::instance_from_proto,
 };
 
-pub(in crate::agent) const DATACENTER_DEFAULT: &str = "dc1";
 /// The service under which clients look for Consul itself.
 pub(in crate::agent) const CONSUL_SERVICE: &str = "consul";
 
-/// The agent's datacenter and node, and its instance of [`CONSUL_SERVICE`], which isn't in the registry.
+/// The agent's node, and its instance of [`CONSUL_SERVICE`], which isn't in the registry.
 #[derive(Debug)]
 pub(in crate::agent) struct Identity {
-    pub(in crate::agent) datacenter: String,
     instance: Instance,
     annotation: Annotation,
 }
 
 impl Identity {
-    pub(in crate::agent) fn new(datacenter: String, namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
+    pub(in crate::agent) fn new(namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
         let definition = ServiceDefinition {
             id: CONSUL_SERVICE.into(),
             name: CONSUL_SERVICE.into(),
@@ -38,11 +36,7 @@ impl Identity {
         record.create_revision = 1;
         record.mod_revision = 1;
         let instance = instance_from_proto(record).expect("the key and the port are valid");
-        Self {
-            datacenter,
-            instance,
-            annotation,
-        }
+        Self { instance, annotation }
     }
 
     pub(in crate::agent) fn node(&self) -> &Node {

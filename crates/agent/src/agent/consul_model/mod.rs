@@ -18,6 +18,6 @@ pub(super) use self::{
     check_definition::CheckDefinition,
     definition::ServiceDefinition,
     entry::{Entry, NodeRef, agreed_node},
-    identity::{CONSUL_SERVICE, DATACENTER_DEFAULT, Identity},
+    identity::{CONSUL_SERVICE, Identity},
     names::{NODES_SERVICE, remote_host, service_name, unscoped_instance_id},
 };

@@ -14,13 +14,15 @@ use foldhash::{HashSet, HashSetExt as _};
 
 use super::{
     Responder,
-    name::{self, Lookup, Target, Zone},
+    name::{self, Lookup, ParsedName, Target, Zone},
     node::Nodes,
     rotation::Rotations,
 };
 use crate::{
     agent::{
         consul_model::{CONSUL_SERVICE, Entry, Identity, NodeRef},
+        datacenters::{Source, Topology},
+        error::Error,
         snapshot::Snapshot,
     },
     model::{Namespace, ServiceKey},
@@ -70,7 +72,8 @@ impl<'a> Endpoint<'a> {
 pub(super) struct Answer<'a> {
     pub(super) responder: &'a Responder<'a>,
     pub(super) identity: &'a Identity,
-    pub(super) snapshot: &'a Snapshot,
+    pub(super) topology: &'a Topology,
+    pub(super) source: &'a Source,
     pub(super) records: &'a mut Records,
     pub(super) zone: Zone,
     pub(super) kind: Rtype,
@@ -110,7 +113,7 @@ impl<'a> Answer<'a> {
 
     fn nodes(&self) -> Nodes<'a> {
         Nodes {
-            snapshot: self.snapshot,
+            source: self.source,
             namespace: self.responder.namespace,
             identity: self.identity,
         }
@@ -127,7 +130,7 @@ impl<'a> Answer<'a> {
         let node = self.identity.node();
         let endpoint = Endpoint::new(&node.address);
         let server = match self.zone {
-            Zone::Consul => format!("{}.node.{}.consul", node.name, self.identity.datacenter)
+            Zone::Consul => format!("{}.node.{}.consul", node.name, self.source.datacenter)
                 .parse()
                 .ok(),
             Zone::Roster | Zone::Reverse => None,
@@ -202,7 +205,7 @@ impl<'a> Answer<'a> {
 
     fn host_name(&self, endpoint: &Endpoint<'_>) -> Option<OwnedName> {
         match endpoint.address {
-            Some(address) => self.zone.address_name(address, &self.identity.datacenter).parse().ok(),
+            Some(address) => self.zone.address_name(address, &self.source.datacenter).parse().ok(),
             None => endpoint.host.parse().ok(),
         }
     }
@@ -210,8 +213,9 @@ impl<'a> Answer<'a> {
     /// Resolves the target of a CNAME. Leaves a large one to another query, which waits in the queue for such queries.
     fn resolve_alias(&self, host: &OwnedName) -> Option<Vec<Endpoint<'a>>> {
         let namespace = self.responder.namespace;
-        let (_, target) = parse_name(host, namespace, self.identity)?;
-        if is_large(self.snapshot, namespace, &target) {
+        let ParsedName { datacenter, target, .. } = parse_name(host, namespace, self.topology)?;
+        let is_elsewhere = *datacenter.as_ref().unwrap_or(&self.topology.local) != self.source.datacenter;
+        if is_elsewhere || is_large(&self.source.snapshot, namespace, &target) {
             return None;
         }
         self.resolve(&target).ok()?
@@ -228,12 +232,19 @@ impl<'a> Answer<'a> {
                 ..Endpoint::new("")
             }]),
             Target::Node(name) => self.nodes().find(name)?.map(|node| vec![Endpoint::new(node.address)]),
-            Target::Service(lookups) => match (self.find_service(lookups)?, &lookups[0]) {
+            Target::Service(lookups) => match (
+                find_service(&self.source.snapshot, lookups, self.responder.rejects_ambiguity)?,
+                &lookups[0],
+            ) {
                 (Some((lookup, key)), _) => self.resolve_service(lookup, key),
-                (None, lookup) if lookup.service == CONSUL_SERVICE && self.zone == Zone::Consul => self
-                    .endpoint(lookup, self.identity.entry())
-                    .map(|endpoint| vec![endpoint]),
+                (None, lookup)
+                    if lookup.service == CONSUL_SERVICE && self.zone == Zone::Consul && self.source.is_local() =>
+                {
+                    self.endpoint(lookup, self.identity.entry())
+                        .map(|endpoint| vec![endpoint])
+                }
                 (None, lookup) => self
+                    .source
                     .snapshot
                     .has_service_with_suffix(&lookup.namespace, &lookup.service)
                     .then(Vec::new),
@@ -244,7 +255,7 @@ impl<'a> Answer<'a> {
     fn resolve_service(&self, lookup: &Lookup, key: &ServiceKey) -> Option<Vec<Endpoint<'a>>> {
         static ROTATIONS: LazyLock<Rotations> = LazyLock::new(Rotations::default);
         let offset = ROTATIONS.offset((self.responder.client, key), self.kind == Rtype::SRV);
-        let service = self.snapshot.services.get(key)?;
+        let service = self.source.snapshot.services.get(key)?;
         let count = service.instances.len();
         let (start, limit) = if count > SAMPLING_THRESHOLD {
             (offset.wrapping_mul(SAMPLE_INSTANCES) % count, SAMPLE_INSTANCES)
@@ -274,36 +285,39 @@ impl<'a> Answer<'a> {
             ..Endpoint::new(host)
         })
     }
+}
 
-    /// Finds the first service that matches a name, ignoring case. If service names differ only in case, prefers the
-    /// lowercase name. If `rejects_ambiguity` is set and more than one service matches, fails with SERVFAIL.
-    fn find_service<'l>(&'l self, lookups: &'l [Lookup]) -> Result<Option<ServiceMatch<'l>>, Rcode> {
-        static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
-        let mut matches = lookups.iter().flat_map(|lookup| {
-            let services = self.snapshot.services_ignoring_case(&lookup.namespace, &lookup.service);
-            // Iterate in reverse to prefer the lowercase spelling, which sorts last.
-            services.rev().map(move |key| (lookup, key))
-        });
-        if !self.responder.rejects_ambiguity {
-            return Ok(matches.next());
-        }
-        let mut matches =
-            matches.filter(|(lookup, key)| self.snapshot.consul_entries(key).any(|it| lookup.has_tags(it)));
-        let (first, second) = (matches.next(), matches.next());
-        let Some(((_, first), (_, second))) = first.zip(second) else {
-            return Ok(first);
-        };
-        if LOG.allow() {
-            let [first, second] = [first, second].map(|(namespace, service)| format!("{namespace}/{service}"));
-            tracing::warn!(
-                target: "roster::agent::dns::answer",
-                first,
-                second,
-                "a DNS name matches two services: lookups fail until one is renamed"
-            );
-        }
-        Err(Rcode::SERVFAIL)
+/// Finds the first service that matches a name, ignoring case. If service names differ only in case, prefers the
+/// lowercase name. If `rejects_ambiguity` is set and more than one service matches, fails with SERVFAIL.
+pub(super) fn find_service<'l>(
+    snapshot: &'l Snapshot,
+    lookups: &'l [Lookup],
+    rejects_ambiguity: bool,
+) -> Result<Option<ServiceMatch<'l>>, Rcode> {
+    static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
+    let mut matches = lookups.iter().flat_map(|lookup| {
+        let services = snapshot.services_ignoring_case(&lookup.namespace, &lookup.service);
+        // Iterate in reverse to prefer the lowercase spelling, which sorts last.
+        services.rev().map(move |key| (lookup, key))
+    });
+    if !rejects_ambiguity {
+        return Ok(matches.next());
     }
+    let mut matches = matches.filter(|(lookup, key)| snapshot.consul_entries(key).any(|it| lookup.has_tags(it)));
+    let (first, second) = (matches.next(), matches.next());
+    let Some(((_, first), (_, second))) = first.zip(second) else {
+        return Ok(first);
+    };
+    if LOG.allow() {
+        let [first, second] = [first, second].map(|(namespace, service)| format!("{namespace}/{service}"));
+        tracing::warn!(
+            target: "roster::agent::dns::answer",
+            first,
+            second,
+            "a DNS name matches two services: lookups fail until one is renamed"
+        );
+    }
+    Err(Rcode::SERVFAIL)
 }
 
 /// Returns true if resolving a name may scan more than [`INLINE_INSTANCES_MAX`] instances.
@@ -330,16 +344,14 @@ pub(super) fn is_large(snapshot: &Snapshot, namespace: &Namespace, target: &Targ
     services.map(|service| service.instances.len()).sum::<usize>() > INLINE_INSTANCES_MAX
 }
 
-pub(super) fn parse_name(name: &OwnedName, namespace: &Namespace, identity: &Identity) -> Option<(Zone, Target)> {
+pub(super) fn parse_name(name: &OwnedName, namespace: &Namespace, topology: &Topology) -> Option<ParsedName> {
     let labels = name.iter().filter(|label| !label.is_root());
     let labels: Vec<_> = labels
         .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
         .collect();
-    name::parse(
-        &Vec::from_iter(labels.iter().map(String::as_str)),
-        namespace,
-        &identity.datacenter,
-    )
+    name::parse(&Vec::from_iter(labels.iter().map(String::as_str)), namespace, |label| {
+        !matches!(topology.find(Some(label)), Err(Error::Invalid(_)))
+    })
 }
 
 /// Orders endpoints for clients that pair A and SRV records by position. Each IPv4 address has only one A record, so

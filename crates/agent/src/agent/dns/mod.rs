@@ -4,6 +4,7 @@ mod answer;
 mod name;
 mod node;
 mod rotation;
+mod sources;
 
 use std::{
     convert::Infallible,
@@ -29,11 +30,14 @@ use self::{
         soa,
     },
     name::Zone,
+    sources::Sources,
 };
 use super::{
     connection::{Connection, malformed},
-    consul_model::{DATACENTER_DEFAULT, Identity, Node},
+    consul_model::{Identity, Node},
     context::Context,
+    datacenters::Topology,
+    error::Error,
     snapshot::Snapshot,
 };
 use crate::{blocking::SerialQueue, model::Namespace, throttle::Throttle};
@@ -127,18 +131,29 @@ fn decode_frame(buffer: &mut BytesMut) -> io::Result<Option<BytesMut>> {
 
 /// Returns true if answering a request may scan more than [`INLINE_INSTANCES_MAX`] instances.
 fn is_for_large_service(context: &Context, request: &[u8]) -> bool {
-    let snapshot = context.backend.view.snapshot().ok();
-    let Some(snapshot) = snapshot.filter(|snapshot| snapshot.instance_count > INLINE_INSTANCES_MAX) else {
+    let sources = Sources::of(context);
+    let is_small = sources
+        .local
+        .as_ref()
+        .is_none_or(|local| local.instance_count <= INLINE_INSTANCES_MAX);
+    if is_small && !sources.topology.has_remotes() {
         return false;
-    };
-    let target = Message::from_octets(request).ok().and_then(|request| {
+    }
+    let namespace = &context.config.namespace;
+    let name = Message::from_octets(request).ok().and_then(|request| {
         parse_name(
             &request.sole_question().ok()?.qname().to_vec(),
-            &context.config.namespace,
-            &context.config.identity,
+            namespace,
+            &sources.topology,
         )
     });
-    target.is_some_and(|(_, target)| is_large(&snapshot, &context.config.namespace, &target))
+    let Some(name) = name else { return false };
+    let Ok(candidates) = sources.candidates(&name, namespace) else {
+        return false;
+    };
+    candidates
+        .sources()
+        .any(|source| is_large(&source.snapshot, namespace, &name.target))
 }
 
 /// Queues a query to be answered on another thread, so that queries for large services only delay each other.
@@ -154,21 +169,16 @@ fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> O
     context.counts.dns_queries.increment();
     let _span = tracing::debug_span!(target: "roster::agent::dns", "dns", %client).entered();
     let config = &context.config;
-    let is_recent = |view: &&Snapshot| {
-        config
-            .dns_max_age
-            .is_none_or(|max| view.age().is_some_and(|age| age <= max))
-    };
-    let snapshot = context.backend.view.snapshot().ok();
+    let sources = Sources::of(context);
     let responder = Responder {
-        snapshot: snapshot.as_deref().filter(is_recent),
+        snapshot: sources.local.as_deref(),
         namespace: &config.namespace,
         ttl: config.dns_ttl,
         client,
         is_udp,
         rejects_ambiguity: context.backend.client.options().token.is_some(),
     };
-    responder.respond_as(&config.identity, request)
+    responder.respond_as(&config.identity, &sources, request)
 }
 
 impl Responder<'_> {
@@ -179,13 +189,15 @@ impl Responder<'_> {
             address: "127.0.0.1".into(),
             ..Node::default()
         };
-        self.respond_as(
-            &Identity::new(DATACENTER_DEFAULT.into(), self.namespace, &node, None),
-            request,
-        )
+        let sources = Sources {
+            topology: Arc::new(Topology::standalone(None)),
+            local: self.snapshot.cloned().map(Arc::new),
+            max_age: None,
+        };
+        self.respond_as(&Identity::new(self.namespace, &node, None), &sources, request)
     }
 
-    fn respond_as(&self, identity: &Identity, request: &[u8]) -> Option<Vec<u8>> {
+    fn respond_as(&self, identity: &Identity, sources: &Sources, request: &[u8]) -> Option<Vec<u8>> {
         let request = Message::from_octets(request)
             .ok()
             .filter(|request| !request.header().qr())?;
@@ -209,9 +221,13 @@ impl Responder<'_> {
         let result = match request.sole_question() {
             _ if is_unknown_edns => Err(Rcode::NOERROR),
             _ if request.header().opcode() != Opcode::QUERY => Err(Rcode::NOTIMP),
-            Ok(question) if question.qclass() == Class::IN => {
-                self.answer(identity, &mut answer, &question.qname().to_vec(), question.qtype())
-            }
+            Ok(question) if question.qclass() == Class::IN => self.answer(
+                identity,
+                sources,
+                &mut answer,
+                &question.qname().to_vec(),
+                question.qtype(),
+            ),
             Ok(_) => Err(Rcode::REFUSED),
             Err(_) => Err(Rcode::FORMERR),
         };
@@ -253,28 +269,41 @@ impl Responder<'_> {
     fn answer(
         &self,
         identity: &Identity,
+        sources: &Sources,
         records: &mut Records,
         name: &OwnedName,
         kind: Rtype,
     ) -> Result<(Zone, Vec<(OwnedName, IpAddr)>), Rcode> {
-        let (zone, target) = parse_name(name, self.namespace, identity).ok_or(Rcode::REFUSED)?;
-        let snapshot = self.snapshot.ok_or(Rcode::SERVFAIL)?;
+        let parsed = parse_name(name, self.namespace, &sources.topology).ok_or(Rcode::REFUSED)?;
+        let source = sources.choose(&parsed, self.namespace, self.rejects_ambiguity);
+        let source = source.map_err(|error| report_failure(name, &error))?;
+        let zone = parsed.zone;
         let mut answer = Answer {
             responder: self,
             identity,
-            snapshot,
+            topology: &sources.topology,
+            source: &source,
             records,
             zone,
             kind,
             targets: Vec::new(),
         };
-        answer.push(name, &target)?;
+        answer.push(name, &parsed.target)?;
         Ok((zone, answer.targets))
     }
 
     fn ttl(&self) -> Ttl {
         Ttl::from_duration_lossy(self.ttl).min(Ttl::DAY)
     }
+}
+
+/// Logs why a query can never succeed, because a response carries only a code.
+fn report_failure(name: &OwnedName, error: &Error) -> Rcode {
+    static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
+    if !error.is_temporary() && LOG.allow() {
+        tracing::warn!(target: "roster::agent::dns", %name, %error, "rejecting a DNS query");
+    }
+    Rcode::SERVFAIL
 }
 
 /// Returns a FORMERR response that only has a header.

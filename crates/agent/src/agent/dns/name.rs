@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::{
     agent::consul_model::Entry,
-    model::{Namespace, Port},
+    model::{Namespace, Port, Text},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,17 +77,41 @@ pub(super) enum Target {
     Unknown,
 }
 
+pub(super) struct ParsedName {
+    pub(super) zone: Zone,
+    pub(super) datacenter: Option<Text>,
+    pub(super) target: Target,
+}
+
 /// Parses the labels of a name, which must be in lower case. Names under `consul.` are looked up in `namespace`.
-pub(super) fn parse(labels: &[&str], namespace: &Namespace, datacenter: &str) -> Option<(Zone, Target)> {
-    match labels {
-        [labels @ .., "roster"] => Some((Zone::Roster, parse_roster(labels))),
-        [labels @ .., "arpa"] => Some((Zone::Reverse, Target::Reverse(parse_reverse(labels)?))),
-        [labels @ .., "consul"] => {
-            let labels = labels.strip_suffix(&[datacenter]).unwrap_or(labels);
-            Some((Zone::Consul, parse_consul(labels, namespace)))
+/// `is_datacenter` returns true if a label may be the name of a datacenter.
+pub(super) fn parse(
+    labels: &[&str],
+    namespace: &Namespace,
+    is_datacenter: impl Fn(&str) -> bool,
+) -> Option<ParsedName> {
+    let (zone, labels, kinds) = match labels {
+        [labels @ .., "roster"] => (Zone::Roster, labels, &["svc", "addr"][..]),
+        [labels @ .., "consul"] => (Zone::Consul, labels, &["service", "addr", "node", "_tcp"][..]),
+        [labels @ .., "arpa"] => (Zone::Reverse, labels, &["in-addr", "ip6"][..]),
+        _ => return None,
+    };
+    let (labels, datacenter) = match labels {
+        [rest @ .., last] if zone != Zone::Reverse && !kinds.contains(last) && is_datacenter(last) => {
+            (rest, Some(Text::from(*last)))
         }
-        _ => None,
-    }
+        _ => (labels, None),
+    };
+    let target = match zone {
+        Zone::Roster => parse_roster(labels),
+        Zone::Consul => parse_consul(labels, namespace),
+        Zone::Reverse => Target::Reverse(parse_reverse(labels)?),
+    };
+    Some(ParsedName {
+        zone,
+        datacenter,
+        target,
+    })
 }
 
 fn parse_roster(labels: &[&str]) -> Target {
@@ -183,9 +207,11 @@ mod tests {
     use super::*;
 
     fn target(name: &str) -> Target {
-        parse(&name.split('.').collect::<Vec<_>>(), &Namespace::default(), "dc1")
-            .unwrap()
-            .1
+        parse(&name.split('.').collect::<Vec<_>>(), &Namespace::default(), |label| {
+            label == "dc1"
+        })
+        .unwrap()
+        .target
     }
 
     fn lookups(name: &str) -> Vec<String> {

@@ -20,6 +20,7 @@ use super::{
 use crate::{
     agent::{
         connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+        consul_model::service_name,
         context::Context,
         error::{Error, Result},
         http_server::{self, metrics_response, read_body, reject_host, text_response, typed_response},
@@ -69,22 +70,33 @@ async fn respond(
     match (head.method.as_str(), &segments[..]) {
         ("GET", ["metrics"]) => Ok(metrics_response(context)),
         ("GET", ["readyz"]) => context
-            .backend
-            .view
-            .ensure_recent()
+            .ensure_ready()
             .map(|()| text_response(StatusCode::OK, "ready".into())),
-        (method, ["eureka", "v2", path @ ..] | ["eureka", path @ ..]) => match (method, path) {
-            ("GET" | "HEAD", _) => read(context, &head, path).await,
-            ("POST", ["apps", app]) => register(context, &head, app, &body).await,
-            (_, ["apps", app, id, rest @ ..]) => {
-                let name = Name::new(app, id);
-                write(&Writer { context, name }, &head, rest).await?;
-                Ok(empty_response(StatusCode::OK))
+        (method, ["eureka", "v2", path @ ..] | ["eureka", path @ ..]) => {
+            require_imported(context, path)?;
+            match (method, path) {
+                ("GET" | "HEAD", _) => read(context, &head, path).await,
+                ("POST", ["apps", app]) => register(context, &head, app, &body).await,
+                (_, ["apps", app, id, rest @ ..]) => {
+                    let name = Name::new(app, id);
+                    write(&Writer { context, name }, &head, rest).await?;
+                    Ok(empty_response(StatusCode::OK))
+                }
+                _ => Err(unsupported(&head)),
             }
-            _ => Err(unsupported(&head)),
-        },
+        }
         _ => Err(unsupported(&head)),
     }
+}
+
+fn require_imported(context: &Context, path: &[&str]) -> Result<()> {
+    let (import, namespace) = (&context.config.import, &context.config.namespace);
+    import.require(match path {
+        ["apps", app, ..] if path != ["apps", "delta"] => {
+            import.has_ignoring_case(namespace.as_str(), &service_name(app))
+        }
+        _ => import.overlaps_namespace(namespace),
+    })
 }
 
 async fn read(context: &Arc<Context>, head: &Parts, path: &[&str]) -> Result<Reply> {

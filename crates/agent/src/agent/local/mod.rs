@@ -86,6 +86,28 @@ pub(super) struct LocalState {
     hasher: RandomState,
 }
 
+/// Fails if the view wouldn't show one of the services, because the agent couldn't keep it registered.
+fn check_imported(config: &Config, hosts: &BTreeMap<String, Host>) -> Result<(), StartError> {
+    for (name, host) in hosts {
+        for (id, service) in &host.services {
+            if let Err(error) = config
+                .import
+                .require_instance(&service.definition.key(&config.namespace, name))
+            {
+                let origin = if service.is_configured {
+                    "--config"
+                } else {
+                    "--data-dir"
+                };
+                return Err(StartError::InvalidService(format!(
+                    "the service {id:?} in {origin} is {error}"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 impl LocalState {
     /// Loads the saved services. Services that came from the configuration file are replaced with the services that the
     /// file defines now.
@@ -142,6 +164,7 @@ impl LocalState {
             .or_default()
             .services
             .extend(configured);
+        check_imported(config, &hosts)?;
         let services = Self {
             backend,
             identity: Arc::clone(&config.identity),
@@ -200,6 +223,7 @@ impl LocalState {
         let validity = definition.validate(&self.namespace, &self.identity.node_of(host));
         validity.map_err(|reason| Error::Invalid(format!("invalid service: {}", reason.trim_start_matches(": "))))?;
         let key = definition.key(&self.namespace, host);
+        self.backend.view.import().require_instance(&key)?;
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;

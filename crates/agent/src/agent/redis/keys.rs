@@ -8,6 +8,7 @@ use super::{
     arguments::{MILLISECONDS, SECONDS, ScanOptions, parse_ttl, unknown_command},
     draft::Draft,
     glob::matches_glob,
+    imported::check_key_prefix,
     records::{Key, key_of},
     resp::Reply,
 };
@@ -78,6 +79,12 @@ impl Draft<'_> {
     }
 
     async fn keys(&self, ScanOptions { pattern, kind }: ScanOptions) -> Result<Reply> {
+        let prefix = pattern
+            .split(['*', '?', '[', '\\'])
+            .next()
+            .unwrap_or_default()
+            .to_owned();
+        check_key_prefix(&self.context.config, &prefix)?;
         let (mounts, records) = (self.context.config.mounts.clone(), self.records.clone());
         scan(move || {
             let mut keys = BTreeSet::new();
@@ -91,8 +98,7 @@ impl Draft<'_> {
                 .for_redis()
                 .filter(|mount| kind.as_ref().is_none_or(|kind| kind == type_of(mount)))
             {
-                let selector =
-                    mount.selector_for_prefix(pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default());
+                let selector = mount.selector_for_prefix(&prefix);
                 let serving = records.select(selector.as_ref()).filter(|record| record.is_serving());
                 let serving = serving.filter(|record| mount.is_only_own() || kind.is_some() || !has_own_key(record));
                 keys.extend(serving.filter_map(|record| Some(key_of(mount, &mount.path_of(&record.spec)?).to_owned())));

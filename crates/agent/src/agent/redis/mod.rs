@@ -8,6 +8,7 @@ mod draft;
 mod expiry;
 mod glob;
 mod hash;
+mod imported;
 mod keys;
 mod pubsub;
 mod records;

@@ -10,6 +10,7 @@ use std::{
 
 use super::{
     glob::{PATTERN_MAX_BYTES, matches_glob},
+    imported::check_channel,
     relay::{Inbox, Relay},
     resp::Reply,
 };
@@ -63,6 +64,7 @@ impl Subscriptions {
                 let limits = format!("{SUBSCRIPTIONS_MAX} subscriptions of {PATTERN_MAX_BYTES} bytes each");
                 return Err(Error::Invalid(format!("a connection can have at most {limits}")));
             }
+            names.iter().try_for_each(|name| check_channel(&context.config, name))?;
             let is_generated = |name: &&str| context.config.mounts.for_redis().any(|mount| mount.generates(name));
             if is_pattern || !names.iter().all(is_generated) {
                 let is_cut_off = context

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{
     arguments::Command,
     draft::Draft,
+    imported::check_command,
     records::Records,
     resp::{Reply, SizeLimit},
     state::ConnectionState,
@@ -118,6 +119,7 @@ fn abort(cause: &str) -> Reply {
 
 impl Draft<'_> {
     async fn run(&mut self, command: &str, arguments: &[&str]) -> Result<Reply> {
+        check_command(&self.context.config, command, arguments)?;
         match (command, arguments) {
             ("ping", []) => Ok(Reply::Status("PONG")),
             // Messages follow the writes.

@@ -7,6 +7,7 @@ use tracing::Instrument as _;
 
 use super::{
     commit::NODES_MAX,
+    imported::{check_path, check_request},
     position::Position,
     reply::{ErrorCode, RequestResult, Writer, Written, encode_event, encode_response},
     session::Session,
@@ -89,6 +90,7 @@ impl<'a> Handler<'a> {
             fence.check(&self.position.stored)?;
         }
         let (context, lease_id) = (self.context, self.session.lease_id);
+        check_request(&context.config, &request)?;
         Ok(match request {
             Request::Write(operation) => self.write(&operation).await?,
             Request::Multi(operations) => self.write_all(&operations).await?,
@@ -96,7 +98,15 @@ impl<'a> Handler<'a> {
             Request::MultiRead(reads) => self.position.read_all(&reads).await?,
             Request::CountDescendants { path } => self.position.count_descendants(path).await?,
             Request::ListEphemerals { prefix } => self.position.list_ephemerals(prefix, lease_id).await?,
-            Request::SetWatches { zxid, watches } => self.position.restore_watches(zxid, watches).await,
+            Request::SetWatches { zxid, mut watches } => {
+                // The client comes from another agent. It must not be told that the nodes have been deleted.
+                let count = watches.len();
+                watches.retain(|watch| check_path(&context.config, &watch.path).is_ok());
+                let is_complete = watches.len() == count;
+                let result = self.position.restore_watches(zxid, watches).await;
+                context.config.import.require(is_complete)?;
+                result
+            }
             Request::Sync { path } => {
                 self.call_cluster(context.backend.view.sync()).await?;
                 self.sync_stored_nodes().await?;
@@ -209,6 +219,9 @@ fn log_rejection(result: &RequestResult<Writer>) {
         return tracing::warn!(target: "roster::agent::zookeeper", "rejecting a ZooKeeper request: {cause}");
     };
     let cause = match reason {
+        Error::NotImported(_) => {
+            return tracing::warn!(target: "roster::agent::zookeeper", %reason, "rejecting a ZooKeeper request");
+        }
         Error::NotFound(_) => "path is outside all mounts",
         Error::TooLarge(_) => "too large",
         _ if reason.is_not_allowed() => "not allowed",

@@ -17,7 +17,7 @@ use crate::{
         path_index::STORED_NODE_ANNOTATION,
         snapshot::Snapshot,
     },
-    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Role, Scope, Selector, ServicePattern},
+    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Role, ServicePattern},
     mount::{Mount, annotate, etcd::lease_from_etcd},
 };
 
@@ -44,15 +44,8 @@ impl MountedNode<'_> {
 
     /// Fails unless the agent may write the service at this path. Readers take any node there for an instance.
     pub(super) async fn authorize(self) -> Result<()> {
-        let Some(Selector { namespace, scope, .. }) = self.mount.selector_below(self.path) else {
-            return Ok(());
-        };
-        let covers = |pattern: &ServicePattern| match &scope {
-            Scope::Services(names) => names
-                .iter()
-                .all(|name| pattern.covers_service(namespace.as_ref(), name)),
-            Scope::Prefix(_) | Scope::All => pattern.covers_prefix(namespace.as_ref(), ""),
-        };
+        let selector = self.mount.selector_below(self.path);
+        let covers = |pattern: &ServicePattern| selector.iter().all(|selector| pattern.covers_selector(selector));
         let grants = self.backend.client.caller().await?.grants;
         if grants
             .iter()

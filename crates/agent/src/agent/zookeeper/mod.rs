@@ -11,6 +11,7 @@ mod containers;
 mod draft;
 mod fence;
 mod handler;
+mod imported;
 mod instances;
 mod path;
 mod position;

@@ -39,10 +39,8 @@ pub(super) async fn serve(context: &Context, node: &str, head: &Parts, body: Byt
         let reason = "the KV store and sessions are disabled: start the agent with --keys";
         return Err(Error::Invalid(reason.into()));
     }
-    let params = Params::parse(
-        head.uri.query().unwrap_or_default(),
-        &context.config.identity.datacenter,
-    )?;
+    let params = Params::parse(head.uri.query().unwrap_or_default())?;
+    context.datacenters.topology().require_local(params.first("dc"))?;
     let token = token::presented(head, &params)
         .map(|secret| Token::new(&secret))
         .transpose();

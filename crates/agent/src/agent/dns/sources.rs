@@ -1,0 +1,79 @@
+//! Chooses the datacenter that answers a DNS question.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    answer::find_service,
+    name::{Lookup, ParsedName, Target, Zone},
+};
+use crate::{
+    agent::{
+        consul_model::CONSUL_SERVICE,
+        context::Context,
+        datacenters::{Candidates, Place, Source, Topology},
+        error::{Error, Result},
+        import::Import,
+        snapshot::Snapshot,
+    },
+    model::Namespace,
+};
+
+pub(super) struct Sources {
+    pub(super) topology: Arc<Topology>,
+    /// `None` if no sufficiently recent snapshot is available.
+    pub(super) local: Option<Arc<Snapshot>>,
+    pub(super) max_age: Option<Duration>,
+}
+
+impl Sources {
+    pub(super) fn of(context: &Context) -> Self {
+        let max_age = context.config.dns_max_age;
+        let is_recent =
+            |view: &Arc<Snapshot>| max_age.is_none() || Some(view.age().unwrap_or(Duration::MAX)) <= max_age;
+        Self {
+            topology: context.datacenters.topology(),
+            local: context.backend.view.snapshot().ok().filter(is_recent),
+            max_age,
+        }
+    }
+
+    pub(super) fn candidates(&self, name: &ParsedName, namespace: &Namespace) -> Result<Candidates> {
+        let place = self.topology.find(name.datacenter.as_deref())?;
+        if matches!((&place, &name.target), (Place::Any, Target::Node(_))) {
+            return Err(Error::Invalid("any needs a single service".into()));
+        }
+        self.topology
+            .candidates(&place, self.local.clone(), self.max_age, |import| {
+                is_imported(name, namespace, import)
+            })
+    }
+
+    pub(super) fn choose(&self, name: &ParsedName, namespace: &Namespace, rejects_ambiguity: bool) -> Result<Source> {
+        self.candidates(name, namespace)?.choose(|source| match &name.target {
+            Target::Service(lookups) => serves(&source.snapshot, lookups, rejects_ambiguity),
+            _ => true,
+        })
+    }
+}
+
+fn is_imported(name: &ParsedName, namespace: &Namespace, import: &Import) -> bool {
+    match &name.target {
+        Target::Service(lookups) => lookups.iter().any(|lookup| {
+            import.has_ignoring_case(&lookup.namespace, &lookup.service)
+                || (name.zone == Zone::Consul && lookup.service == CONSUL_SERVICE)
+        }),
+        Target::Node(_) => import.overlaps_namespace(namespace),
+        Target::Parent | Target::Address(_) | Target::Reverse(_) | Target::Unknown => true,
+    }
+}
+
+fn serves(snapshot: &Snapshot, lookups: &[Lookup], rejects_ambiguity: bool) -> bool {
+    match find_service(snapshot, lookups, rejects_ambiguity) {
+        Ok(Some((lookup, key))) => snapshot
+            .consul_entries(key)
+            .any(|entry| lookup.endpoint(entry).is_some()),
+        Ok(None) => false,
+        // An ambiguous name must fail instead of moving traffic.
+        Err(_) => true,
+    }
+}
