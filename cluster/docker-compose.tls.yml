@@ -6,7 +6,7 @@
 #   docker compose exec -T n1 roster auth token create ops --admin >ops.token
 #   roster cluster status --ca ca.crt --token-file ops.token
 #
-# A new cluster requires tokens, and the agent needs one too. See "TLS in Compose" in docs/integrations.md.
+# A new cluster requires tokens, and the agent needs one too. See "TLS in Compose" in docs/operate/containers.md.
 
 x-node: &node
   depends_on:

@@ -10,7 +10,7 @@
 # ZooKeeper 2181 on `agent`. If a port is taken on this machine, change it with ROSTER_ETCD_PORT, ROSTER_REDIS_PORT and so
 # on; docs/install.md lists all variables. mounts.toml describes the keys that these programs use.
 #
-# A node whose volume is lost repairs itself after `up`; see docs/integrations.md.
+# A node whose volume is lost repairs itself after `up`; see docs/operate/containers.md.
 
 x-node: &node
   image: ${ROSTER_IMAGE:-roster:local}
@@ -21,6 +21,8 @@ x-node: &node
     ROSTER_INITIAL_CLUSTER: n1=n1:7500,n2=n2:7500,n3=n3:7500
     # Lets a node with an empty volume take its old place in the running cluster.
     ROSTER_JOIN: n1:7500,n2:7500,n3:7500
+    # Passed on if it is set, to restore a backup.
+    ROSTER_RESTORE:
     ROSTER_INSECURE: "true"
     ROSTER_CONFIG: /etc/roster-mounts.toml
   # This also restarts a removed node, which exits again at once. `on-failure` wouldn't, but it also wouldn't start the

@@ -385,14 +385,5 @@ def docker(harness):
     return "a container registers its own address, and is deregistered when it stops"
 
 
-@check("kubernetes-arguments")
-def kubernetes_arguments(harness):
-    manifest = example("kubernetes-nodes", {"$(POD)": "roster-0"})
-    arguments = re.search(r"args:\n((?: +- .*\n)+)", manifest).group(1)
-    with Sandbox(harness, "kubernetes") as box:
-        box.run("roster", *re.findall(r"^ +- (.*)$", arguments, re.MULTILINE), "--check")
-    return "roster server accepts the manifest's arguments; nothing ran on Kubernetes"
-
-
 if __name__ == "__main__":
     run_suite()

@@ -14,7 +14,10 @@ from prove.cluster import child_env, free_port
 DIRECTORIES = {
     "consul": "consul/bin",
     "etcd": "etcd-server/usr/bin",
+    "helm": "kubernetes-helm/bin",
     "kube-apiserver": "kubernetes-server/bin",
+    "kube-controller-manager": "kubernetes-server/bin",
+    "kubectl": "kubernetes-client/bin",
     "prometheus": "prometheus/bin",
     "traefik": "traefik/bin",
 }

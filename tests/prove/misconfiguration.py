@@ -223,11 +223,13 @@ def start_at_new_addresses(harness):
 
 @check("start-with-damaged-backup")
 def start_with_damaged_backup(harness):
-    """A node refuses to restore a missing, truncated or corrupt backup. Only the node listed first may restore."""
+    """A node refuses to restore a missing, truncated or corrupt backup, or to ignore another node's backup."""
     file = harness.new_dir("backups") / "roster.backup"
     harness.healthy_cluster().cli("snapshot", "save", file)
     with closing(unstarted_cluster(harness)) as cluster:
-        lines = [cluster["n2"].expect_start_failure("first", restore=file)]
+        cluster["n2"].start(restore=file)
+        cluster["n3"].start()
+        lines = [cluster["n1"].expect_start_failure("pass --restore to this node too")]
         data = file.read_bytes()
         middle = len(data) // 2
         for damaged in (data[:-1], data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :]):

@@ -151,6 +151,19 @@ def test_wiped_majority_changes_no_member(new_cluster):
     assert [readiness(server) for server in cluster] == [503] * 3
 
 
+def test_nodes_share_restore_but_never_ignore_it(new_cluster):
+    cluster = new_cluster()
+    backup, missing = cluster.root / "backup", cluster.root / "missing"
+    write(cluster["n1"], "a")
+    cluster.cli("snapshot", "save", backup)
+    wipe(*cluster)
+    for server in cluster:
+        server.start(restore=backup if server.name == "n1" else missing)
+    wait("the backup is restored", lambda: all(instances(server) == ["a"] for server in cluster))
+    wipe(cluster["n3"])
+    cluster["n3"].expect_start_failure("remove --restore", restore=missing)
+
+
 def test_restore_fails_until_a_surviving_learner_has_stopped(new_cluster):
     cluster = new_cluster()
     voters, backup = list(cluster), cluster.root / "backup"

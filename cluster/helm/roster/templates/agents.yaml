@@ -1,0 +1,84 @@
+{{- $agents := .Values.agents }}
+{{- if $agents.enabled }}
+{{- $name := print .Release.Name "-agent" }}
+{{- $labels := include "roster.labels" (list . "agent") }}
+{{- $ports := dict "consul" 8500 "dns" 8600 "eureka" 8761 "redis" 6379 "zookeeper" 2181 }}
+{{- $source := ternary "voter" "replica" (empty .Values.replicas.count) }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  internalTrafficPolicy: Local  # Consul's clients must always reach the agent with which they have registered.
+  selector: {{- $labels | nindent 4 }}
+  ports:
+    {{- range $agents.protocols }}
+    - {name: {{ . }}, port: {{ get $ports . }}, protocol: TCP}
+    {{- end }}
+    {{- if has "dns" $agents.protocols }}
+    - {name: dns-udp, port: {{ $ports.dns }}, protocol: UDP}
+    {{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ $name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+      annotations: {{ merge (dict "checksum/config" (sha256sum $agents.extraConfig)) .Values.podAnnotations | toJson }}
+    spec:
+      {{- include "roster.pod" (list . $agents) | nindent 6 }}
+      containers:
+        - name: agent
+          {{- include "roster.container" (list . $agents) | nindent 10 }}
+          env:
+            - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: ROSTER_ENDPOINTS, value: {{ include "roster.addresses" (list . $source 7400) | quote }}}
+            {{- include "roster.clientEnv" (list . $agents) | indent 12 }}
+          args:
+            - agent
+            - --name=$(HOST)
+            - --data-dir=/var/lib/roster/agent
+            - --config=/etc/roster/agent.toml
+            - --datacenter={{ .Values.datacenter }}
+            - --allowed-host={{ include "roster.hosts" (list . $name) }}
+            - --insecure
+            {{- range $agents.protocols }}
+            - --{{ . }}=0.0.0.0:{{ get $ports . }}
+            {{- end }}
+            {{- with $agents.import }}
+            - {{ print "--import=" . | include "roster.literal" }}
+            {{- end }}
+            {{- if not $agents.remotes }}
+            - --no-remotes
+            {{- end }}
+          # There is no readiness probe: an agent that has loaded the registry keeps serving while the cluster is down.
+          startupProbe:
+            {{- with without $agents.protocols "dns" "redis" "zookeeper" }}
+            httpGet: {path: /readyz, port: {{ get $ports (first .) }}}
+            {{- else }}
+            tcpSocket: {port: {{ get $ports (first $agents.protocols) }}}
+            {{- end }}
+            periodSeconds: 2
+            failureThreshold: 300
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/roster}
+            - {name: config, mountPath: /etc/roster, readOnly: true}
+            - {name: client, mountPath: /etc/roster-client, readOnly: true}
+      volumes:
+        - name: data
+          {{- with $agents.hostPath }}
+          hostPath: {path: {{ quote . }}, type: Directory}
+          {{- else }}
+          emptyDir: {}
+          {{- end }}
+        - name: config
+          configMap: {name: {{ quote .Release.Name }}, items: [{key: agent.toml, path: agent.toml}]}
+        {{- include "roster.clientVolume" (list . $agents) | nindent 8 }}
+{{- end }}

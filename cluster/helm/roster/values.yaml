@@ -1,0 +1,102 @@
+# docs/operate/kubernetes.md explains these values. The chart creates no secrets; it mounts those that you name.
+
+image:
+  repository: roster
+  tag: ""  # by default, the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: []  # names of secrets
+
+# Set exactly one of `tls.secret` and `insecure`.
+tls:
+  secret: ""  # with tls.crt, tls.key and ca.crt
+insecure: false  # neither encrypt nor authenticate traffic
+
+voters:
+  count: 3
+  # `required` keeps the pods on separate hosts. Use `preferred` on a test cluster with fewer hosts.
+  antiAffinity: required
+  storage: {size: 10Gi, className: ""}
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+
+# Nodes that serve reads and watches, and never vote. Agents use them if there are any.
+replicas:
+  count: 0
+  antiAffinity: preferred
+  storage: {size: 10Gi, className: ""}
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+  nodeSelector: {}
+  tolerations: []
+
+# The pods that you have removed with `roster cluster remove`. The chart refuses to lower a count without this.
+removedMembers: []
+
+# The service for clients, which leads to the voters that are ready.
+service:
+  type: ClusterIP
+  annotations: {}
+allowedHosts: []  # host names of HTTP requests, besides those of the chart's services
+clusterDomain: cluster.local
+
+datacenter: dc1
+remotes: []
+# - name: west
+#   endpoints: [roster.west.example.com:7400]
+#   caSecret: west-ca        # with ca.crt
+#   tokenSecret: west-token  # with token
+#   import: prod/*
+#   maxAge: 5m
+
+extraConfig: ""  # TOML for the nodes' configuration file, such as `log-json = true` or [[mounts]]
+
+# One agent on each host. Every pod that can reach an agent can do all that its token allows.
+agents:
+  enabled: false
+  tokenSecret: ""  # with token; required with TLS
+  protocols: [consul, dns]  # also eureka, redis and zookeeper
+  import: ""  # a pattern of services; by default, all
+  remotes: true  # also load the remote datacenters
+  # A directory on each host that user 7400 owns. Without it, a new pod forgets its Consul registrations.
+  hostPath: ""
+  extraConfig: ""  # TOML for the agents' configuration file
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  nodeSelector: {}
+  tolerations: []
+
+backup:
+  enabled: false
+  schedule: "0 * * * *"
+  keep: 48  # the number of backups
+  claim: ""  # an existing volume claim
+  tokenSecret: ""  # with an admin's token; required with TLS
+  reader: false  # run a pod from which you can copy the backups
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []
+
+restore: false  # make a new cluster wait for a backup, instead of starting empty
+
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# These apply to all pods.
+podAnnotations: {}
+priorityClassName: ""
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 7400
+  runAsGroup: 7400
+  fsGroup: 7400
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}

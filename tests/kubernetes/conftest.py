@@ -1,0 +1,3 @@
+from programs.conftest import harness
+
+__all__ = ["harness"]

@@ -1,0 +1,67 @@
+"""Renders the chart without a cluster."""
+
+import json
+import os
+import re
+import subprocess
+import tomllib
+
+import pytest
+
+from programs.outside import program
+from prove.runner import REPO_ROOT
+
+from .container import expand
+
+pytestmark = pytest.mark.full
+
+CHART = REPO_ROOT / "cluster/helm/roster"
+REMOTE = {"name": "west", "endpoints": ["west:7400"]}
+
+
+def render(values):
+    command = [program("helm"), "template", "roster", CHART, "--kubeconfig", os.devnull, "-f", "-"]
+    text = json.dumps({"tls": {"secret": "tls"}} | values)
+    return subprocess.run(command, input=text, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        ({"voter": {}}, "'voter' not allowed"),
+        ({"voters": {"storage": {"class": "a"}}}, "'class' not allowed"),
+        ({"remotes": [REMOTE | {"token": "a"}]}, "'token' not allowed"),
+        ({"remotes": [REMOTE, REMOTE]}, "invalid remote west"),
+        ({"datacenter": "any"}, "/datacenter"),
+        ({"voters": {"count": 2}}, "/voters/count"),
+        ({"replicas": {"count": 14}}, "at most 16"),
+        ({"tls": {}}, "set either tls.secret"),
+        ({"insecure": True}, "set either tls.secret"),
+        ({"agents": {"enabled": True}}, "agents.tokenSecret is missing"),
+        ({"backup": {"enabled": True, "tokenSecret": "a"}}, "backup.claim is missing"),
+        ({"backup": {"keep": 0}}, "/backup/keep"),
+    ],
+)
+def test_invalid_values_are_rejected(values, error):
+    result = render(values)
+    assert result.returncode != 0
+    assert error in result.stderr
+
+
+def test_values_stay_text():
+    text = "a\"b' $(HOST) $$ {{ . }} <\\\n- c: #"
+    agents = {"enabled": True, "tokenSecret": "a", "import": text}
+    output = render({"agents": agents, "remotes": [REMOTE | {"import": text, "maxAge": "1m"}]}).stdout
+    config = tomllib.loads(json.loads(re.search(r"roster.toml: (.*)", output)[1]))
+    assert config["remote"] == [REMOTE | {"import": text, "max-age": "1m"}]
+    assert expand(json.loads(re.search(r'"--import=.*', output)[0]), {"HOST": "a"}) == f"--import={text}"
+
+
+def test_service_monitor_is_optional_and_verifies_tls():
+    assert "ServiceMonitor" not in render({}).stdout
+    assert "serverName: roster-0.roster-nodes.default.svc" in render({"serviceMonitor": {"enabled": True}}).stdout
+
+
+def test_default_image_has_the_version_of_roster():
+    version = re.search(r'^version = "(.*)"', (REPO_ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
+    assert f'image: "roster:{version}"' in render({}).stdout
