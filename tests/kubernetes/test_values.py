@@ -31,7 +31,8 @@ def render(values):
         ({"voter": {}}, "'voter' not allowed"),
         ({"voters": {"storage": {"class": "a"}}}, "'class' not allowed"),
         ({"remotes": [REMOTE | {"token": "a"}]}, "'token' not allowed"),
-        ({"remotes": [REMOTE, REMOTE]}, "invalid remote west"),
+        ({"remotes": [REMOTE | {"caSecret": "a"}] * 2}, "its name must differ"),
+        ({"remotes": [REMOTE]}, "caSecret is missing"),
         ({"datacenter": "any"}, "/datacenter"),
         ({"voters": {"count": 2}}, "/voters/count"),
         ({"replicas": {"count": 14}}, "at most 16"),
@@ -51,7 +52,8 @@ def test_invalid_values_are_rejected(values, error):
 def test_values_stay_text():
     text = "a\"b' $(HOST) $$ {{ . }} <\\\n- c: #"
     agents = {"enabled": True, "tokenSecret": "a", "import": text}
-    output = render({"agents": agents, "remotes": [REMOTE | {"import": text, "maxAge": "1m"}]}).stdout
+    remotes = [REMOTE | {"import": text, "maxAge": "1m"}]
+    output = render({"tls": {}, "insecure": True, "agents": agents, "remotes": remotes}).stdout
     config = tomllib.loads(json.loads(re.search(r"roster.toml: (.*)", output)[1]))
     assert config["remote"] == [REMOTE | {"import": text, "max-age": "1m"}]
     assert expand(json.loads(re.search(r'"--import=.*', output)[0]), {"HOST": "a"}) == f"--import={text}"
@@ -65,3 +67,11 @@ def test_service_monitor_is_optional_and_verifies_tls():
 def test_default_image_has_the_version_of_roster():
     version = re.search(r'^version = "(.*)"', (REPO_ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
     assert f'image: "roster:{version}"' in render({}).stdout
+
+
+@pytest.mark.parametrize("count", [0, 1, 2])
+def test_agents_have_a_namespace_and_stay_on_two_replicas(count):
+    agents = {"enabled": True, "tokenSecret": "a", "namespace": "prod"}
+    output = render({"agents": agents, "replicas": {"count": count}}).stdout
+    assert "--namespace=prod" in output
+    assert ("--only-endpoints" in output) == (count == 2)

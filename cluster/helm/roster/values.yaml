@@ -57,6 +57,7 @@ agents:
   enabled: false
   tokenSecret: ""  # with token; required with TLS
   protocols: [consul, dns]  # also eureka, redis and zookeeper
+  namespace: default  # the Roster namespace that they serve
   import: ""  # a pattern of services; by default, all
   remotes: true  # also load the remote datacenters
   # A directory on each host that user 7400 owns. Without it, a new pod forgets its Consul registrations.

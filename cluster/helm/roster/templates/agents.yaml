@@ -48,7 +48,11 @@ spec:
             - --config=/etc/roster/agent.toml
             - --datacenter={{ .Values.datacenter }}
             - --allowed-host={{ include "roster.hosts" (list . $name) }}
+            - {{ print "--namespace=" $agents.namespace | include "roster.literal" }}
             - --insecure
+            {{- if gt (int .Values.replicas.count) 1 }}
+            - --only-endpoints
+            {{- end }}
             {{- range $agents.protocols }}
             - --{{ . }}=0.0.0.0:{{ get $ports . }}
             {{- end }}

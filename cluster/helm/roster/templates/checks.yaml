@@ -22,6 +22,9 @@
   {{- if has .name $datacenters }}
     {{- fail (printf "invalid remote %s: its name must differ from datacenter, and from the other remotes" .name) }}
   {{- end }}
+  {{- if and $.Values.tls.secret (not .caSecret) }}
+    {{- fail (printf "invalid remote %s: caSecret is missing, and a cluster with TLS only links over TLS" .name) }}
+  {{- end }}
   {{- $datacenters = append $datacenters .name }}
 {{- end }}
 
