@@ -131,6 +131,12 @@ def test_restored_remote_ends_blocking_queries(harness, sites, tmp_path):
     sites.west.restore(tmp_path / "backup")
     eventually(lambda: api.read("web?dc=west"), [])
     assert api.read(f"web?dc=west&index={index}") == []
+    sites.west.add("web/new")
+    for query in ("web?dc=west", "web?dc=any"):
+        eventually(lambda query=query: api.read(query), ["west/new"])
+        index, started_at = api.header(query, "Index"), time.monotonic()
+        assert api.header(f"{query}&index={index}&wait=1s", "Index") == index
+        assert time.monotonic() - started_at >= 1, "the query must block again"
 
 
 def test_agent_leaves_a_node_with_a_stale_mirror(harness, new_sites):

@@ -48,6 +48,7 @@ def test_consul_and_dns_only_serve_imported_services(api):
         assert response.status == 403 and b"--import" in response.body, call
     assert list(api.get("agent/services")) == ["web2"]
     assert api.dig("web.service.consul") == api.dig("consul.service.consul") == ["127.0.0.1"]
+    assert api.dig("web.db.service.consul") == "SERVFAIL", "the tag looks like an imported service"
     assert api.dig("web3.service.consul") == "NXDOMAIN"
     assert api.dig("db.service.consul") == api.dig("web.prod.svc.roster") == "SERVFAIL"
 

@@ -17,7 +17,7 @@ from prove.operations import Authority, rotate_ca
 from prove.runner import Harness
 from prove.stubs import pb
 
-from .readers import Assignments, http_json, open_readers, remote_metric, wait_for_ports
+from .readers import Assignments, collect, http_json, open_readers, ports_after, remote_metric, wait_for_ports
 from .sites import Sites, select
 
 pytestmark = pytest.mark.full
@@ -148,3 +148,23 @@ def test_each_interface_follows_a_restore(harness: Harness, sites: Sites) -> Non
         wait_for_ports(readers, 2001)
         sites.west.add("prod/web/w3", 2003)
         wait_for_ports(readers, 2001, 2003)
+
+
+def test_running_watches_do_not_wait_for_an_unread_remote(new_sites: Callable[..., Sites]) -> None:
+    east = new_sites().east
+    east.start()
+    east.add("web/e1", 2001)
+    assignments = Assignments(east, "web@any")
+    watched = collect(east.node.registry.Watch(pb.WatchRequest(selector=select("web", "any"))))
+    eventually(lambda: (assignments.latest(), ports_after(watched)), ({0: [2001]}, [2001]))
+    east.remove("web/e1")
+    eventually(lambda: (assignments.latest(), ports_after(watched)), ({}, []))
+
+
+def test_watch_does_not_return_to_a_replaced_cluster(harness: Harness, sites: Sites) -> None:
+    sites.west.cluster.cli("snapshot", "save", harness.root / "backup")
+    sites.link.cut()
+    sites.west.restore(harness.root / "backup")
+    eventually(lambda: to_seconds(sites.east.mirror("west").age) > 2)
+    request = pb.WatchRequest(selector=select("web", "west"), after=sites.west.position())
+    expect_error(lambda: next(sites.east.node.registry.Watch(request)), "UNAVAILABLE", "NOT_READY")

@@ -138,3 +138,13 @@ def test_dev_rejects_bad_names(harness: Harness, names: str) -> None:
     process.spawn([harness.binary, "dev", "--port", "0", "--datacenters", names])
     assert process.wait(TIMEOUT_S) > 0
     assert "--datacenters" in process.output()
+
+
+def test_cluster_with_another_name_is_not_mirrored(new_sites: Callable[..., Sites]) -> None:
+    sites = new_sites()
+    east = sites.east
+    east.remotes["north"] = east.remotes.pop("west")
+    sites.west.start()
+    east.start()
+    eventually(lambda: east.mirror("north").error, 'its endpoints lead to the datacenter "west"')
+    assert east.read("web", "north") == "NOT_READY"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -106,3 +107,22 @@ def test_one_stream_watches_several_datacenters(sites: Sites) -> None:
     sites.west.add("web/w1", 2001)
     eventually(lambda: [ports_after([it for it in messages if it.watch_id == id]) for id in (2, 3)], [[2001], [1001]])
     eventually(lambda: [it.kind for it in messages if it.watch_id == 1], [pb.WatchResponse.CANCELED])
+
+
+def test_any_is_never_empty_while_the_last_instance_is_replaced(sites: Sites) -> None:
+    east = sites.east
+    sites.west.add("web/w1")
+    sites.sync()
+    east.add("web/e0")
+    streams = [collect(east.node.registry.Watch(pb.WatchRequest(selector=select("web", "any")))) for _ in range(8)]
+    with ThreadPoolExecutor() as pool:
+        for number in range(600):
+            for call in [pool.submit(east.remove, f"web/e{number}"), pool.submit(east.add, f"web/e{number + 1}")]:
+                call.result()
+    east.add("web/e600", 2001)
+    for messages in streams:
+        eventually(partial(ports_after, messages), [2001])
+        view = View()
+        for message in messages:
+            view.apply(message)
+            assert view.records, message

@@ -5,11 +5,12 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use roster_api::{input::text_file, time::duration_to_proto, transport::Connector};
 use roster_client::{Client, Options, Token, WatchEvent, Watcher};
 use tokio::{task::spawn_blocking, time::sleep};
+use tonic::Code;
 
 use super::mirror::{MeasuredAge, Mirror, Remote};
 use crate::{
     config::RemoteConfig,
-    model::{ClusterId, Instance, InstanceKey, LogIndex, Position, Revision},
+    model::{ClusterId, Instance, InstanceKey, LogIndex, Position, Revision, datacenter::DatacenterName},
     registry::{RemoveReason, State},
     wire::{
         instance::{instance_from_proto, key_from_proto},
@@ -48,7 +49,9 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
         cluster_id: mirror.cluster_id,
         revision: state.revision(),
     });
-    let (mut watcher, mut changes) = (open_watch(&remote.config, ca.as_deref(), after)?, Vec::new());
+    let client = new_client(&remote.config, ca.as_deref())?;
+    let (mut watcher, mut changes) = (open_watch(&remote.config, client.clone(), after), Vec::new());
+    let mut checked_cluster = after.map(|position| position.cluster_id);
     loop {
         let event = watcher.next_with(|index, received| {
             if index == 0 {
@@ -75,6 +78,17 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
         if position.cluster_id == local_cluster {
             return Err("its endpoints lead to this cluster itself".into());
         }
+        if checked_cluster.replace(position.cluster_id) != Some(position.cluster_id)
+            && other_name(&client, &remote.config).await?.is_some()
+        {
+            drop((watcher, changes));
+            // Only ask for the name from now on, because each new watch would download everything again.
+            while let Some(name) = other_name(&client, &remote.config).await? {
+                report(remote, Some(format!("its endpoints lead to the datacenter {name:?}")));
+                sleep(RETRY_DELAY).await;
+            }
+            return Ok(());
+        }
         let update = Update {
             is_snapshot,
             changes,
@@ -89,6 +103,16 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
     }
 }
 
+/// Returns the cluster's own name, if it has been given one that differs from the configured name.
+async fn other_name(client: &Client, config: &RemoteConfig) -> Result<Option<String>, String> {
+    let is_other = |name: &String| name != config.name.as_str() && name != DatacenterName::default().as_str();
+    match client.datacenters().await {
+        Ok(response) => Ok(Some(response.local).filter(is_other)),
+        Err(error) if error.code() == Code::Unimplemented => Ok(None),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
 fn read_ca(config: &RemoteConfig) -> Result<Option<Vec<u8>>, String> {
     let Some(path) = &config.ca else { return Ok(None) };
     text_file::read_bytes(path)
@@ -96,7 +120,7 @@ fn read_ca(config: &RemoteConfig) -> Result<Option<Vec<u8>>, String> {
         .map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-fn open_watch(config: &RemoteConfig, ca: Option<&[u8]>, after: Option<Position>) -> Result<Watcher, String> {
+fn new_client(config: &RemoteConfig, ca: Option<&[u8]>) -> Result<Client, String> {
     let connector = ca
         .map(Connector::with_ca)
         .transpose()
@@ -110,14 +134,18 @@ fn open_watch(config: &RemoteConfig, ca: Option<&[u8]>, after: Option<Position>)
         discover_members: false,
         ..Options::default()
     };
+    Ok(Client::new(config.endpoints.clone(), options))
+}
+
+fn open_watch(config: &RemoteConfig, client: Client, after: Option<Position>) -> Watcher {
     let request = v1::WatchRequest {
         selector: Some(selector_to_proto(&config.import.selector())),
         start: after.map(position_to_proto).map(Start::After),
         progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
         max_age: Some(duration_to_proto(NODE_MAX_AGE)),
     };
-    let watcher = Watcher::new(Client::new(config.endpoints.clone(), options), request).without_view();
-    Ok(watcher.with_age_interval(AGE_INTERVAL).with_idle_timeout(IDLE_TIMEOUT))
+    let watcher = Watcher::new(client, request).without_view();
+    watcher.with_age_interval(AGE_INTERVAL).with_idle_timeout(IDLE_TIMEOUT)
 }
 
 fn report(remote: &Remote, error: Option<String>) {

@@ -71,6 +71,25 @@ impl Wanted {
         result.map_err(|error| Box::new(error.into()))
     }
 
+    /// Chooses for a running watch. With `any`, it doesn't wait for a remote, because its client would keep instances
+    /// that are known to be gone.
+    pub(in crate::service) async fn choose_again(&self, node: &Node, max_age: Option<Duration>) -> Result<Source> {
+        match self.choose(node, max_age).await {
+            Err(error) if self.datacenter == Datacenter::Any && error.reason == Reason::NotReady => Ok(Source::Local),
+            result => result,
+        }
+    }
+
+    /// Returns true if `any` may have chosen `state` only for instances that have changed since `revision`. A filter
+    /// that is too costly to evaluate here counts as false.
+    pub(in crate::service) fn depends_on_changes_after(&self, state: &State, revision: Revision) -> bool {
+        self.datacenter == Datacenter::Any
+            && (self.selector.matches.is_empty() || is_cheap_to_filter(state, &self.selector))
+            && !state
+                .select(&self.selector, None)
+                .any(|record| record.is_serving() && record.mod_revision <= revision)
+    }
+
     pub(super) async fn read(
         &self,
         node: &Node,

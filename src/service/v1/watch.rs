@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 use super::watch_feed::Feed;
 use crate::{
     model::{Position, Revision, Role, datacenter::Datacenter},
-    node::{CALL_TIMEOUT, Node, NodeError, Source},
+    node::{Node, NodeError, Source},
     registry::State,
     service::{
         call::{deadline, encode},
@@ -45,7 +45,7 @@ use crate::{
         instance::{encoded_put, encoded_put_at, encoded_removal},
         member::position_to_proto,
         raw::{SharedWatchResponse, WatchResponse},
-        request::{self, WatchStart},
+        request,
         time::duration_to_proto,
         v1::{self, watch_response::Kind},
     },
@@ -169,7 +169,7 @@ impl RunningWatch {
                     self.check_local_age()?;
                 }
                 () = &mut timer => {
-                    self.switch_if_needed(tx).await?;
+                    self.switch_if_needed(tx, None).await?;
                     if self.sent_at.elapsed() >= self.progress_interval {
                         self.send_progress(tx).await?;
                     }
@@ -179,32 +179,25 @@ impl RunningWatch {
         }
     }
 
-    /// Moves to another cluster and sends its snapshot, if the watch must. Returns true if it has.
-    async fn switch_if_needed(&mut self, tx: &Sender) -> Result<bool> {
+    /// Moves to another cluster, or past the revision `unsent`, if the watch must. Returns true if it has, and has sent
+    /// a snapshot.
+    async fn switch_if_needed(&mut self, tx: &Sender, unsent: Option<Revision>) -> Result<bool> {
         let Some(wanted) = self.wanted.clone() else {
             return Ok(false);
         };
         // The box keeps the task of each watch small.
         Box::pin(async move {
-            let source = wanted.choose(&self.node, self.max_age).await?;
-            if Arc::ptr_eq(source.hub(&self.node), self.feed.source.hub(&self.node)) {
+            let Some((feed, state)) = self.feed.successor(&self.node, &wanted, unsent, self.max_age).await? else {
                 return Ok(false);
-            }
-            let (selector, deadline) = (Arc::unwrap_or_clone(wanted.selector), Instant::now() + CALL_TIMEOUT);
-            let feed = Feed::open(
-                &self.node,
-                source,
-                selector,
-                WatchStart::Snapshot,
-                self.max_age,
-                deadline,
-            )
-            .await?;
+            };
             // A drain waits for the old watch until the client has been sent other instances.
-            let _old = mem::replace(&mut self.feed, feed);
-            if let Some(Delivery::Snapshot { state, .. }) = self.feed.watch.try_next() {
-                self.send_snapshot(tx, &state, Some(ResetReason::OtherCluster)).await?;
-            }
+            let old = mem::replace(&mut self.feed, feed);
+            let reset = if old.reads(&self.node, &self.feed.source) {
+                ResetReason::Lagged
+            } else {
+                ResetReason::OtherCluster
+            };
+            self.send_snapshot(tx, &state, Some(reset)).await?;
             Ok(true)
         })
         .await
@@ -233,8 +226,12 @@ impl RunningWatch {
     /// Sends a snapshot or a batch of changes. If no unread changes remain afterwards, sleeps until the end of the
     /// batching window.
     async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
+        let unsent = match &delivery {
+            Delivery::Snapshot { state, .. } => state.revision(),
+            Delivery::Changes { revision, .. } => *revision,
+        };
         // Switch first, so that the client doesn't see its last instance go while another datacenter has one.
-        if self.switch_if_needed(tx).await? {
+        if self.switch_if_needed(tx, Some(unsent)).await? {
             return Ok(());
         }
         let (changes, revision) = match delivery {

@@ -1,19 +1,24 @@
 //! Opens a watch on the node's own state or on a mirror.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use roster_api::is_same_lineage;
 use tokio::time::Instant;
 
 use crate::{
-    model::{Revision, Selector},
-    node::{Freshness, Node, NodeError, Source},
+    model::{Position, Revision, Selector},
+    node::{CALL_TIMEOUT, Freshness, Mirror, Node, NodeError, Source},
+    registry::State,
     service::shared::{
-        sources::source_header,
+        sources::{Wanted, source_header},
         watches::{Result, api_error, ensure_recent},
     },
-    watch::{ResetReason, Start, Watch},
+    watch::{Delivery, ResetReason, Start, Watch},
     wire::{request::WatchStart, v1},
 };
+
+/// A mirror on a healthy link is younger than this, so its cluster is known to be the live one.
+const CONFIRMED_MAX_AGE: Duration = Duration::from_secs(2);
 
 /// The part of a running watch that belongs to one cluster. A watch gets a new one when it changes datacenters.
 pub(super) struct Feed {
@@ -47,6 +52,9 @@ impl Feed {
             let start = match start {
                 WatchStart::Snapshot => Start::Snapshot,
                 WatchStart::Now => Start::Now,
+                WatchStart::After(position) if has_missed_restore(node, mirror, position) => {
+                    return Err(api_error(NodeError::Behind));
+                }
                 WatchStart::After(position) if position.cluster_id != mirror.cluster_id => Start::OtherCluster,
                 WatchStart::After(position) if position.revision > current => return Err(api_error(NodeError::Behind)),
                 WatchStart::After(position) if position.revision == current => Start::After(current),
@@ -70,6 +78,42 @@ impl Feed {
         })
     }
 
+    /// Returns the feed that must replace this one, and its snapshot. `unsent` is the revision that the watcher is
+    /// about to be sent. Sources are chosen by their latest state, and an older one may have no serving instance.
+    pub(super) async fn successor(
+        &self,
+        node: &Node,
+        wanted: &Wanted,
+        unsent: Option<Revision>,
+        max_age: Option<Duration>,
+    ) -> Result<Option<(Self, State)>> {
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        let mut next: Option<(Self, State)> = None;
+        while Instant::now() < deadline {
+            let source = wanted.choose_again(node, max_age).await?;
+            let (feed, unsent) = next
+                .as_ref()
+                .map_or((self, unsent), |(feed, state)| (feed, Some(state.revision())));
+            let is_overtaken = |revision| {
+                !feed.watch.is_up_to_date() && wanted.depends_on_changes_after(&source.hub(node).view().state, revision)
+            };
+            if feed.reads(node, &source) && !unsent.is_some_and(is_overtaken) {
+                break;
+            }
+            let selector = Selector::clone(&wanted.selector);
+            let mut feed = Self::open(node, source, selector, WatchStart::Snapshot, max_age, deadline).await?;
+            let Some(Delivery::Snapshot { state, .. }) = feed.watch.try_next() else {
+                return Err(api_error(NodeError::Behind));
+            };
+            next = Some((feed, *state));
+        }
+        Ok(next)
+    }
+
+    pub(super) fn reads(&self, node: &Node, source: &Source) -> bool {
+        Arc::ptr_eq(self.source.hub(node), source.hub(node))
+    }
+
     /// Returns an upper bound on the age of the watcher's view.
     pub(super) fn age(&mut self, node: &Node, now: Instant) -> Option<Duration> {
         // Read the age of the state before checking for unread changes. A concurrent write can then only cause the age
@@ -80,4 +124,12 @@ impl Feed {
         }
         self.age_at_sync.map(|age| age + (now - self.synced_at))
     }
+}
+
+/// Returns true if the position seems to be from a cluster that has replaced the mirrored one.
+fn has_missed_restore(node: &Node, mirror: &Mirror, position: Position) -> bool {
+    mirror.age() > CONFIRMED_MAX_AGE
+        && position.cluster_id != node.cluster_id()
+        && position.revision > mirror.hub.view().state.revision()
+        && is_same_lineage(&position.cluster_id.to_string(), &mirror.cluster_id.to_string())
 }

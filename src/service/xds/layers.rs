@@ -37,8 +37,9 @@ impl Remotes {
         self.0.iter().map(identify).eq(other.0.iter().map(identify))
     }
 
-    /// Returns `None` if the instances are unknown, so that the client must keep those that it has.
-    pub(super) fn layers(&self, target: &Target, local: &State) -> Option<Vec<Layer>> {
+    /// Returns `None` if the instances are unknown, so that the client must keep those that it has. Once `any` has
+    /// been sent, it doesn't wait for a remote, because the client would keep instances that are known to be gone.
+    pub(super) fn layers(&self, target: &Target, local: &State, was_sent: bool) -> Option<Vec<Layer>> {
         let layer = |mirror: &Arc<Mirror>| (Some(mirror.name.clone()), mirror.hub.view().state.clone());
         let mut layers = vec![(None, local.clone())];
         match &target.datacenter {
@@ -59,7 +60,9 @@ impl Remotes {
                     let mut awaited = self.0.iter().filter(|(usability, ..)| *usability == Usability::Awaited);
                     if layers.len() > 1 {
                         layers.remove(0);
-                    } else if awaited.any(|(_, remote, _)| remote.config.import.covers_selector(&target.selector())) {
+                    } else if !was_sent
+                        && awaited.any(|(_, remote, _)| remote.config.import.covers_selector(&target.selector()))
+                    {
                         return None;
                     }
                 }

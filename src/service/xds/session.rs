@@ -269,8 +269,9 @@ impl Subscription {
                 updates.extend(self.sent.remove(&name).map(|_| (name, None)));
                 continue;
             }
-            let layers = remotes.layers(&target, state);
-            if layers.is_none() && (kind == ResourceType::Endpoints || self.sent.contains_key(&name)) {
+            let was_sent = self.sent.contains_key(&name);
+            let layers = remotes.layers(&target, state, was_sent);
+            if layers.is_none() && (kind == ResourceType::Endpoints || was_sent) {
                 continue;
             }
             let resource = kind.build(&name, &target, &layers.unwrap_or_default(), preferred_zone);

@@ -52,7 +52,7 @@ impl Import {
             return Ok(());
         }
         Err(Error::NotImported(format!(
-            "the agent's --import only covers {}",
+            "the agent's --import only covers {}; a request that names no namespace uses --namespace",
             self.0
         )))
     }

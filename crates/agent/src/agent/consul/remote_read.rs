@@ -61,12 +61,12 @@ impl RemoteRead<'_> {
             cursors.extend(self.context.datacenters.topology().cursors());
             let source = self.choose(&mut last_choice).await?;
             let snapshot = &source.snapshot;
-            let rank = if is_any { source.rank } else { 0 };
-            let base = rank << REVISION_BITS;
-            let index = base + self.query.index(self.context, snapshot);
+            let rank = is_any.then_some(source.rank);
+            let index = ranked(rank, self.query.index(self.context, snapshot));
             let first_cluster = first_cluster.get_or_insert_with(|| snapshot.cluster_id.clone());
-            let has_moved = seen >> REVISION_BITS != rank || *first_cluster != snapshot.cluster_id;
-            let is_ahead = seen > base + snapshot.revision.0 + 1;
+            let has_moved =
+                rank.is_some_and(|rank| seen >> REVISION_BITS != rank) || *first_cluster != snapshot.cluster_id;
+            let is_ahead = seen > ranked(rank, snapshot.revision.0 + 1);
             let deadline = started_at + if is_ahead { limit.min(CATCH_UP_TIMEOUT) } else { limit };
             if has_moved || index > seen || Instant::now() >= deadline {
                 return Ok((source, index));
@@ -139,4 +139,9 @@ impl RemoteRead<'_> {
         *last = Some((inputs, source.rank));
         Ok(source)
     }
+}
+
+/// Puts the rank in place of the upper bits, which the revisions of a restored cluster also use.
+fn ranked(rank: Option<u64>, index: u64) -> u64 {
+    rank.map_or(index, |rank| (rank << REVISION_BITS) + index % (1 << REVISION_BITS))
 }

@@ -49,19 +49,30 @@ impl Sources {
     }
 
     pub(super) fn choose(&self, name: &ParsedName, namespace: &Namespace, rejects_ambiguity: bool) -> Result<Source> {
-        self.candidates(name, namespace)?.choose(|source| match &name.target {
-            Target::Service(lookups) => serves(&source.snapshot, lookups, rejects_ambiguity),
-            _ => true,
-        })
+        let candidates = self.candidates(name, namespace)?;
+        let Target::Service(lookups) = &name.target else {
+            return candidates.choose(|_| true);
+        };
+        let source = candidates.choose(|source| serves(&source.snapshot, lookups, rejects_ambiguity))?;
+        // A name is only known not to exist if all of its readings are imported.
+        if lookups.len() > 1 && matches!(find_service(&source.snapshot, lookups, false), Ok(None)) {
+            let place = self.topology.find(name.datacenter.as_deref())?;
+            self.topology.candidates(&place, None, self.max_age, |import| {
+                lookups.iter().all(|lookup| has_lookup(name, lookup, import))
+            })?;
+        }
+        Ok(source)
     }
+}
+
+fn has_lookup(name: &ParsedName, lookup: &Lookup, import: &Import) -> bool {
+    import.has_ignoring_case(&lookup.namespace, &lookup.service)
+        || (name.zone == Zone::Consul && lookup.service == CONSUL_SERVICE)
 }
 
 fn is_imported(name: &ParsedName, namespace: &Namespace, import: &Import) -> bool {
     match &name.target {
-        Target::Service(lookups) => lookups.iter().any(|lookup| {
-            import.has_ignoring_case(&lookup.namespace, &lookup.service)
-                || (name.zone == Zone::Consul && lookup.service == CONSUL_SERVICE)
-        }),
+        Target::Service(lookups) => lookups.iter().any(|lookup| has_lookup(name, lookup, import)),
         Target::Node(_) => import.overlaps_namespace(namespace),
         Target::Parent | Target::Address(_) | Target::Reverse(_) | Target::Unknown => true,
     }
