@@ -7,7 +7,7 @@ use roster::model::NodeName;
 use super::Verdict;
 
 #[path = "../../../src/config/mod.rs"]
-#[allow(dead_code, unreachable_pub, reason = "included from src/")]
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "included from src/")]
 mod settings;
 #[path = "../../../crates/raft/src/transport/config.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
