@@ -55,6 +55,8 @@ use crate::{
 const MAX_CHANGE_BYTES_PER_MESSAGE: usize = 512 << 10;
 /// The maximum number of changes in one message.
 const MAX_CHANGES_PER_MESSAGE: usize = 5_000;
+/// Decoded instances are many times larger than encoded ones, and a client's allocator keeps the memory of a message.
+const MAX_INSTANCES_PER_SNAPSHOT_MESSAGE: usize = 500;
 /// The limit on the size of the old records that a blocked watch keeps in memory. While a watch is blocked on a slow
 /// client, it pins an old state. The watch is closed once this many bytes of records have been replaced since the state
 /// was pinned. Watches share the old records, so this limit also bounds the total size retained by all watches.
@@ -270,7 +272,7 @@ impl RunningWatch {
                 state,
                 self.feed.watch.selector(),
                 after,
-                MAX_CHANGES_PER_MESSAGE,
+                MAX_INSTANCES_PER_SNAPSHOT_MESSAGE,
                 MAX_CHANGE_BYTES_PER_MESSAGE,
             );
             let page = tokio::select! {
