@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use roster_api::{input::text_file, time::duration_to_proto, transport::Connector};
 use roster_client::{Client, Options, Token, WatchEvent, Watcher};
 use tokio::{task::spawn_blocking, time::sleep};
-use tonic::Code;
 
 use super::mirror::{MeasuredAge, Mirror, Remote};
 use crate::{
@@ -108,7 +107,8 @@ async fn other_name(client: &Client, config: &RemoteConfig) -> Result<Option<Str
     let is_other = |name: &String| name != config.name.as_str() && name != DatacenterName::default().as_str();
     match client.datacenters().await {
         Ok(response) => Ok(Some(response.local).filter(is_other)),
-        Err(error) if error.code() == Code::Unimplemented => Ok(None),
+        // A release without datacenters doesn't have this call.
+        Err(error) if error.is_permanent() => Ok(None),
         Err(error) => Err(error.to_string()),
     }
 }
