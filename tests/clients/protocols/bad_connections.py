@@ -136,7 +136,7 @@ def assert_new_clients_are_served(agent: Agent, node) -> None:
             assert_equal(len(read("counter")), 1, f"instances that a new {protocol} client finds")
 
 
-@check("bad-connections-mixed")
+@check("bad-connections-mixed", expected_logs={"rejecting a ZooKeeper request": "some damaged requests are unsupported"})
 def bad_connections_cost_others_nothing(harness):
     cluster, node, agent = start_servers(harness)
     with Readers(agent, [node]) as readers, Workload(cluster, readers) as workload:
