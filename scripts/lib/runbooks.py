@@ -25,7 +25,9 @@ from prove.runner import REPO_ROOT
 from readme import matches, parse_examples
 
 TIMEOUT_S = 30
-EXAMPLES = parse_examples("".join(page.read_text() for page in (REPO_ROOT / "docs" / "operate").glob("*.md")))
+# tests/kubernetes runs the examples of its own page.
+PAGES = [page for page in (REPO_ROOT / "docs" / "operate").glob("*.md") if page.name != "kubernetes.md"]
+EXAMPLES = parse_examples("".join(page.read_text() for page in PAGES))
 PROMPT = re.compile(r"(?m)^(?:\$|registry-([0-9N])#) (.*)\n")
 DOMAINS = ("internal", "example.net")
 INSTANCES = ["db/a", "web/a"]

@@ -69,16 +69,14 @@ def test_watcher_moves_between_lagging_mirrors(harness: Harness, new_sites: Call
             sites.west.cluster.cli("snapshot", "save", backup)
         if is_restored:
             sites.west.restore(backup)
+            eventually(lambda it=lagging: sites.east.mirror("west", it.name).age.seconds >= 2)
             history.record()
         with WatchStream(current.node, select("web", "west"), after=view.position()) as stream:
             history.verify(view, stream.next())
             history.write()
             stream.until(partial(history.verify, view), TIMEOUT_S)
         with WatchStream(lagging.node, select("web", "west"), after=view.position()) as stream:
-            if is_restored:
-                history.verify(view, stream.next())
-            else:
-                expect_error(stream.next, "UNAVAILABLE", "NOT_READY")
+            expect_error(stream.next, "UNAVAILABLE", "NOT_READY")
         if harness.rng.random() < 0.5:
             history.write()
         sites.link.heal()
