@@ -39,6 +39,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(3);
 const STATE_CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(3_600);
 const STATE_CHECK_INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
+const THREADS_RANGE: RangeInclusive<usize> = 1..=1_024;
 
 /// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -106,6 +107,9 @@ pub struct Settings {
     /// Maximum client connections per remote address, by default a quarter of the total limit; raise it for proxies
     #[arg(long, env = "ROSTER_CONNECTIONS_PER_ADDRESS", value_name = "COUNT")]
     pub connections_per_address: Option<NonZeroUsize>,
+    /// Number of threads that serve clients; by default one for each CPU, less the one or two that Raft uses
+    #[arg(long, env = "ROSTER_THREADS", value_name = "COUNT")]
+    pub threads: Option<usize>,
     /// Interval between the leader's heartbeats [default: 100ms]
     #[arg(long, env = "ROSTER_HEARTBEAT", value_name = "DURATION")]
     #[serde(deserialize_with = "config_file::text")]
@@ -202,6 +206,8 @@ pub struct Config {
     pub allows_remote: bool,
     pub allowed_hosts: AllowedHosts,
     pub connections_per_address: Option<usize>,
+    /// The number of threads that serve clients, or `None` to derive it from the number of CPUs.
+    pub(crate) threads: Option<usize>,
     pub mounts: Mounts,
     pub datacenters: DatacenterConfig,
     pub timings: Timings,
@@ -244,6 +250,7 @@ impl Settings {
             insecure: self.insecure.or(fallback.insecure),
             allowed_host: self.allowed_host.or(fallback.allowed_host),
             connections_per_address: self.connections_per_address.or(fallback.connections_per_address),
+            threads: self.threads.or(fallback.threads),
             heartbeat: self.heartbeat.or(fallback.heartbeat),
             election_min: self.election_min.or(fallback.election_min),
             election_max: self.election_max.or(fallback.election_max),
@@ -311,6 +318,7 @@ impl Settings {
             client_ca: self.client_ca.clone(),
             allows_remote,
             connections_per_address: self.connections_per_address.map(NonZeroUsize::get),
+            threads: check_range("threads", self.threads, THREADS_RANGE)?,
             allowed_hosts: AllowedHosts::parse(self.allowed_host.iter().flatten())
                 .or_else(|error| invalid("allowed-host", error))?,
             mounts: Mounts::new(self.mounts.clone().unwrap_or_default()).or_else(|error| invalid("config", error))?,
@@ -481,6 +489,20 @@ fn bootstrap_delay(peer: &PortConfig, timings: Timings) -> Duration {
     }
 }
 
+fn check_range(
+    setting: &'static str,
+    value: Option<usize>,
+    range: RangeInclusive<usize>,
+) -> Result<Option<usize>, ConfigError> {
+    if value.is_some_and(|value| !range.contains(&value)) {
+        return invalid(
+            setting,
+            format!("must be between {} and {}", range.start(), range.end()),
+        );
+    }
+    Ok(value)
+}
+
 fn parse_role(text: &str) -> Result<MemberRole, ConfigError> {
     MemberRole::parse(text).ok_or_else(|| ConfigError::new("role", format!("is {text:?}: expected voter or replica")))
 }
@@ -573,6 +595,14 @@ mod tests {
         ] {
             let rejected = rejected_setting(&format!("state-check-interval = '{value}'"));
             assert_eq!(rejected, (!is_valid).then_some("state-check-interval"), "{value}");
+        }
+    }
+
+    #[test]
+    fn thread_count_is_limited() {
+        for (count, is_valid) in [(0, false), (1, true), (1_024, true), (1_025, false)] {
+            let rejected = rejected_setting(&format!("threads = {count}"));
+            assert_eq!(rejected, (!is_valid).then_some("threads"), "{count}");
         }
     }
 

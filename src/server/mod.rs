@@ -41,7 +41,8 @@ use crate::{
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
 /// would only add wakeup overhead.
 const RAFT_THREADS_MAX: usize = 2;
-/// The number of CPUs per Raft thread. The API runtime gets a thread for each remaining CPU.
+/// The number of CPUs per Raft thread. The API runtime gets a thread for each remaining CPU. With `--threads`, that
+/// number takes the place of the number of CPUs for Raft.
 const CPUS_PER_RAFT_THREAD: usize = 4;
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -96,7 +97,7 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
         return Ok(());
     }
     let log_json = settings.log_json.unwrap_or(false);
-    run_process(log_filter, log_json, async |raft_runtime, signals| {
+    run_process(log_filter, log_json, config.threads, async |raft_runtime, signals| {
         match run_node(&config, raft_runtime, signals).await {
             // Exit with 0, so that supervisors don't restart the node.
             Err(error @ ServerError::Removed) => tracing::warn!(reason = %error, "stopped"),
@@ -139,10 +140,11 @@ fn parse_log_filter(text: Option<&str>) -> Result<EnvFilter, ConfigError> {
 }
 
 /// Sets up logging, the runtimes and the signal handlers, then runs `main` on the API runtime. `main` receives a handle
-/// to the Raft runtime.
+/// to the Raft runtime. `api_threads` is the value of `--threads`.
 fn run_process(
     log_filter: EnvFilter,
     log_json: bool,
+    api_threads: Option<usize>,
     main: impl AsyncFnOnce(&Handle, Signals) -> Result<(), ServerError>,
 ) -> Result<(), ServerError> {
     telemetry::start_buffered(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
@@ -153,13 +155,14 @@ fn run_process(
         runtime.map_err(ServerError::system("cannot start threads"))
     };
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let raft_threads = (cpus / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
+    let raft_threads = (api_threads.unwrap_or(cpus) / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
+    let api_threads = api_threads.unwrap_or(cpus.saturating_sub(raft_threads).max(1));
     let (mut api, mut raft) = (Builder::new_multi_thread(), Builder::new_multi_thread());
     // With tokio's LIFO slot, a newly woken task runs next. A connection's task would then run after every single
     // response and write it with a separate system call, instead of writing several responses at once.
     #[cfg(tokio_unstable)]
     api.disable_lifo_slot();
-    let api = start(api.thread_name("api").worker_threads((cpus - raft_threads).max(1)))?;
+    let api = start(api.thread_name("api").worker_threads(api_threads))?;
     let raft = start(raft.thread_name("raft").worker_threads(raft_threads))?;
     api.spawn(service::monitor_load());
     let result = api.block_on(async { main(raft.handle(), Signals::new()?).await });
