@@ -9,7 +9,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -22,8 +22,13 @@ use super::{
     batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     clock::nanos,
     error::Failure,
+    quorum_deadline,
 };
-use crate::{metrics::Stage, model::LogIndex, raft::Leadership};
+use crate::{
+    metrics::Stage,
+    model::{LogIndex, Position, Revision},
+    raft::Leadership,
+};
 
 /// The maximum number of waiting reads, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
@@ -51,6 +56,8 @@ struct BarrierProgress {
     requested_at_ns: AtomicU64,
     /// True while this node hasn't applied the last read index that it received.
     is_behind: AtomicBool,
+    /// The revision after the first round that completed.
+    first_revision: OnceLock<Revision>,
 }
 
 pub(super) struct WaitingRead {
@@ -62,6 +69,7 @@ impl Call for WaitingRead {}
 pub(super) struct BarrierHandle {
     reads: Sender<WaitingRead>,
     progress: Arc<BarrierProgress>,
+    created_at: Instant,
 }
 
 impl Node {
@@ -96,6 +104,29 @@ impl Node {
         let requested_at = self.0.barrier.progress.requested_at_ns.load(Ordering::Acquire);
         (requested_at != 0).then(|| self.now().saturating_sub(Duration::from_nanos(requested_at)))
     }
+
+    /// Returns true if the cluster's history doesn't include `position`, which a client received at least `age` ago.
+    /// That happens if the disks of a whole cluster go back to a snapshot: its id stays, and revisions are used again.
+    ///
+    /// A linearizable read reflects every revision that was known before it. So does this node's first one, which
+    /// still shows the loss after the revisions have caught up.
+    pub(crate) async fn has_lost(
+        &self,
+        position: Position,
+        age: Duration,
+        deadline: Instant,
+    ) -> Result<bool, NodeError> {
+        if position.cluster_id != self.cluster_id() {
+            return Ok(false);
+        }
+        let barrier = &self.0.barrier;
+        let is_older_than_node = age > barrier.created_at.elapsed();
+        if position.revision > self.revision() {
+            self.read_barrier(quorum_deadline(deadline)).await?;
+        }
+        let first_revision = barrier.progress.first_revision.get().filter(|_| is_older_than_node);
+        Ok(position.revision > first_revision.copied().unwrap_or_else(|| self.revision()))
+    }
 }
 
 /// The task that requests read indexes for waiting reads.
@@ -110,7 +141,14 @@ impl Barrier {
     pub(super) fn queue() -> (Queue<WaitingRead>, BarrierHandle) {
         let (queue, reads) = Queue::new(QUEUE_CAPACITY, BATCH_THRESHOLDS);
         let progress = Arc::default();
-        (queue, BarrierHandle { reads, progress })
+        (
+            queue,
+            BarrierHandle {
+                reads,
+                progress,
+                created_at: Instant::now(),
+            },
+        )
     }
 
     /// Runs until the node stops. Pending reads fail at that point.
@@ -127,8 +165,9 @@ impl Barrier {
     /// Completes `reads` once this node has applied the log up to their read index. `requested_at` is the time at which
     /// the read index was requested.
     fn respond_when_applied(&self, reads: Vec<WaitingRead>, requested_at: Duration, index: LogIndex) {
-        let progress = self.node.0.barrier.progress.clone();
+        let (hub, progress) = (self.node.hub().clone(), self.node.0.barrier.progress.clone());
         let complete = move || {
+            progress.first_revision.get_or_init(|| hub.view().state.revision());
             // Read index requests may complete out of order.
             progress
                 .requested_at_ns

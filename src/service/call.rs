@@ -5,13 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use prost::Message;
+use roster_api::POSITION_AGE_KEY;
 use tokio::time::Instant;
 use tonic::{Status, metadata::MetadataMap};
 
 use crate::{
     model::Revision,
     node::{CALL_TIMEOUT, Freshness, Node},
-    wire::{time::duration_to_proto, v1},
+    wire::{FieldErrors, Path, time::duration_to_proto, v1},
 };
 
 /// The size limit for requests to the services that don't require a token. Such requests contain only a name or a
@@ -35,6 +36,20 @@ pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
     CALLER_DEADLINE
         .try_with(|callers| deadline.min(*callers))
         .unwrap_or(deadline)
+}
+
+/// Returns the time since the caller received the position from which it resumes a watch, if it says so.
+pub(super) fn position_age(metadata: &MetadataMap) -> Result<Option<Duration>, FieldErrors> {
+    let Some(value) = metadata.get(POSITION_AGE_KEY) else {
+        return Ok(None);
+    };
+    match value.to_str().ok().and_then(|text| text.parse().ok()) {
+        Some(age_ms) => Ok(Some(Duration::from_millis(age_ms))),
+        None => Err(FieldErrors::single(
+            &Path::Root.field(POSITION_AGE_KEY),
+            "expected a number of milliseconds",
+        )),
+    }
 }
 
 /// Runs `call` in a scope where [`deadline`] never returns a time later than the caller's deadline, even if the request

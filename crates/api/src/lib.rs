@@ -17,6 +17,10 @@ pub mod transport;
 /// cluster, or to a cluster of the same lineage, such as one restored from the expected cluster's backup.
 pub const CLUSTER_ID_KEY: &str = "roster-cluster-id";
 
+/// The gRPC metadata key for the number of milliseconds since the caller of `Watch` received its resume position. With
+/// it, a node sends a reset if the cluster's disks have since been rolled back to before that position.
+pub const POSITION_AGE_KEY: &str = "roster-position-age-ms";
+
 /// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. If so, a
 /// lease id refers to the same lease in both clusters.
 #[must_use]

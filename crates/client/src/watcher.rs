@@ -7,6 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use roster_api::{
+    POSITION_AGE_KEY,
     time::duration_from_proto,
     v1::{self, registry_client::RegistryClient, watch_request::Start, watch_response::Kind},
 };
@@ -73,6 +74,8 @@ pub struct Watcher {
     idle_timeout: Option<Duration>,
     first_message_timeout_min: Duration,
     view: View,
+    /// The time at which a stream last reported the view's position.
+    positioned_at: Option<ClockInstant>,
     age_tracker: Option<AgeTracker>,
     /// The messages received so far for an update that spans several messages. They are applied together.
     buffer: Vec<v1::WatchResponse>,
@@ -102,6 +105,7 @@ impl Watcher {
             idle_timeout: None,
             first_message_timeout_min: FIRST_MESSAGE_TIMEOUT_MIN,
             view: View::default(),
+            positioned_at: None,
             age_tracker: None,
             buffer: Vec::new(),
             pending_message: None,
@@ -218,6 +222,7 @@ impl Watcher {
                     // Don't advance the position while changes are buffered: a resumed watch would skip them.
                     if self.buffer.is_empty() && message.position.is_some() {
                         self.view.position.clone_from(&message.position);
+                        self.positioned_at = Some(self.client.now());
                     }
                     return Ok(WatchEvent::Progress(message));
                 }
@@ -262,11 +267,15 @@ impl Watcher {
         if let Some(position) = self.position() {
             request.start = Some(Start::After(position.clone()));
         }
+        let mut request = self.node.request(request);
+        if let Some(age_ms) = self
+            .positioned_at
+            .and_then(|at| u64::try_from(at.elapsed().as_millis()).ok())
+        {
+            request.metadata_mut().insert(POSITION_AGE_KEY, age_ms.into());
+        }
         let mut stub = RegistryClient::new(self.node.channel(&self.client.options)?);
-        let response = self
-            .node
-            .await_response(timeout, stub.watch(self.node.request(request)))
-            .await?;
+        let response = self.node.await_response(timeout, stub.watch(request)).await?;
         if let Some(tracker) = &mut self.age_tracker {
             tracker.start(self.client.clone(), Arc::clone(&self.node));
         }
@@ -301,6 +310,7 @@ impl Watcher {
         } else {
             self.view.position = position;
         }
+        self.positioned_at = Some(self.client.now());
         Ok(Some(step))
     }
 

@@ -13,9 +13,8 @@ use crate::{
     registry::{RemoveReason, State},
     wire::{
         instance::{instance_from_proto, key_from_proto},
-        member::position_to_proto,
         selector::selector_to_proto,
-        v1::{self, change::Reason, watch_request::Start},
+        v1::{self, change::Reason},
     },
 };
 
@@ -44,13 +43,11 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
         .as_ref()
         .map(|mirror| mirror.hub.view().state.clone())
         .unwrap_or_default();
-    let after = mirror.map(|mirror| Position {
-        cluster_id: mirror.cluster_id,
-        revision: state.revision(),
-    });
+    let mut checked_cluster = mirror.map(|mirror| mirror.cluster_id);
     let client = new_client(&remote.config, ca.as_deref())?;
-    let (mut watcher, mut changes) = (open_watch(&remote.config, client.clone(), after), Vec::new());
-    let mut checked_cluster = after.map(|position| position.cluster_id);
+    let (mut watcher, mut changes) = (open_watch(&remote.config, client.clone()), Vec::new());
+    // True until the first snapshot of a history that may not continue the mirror's has been published.
+    let mut is_new_history = true;
     loop {
         let event = watcher.next_with(|index, received| {
             if index == 0 {
@@ -59,7 +56,10 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
             changes.extend(mem::take(received).into_iter().filter_map(Change::from_proto));
         });
         let (is_snapshot, changes) = match event.await.map_err(|error| error.to_string())? {
-            WatchEvent::Step(step) => (step.snapshot, mem::take(&mut changes)),
+            WatchEvent::Step(step) => {
+                is_new_history |= step.reset == Some(v1::reset::Reason::OtherCluster);
+                (step.snapshot, mem::take(&mut changes))
+            }
             WatchEvent::Progress(_) => (false, Vec::new()),
             WatchEvent::Resumed(_) => continue,
             // Only a new connection needs the new CA.
@@ -90,10 +90,12 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
         }
         let update = Update {
             is_snapshot,
+            is_new_history,
             changes,
             position,
             age: MeasuredAge::measure(|| watcher.age()),
         };
+        is_new_history &= update.age.is_none();
         let remote = Arc::clone(remote);
         // A large update would delay the node's renewals.
         state = spawn_blocking(move || update.apply(state, &remote))
@@ -137,10 +139,11 @@ fn new_client(config: &RemoteConfig, ca: Option<&[u8]>) -> Result<Client, String
     Ok(Client::new(config.endpoints.clone(), options))
 }
 
-fn open_watch(config: &RemoteConfig, client: Client, after: Option<Position>) -> Watcher {
+/// Starts with a snapshot, because only a running watcher can tell whether its position is still valid.
+fn open_watch(config: &RemoteConfig, client: Client) -> Watcher {
     let request = v1::WatchRequest {
         selector: Some(selector_to_proto(&config.import.selector())),
-        start: after.map(position_to_proto).map(Start::After),
+        start: None,
         progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
         max_age: Some(duration_to_proto(NODE_MAX_AGE)),
     };
@@ -188,6 +191,8 @@ impl Change {
 
 struct Update {
     is_snapshot: bool,
+    /// True if the mirror must be replaced, even though its cluster id may be the same.
+    is_new_history: bool,
     changes: Vec<Change>,
     position: Position,
     /// `None` until a round trip has confirmed that the position belongs to the live cluster.
@@ -214,7 +219,8 @@ impl Update {
         let Position { cluster_id, revision } = self.position;
         state.set_mirrored_revision(revision);
         let Some(age) = self.age else { return state };
-        if let Some(mirror) = remote.mirror().filter(|mirror| mirror.cluster_id == cluster_id) {
+        let mirror = remote.mirror().filter(|_| !self.is_new_history);
+        if let Some(mirror) = mirror.filter(|mirror| mirror.cluster_id == cluster_id) {
             let published = mirror.hub.view();
             if revision > published.state.revision() {
                 let mut changes = state.changes_since(&published.state);

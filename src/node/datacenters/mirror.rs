@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     config::RemoteConfig,
     model::{
-        ClusterId, LogIndex,
+        ClusterId, LogIndex, Position, Revision,
         datacenter::{DatacenterName, Usability},
     },
     node::pins::Pins,
@@ -31,7 +31,8 @@ pub(crate) struct Remote {
     started_at: Instant,
 }
 
-/// The instances of one cluster. A restored cluster gets a new mirror, because its revision may be lower.
+/// The instances of one cluster. A restored or rolled-back cluster gets a new mirror, because its revision may be
+/// lower.
 #[derive(Debug)]
 pub(crate) struct Mirror {
     pub(crate) name: DatacenterName,
@@ -39,6 +40,8 @@ pub(crate) struct Mirror {
     pub(crate) hub: Arc<Hub>,
     pub(crate) pins: Arc<Pins>,
     pub(super) age: Mutex<MeasuredAge>,
+    /// The age and the revision of the first state.
+    first: (MeasuredAge, Revision),
     _pin_eviction: AbortOnDropHandle<()>,
 }
 
@@ -49,6 +52,11 @@ pub(super) struct MeasuredAge(ClockInstant, Duration);
 impl MeasuredAge {
     pub(super) fn measure(age: impl FnOnce() -> Option<Duration>) -> Option<Self> {
         Some(Self(Clock::default().now(), age()?))
+    }
+
+    fn current(self) -> Duration {
+        let Self(measured_at, age) = self;
+        age + measured_at.elapsed()
     }
 }
 
@@ -98,6 +106,7 @@ impl Mirror {
             history_bytes: HISTORY_BYTES,
             ..HubLimits::default()
         });
+        let first = (age, state.revision());
         hub.replace(state, LogIndex::default());
         let pins = Arc::new(Pins::default());
         Self {
@@ -106,6 +115,7 @@ impl Mirror {
             hub: Arc::clone(&hub),
             pins: Arc::clone(&pins),
             age: Mutex::new(age),
+            first,
             _pin_eviction: AbortOnDropHandle::new(tokio::spawn(async move {
                 pins.evict_periodically(|| hub.view().state.clone()).await;
             })),
@@ -114,7 +124,13 @@ impl Mirror {
 
     /// Returns an upper bound on the age of any state that is read after this call.
     pub(crate) fn age(&self) -> Duration {
-        let MeasuredAge(measured_at, age) = *self.age.lock();
-        age + measured_at.elapsed()
+        self.age.lock().current()
+    }
+
+    /// Returns true if the history that this mirror follows doesn't include `position`, which a client received at
+    /// least `age` ago: see [`Node::has_lost`](crate::node::Node::has_lost).
+    pub(crate) fn has_lost(&self, position: Position, age: Duration) -> bool {
+        let (first_age, first_revision) = self.first;
+        position.cluster_id == self.cluster_id && age > first_age.current() && position.revision > first_revision
     }
 }

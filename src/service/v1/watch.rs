@@ -22,7 +22,7 @@ use crate::{
     node::{Node, NodeError, Source},
     registry::State,
     service::{
-        call::{deadline, encode},
+        call::{deadline, encode, position_age},
         caller::Caller,
         limits::{
             Limits,
@@ -73,9 +73,11 @@ pub(super) async fn serve_watch(
     request: Request<v1::WatchRequest>,
 ) -> Result<ResponseStream<SharedWatchResponse>, Status> {
     let deadline = deadline(request.metadata());
+    let position_age = position_age(request.metadata()).map_err(read_error)?;
     let mut request = request.into_inner();
     let datacenter = request::take_watched_datacenter(&mut request).map_err(read_error)?;
-    let request = request::watch(request, &Path::Root).map_err(read_error)?;
+    let mut request = request::watch(request, &Path::Root).map_err(read_error)?;
+    request.position_age = position_age;
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let stop = node.stopping();
     let watch = RunningWatch::open(caller.limits(), node, caller.holder(), 0, request, datacenter, deadline).await;
@@ -130,6 +132,7 @@ impl RunningWatch {
                 source,
                 request.selector,
                 request.start,
+                request.position_age,
                 request.max_age,
                 deadline,
             )

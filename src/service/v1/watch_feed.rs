@@ -41,13 +41,16 @@ impl Feed {
         source: Source,
         selector: Selector,
         start: WatchStart,
+        position_age: Option<Duration>,
         max_age: Option<Duration>,
         deadline: Instant,
     ) -> Result<Self> {
         ensure_recent(node, max_age.filter(|_| source.mirror().is_none()), deadline).await?;
         // Read the age before opening the watch, so that the watch's initial state is no older than the recorded age.
         let (synced_at, age_at_sync, mut reset) = (Instant::now(), source.age(node), None);
-        let watch = if let Source::Mirror(mirror) = &source {
+        let watch = if is_rolled_back(node, &source, start, position_age, deadline).await? {
+            node.open_watch(source.hub(node), selector, Start::OtherCluster)
+        } else if let Source::Mirror(mirror) = &source {
             let current = mirror.hub.view().state.revision();
             let start = match start {
                 WatchStart::Snapshot => Start::Snapshot,
@@ -101,7 +104,7 @@ impl Feed {
                 break;
             }
             let selector = Selector::clone(&wanted.selector);
-            let mut feed = Self::open(node, source, selector, WatchStart::Snapshot, max_age, deadline).await?;
+            let mut feed = Self::open(node, source, selector, WatchStart::Snapshot, None, max_age, deadline).await?;
             let Some(Delivery::Snapshot { state, .. }) = feed.watch.try_next() else {
                 return Err(api_error(NodeError::Behind));
             };
@@ -123,6 +126,23 @@ impl Feed {
             (self.synced_at, self.age_at_sync) = (now, age);
         }
         self.age_at_sync.map(|age| age + (now - self.synced_at))
+    }
+}
+
+/// Returns true if the watch resumes from a position that the source's cluster has lost.
+async fn is_rolled_back(
+    node: &Node,
+    source: &Source,
+    start: WatchStart,
+    position_age: Option<Duration>,
+    deadline: Instant,
+) -> Result<bool> {
+    let (WatchStart::After(position), Some(age)) = (start, position_age) else {
+        return Ok(false);
+    };
+    match source.mirror() {
+        Some(mirror) => Ok(mirror.has_lost(position, age)),
+        None => node.has_lost(position, age, deadline).await.map_err(api_error),
     }
 }
 

@@ -32,6 +32,7 @@ class Follower:
         self._view = view
         self._instances: dict[str, Instance] = {}
         self._position: pb.Position | None = None
+        self._positioned_at = now()
         # The datacenter of the position, if the selector names one.
         self._datacenter: str | None = None
         self._round_trips = RoundTrips()
@@ -72,7 +73,7 @@ class Follower:
                 break
             request.page_token = page.next_page_token
         self._instances = instances
-        self._position = page.position
+        self._position, self._positioned_at = page.position, now()
         if page.datacenter:
             self._switch_to(page.datacenter)
         self._round_trips.add(sent_at, page.position, age_s)
@@ -109,8 +110,10 @@ class Follower:
         self._step = []
         self._healthy_since = self._received_at = now()
         self._start_probe(node)
+        # The age lets the node tell whether the cluster's disks have been rolled back to before the position.
+        metadata = {"roster-position-age-ms": str(int((now() - self._positioned_at) * 1000))}
         try:
-            await node.stream(WATCH, request, self._patience(), partial(self._receive, node))
+            await node.stream(WATCH, request, self._patience(), partial(self._receive, node), metadata)
         finally:
             self._stop_probe()
         raise UnavailableError(f"{node.endpoint} closed the watch")
@@ -143,7 +146,7 @@ class Follower:
                     self._start_probe(node)
                 self._apply_step()
         if not self._step and message.HasField("position"):
-            self._position = message.position
+            self._position, self._positioned_at = message.position, now()
             self._update_age()
         self._check_health(message.header)
         return self._patience()

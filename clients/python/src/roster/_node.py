@@ -92,11 +92,12 @@ class Node:
         request: Request,
         timeout_s: float,
         receive: Callable[[Response], float],
+        metadata: dict[str, str] | None = None,
     ) -> None:
         """Passes each response to `receive`, which returns the timeout for the next one."""
         # grpclib reports a lost connection by cancelling the task and replacing the exception, which can swallow a real
         # cancellation. A separate task protects the caller from that.
-        task = spawn(self._exchange(method, request, timeout_s, receive))
+        task = spawn(self._exchange(method, request, timeout_s, receive, dict(metadata or {})))
         ignore_result(task)
         try:
             await asyncio.wait([task])
@@ -116,10 +117,12 @@ class Node:
         request: Request,
         timeout_s: float,
         receive: Callable[[Response], float],
+        metadata: dict[str, str],
     ) -> None:
         channel = self._channel = self._channel or self._new_channel()
         secret = self._token.secret()
-        metadata = {"authorization": f"Bearer {secret}"} if secret else {}
+        if secret:
+            metadata["authorization"] = f"Bearer {secret}"
         if self.cluster_id:
             metadata["roster-cluster-id"] = self.cluster_id
         path = f"/roster.v1.{method.name}"

@@ -35,6 +35,9 @@ pub enum WatchStart {
 pub struct Watch {
     pub selector: Selector,
     pub start: WatchStart,
+    /// The time since the client received the position in `start`, if the call's metadata has it.
+    #[doc(hidden)]
+    pub position_age: Option<Duration>,
     /// The interval between progress messages on an idle watch.
     pub progress_interval: Duration,
     /// The maximum age of the node's state before the watch fails, or `None` for no limit.
@@ -57,6 +60,7 @@ pub fn watch_services(request: &v1::WatchServicesRequest) -> Result<Watch, Field
         Some(Watch {
             selector: Selector::new(namespace?, Scope::All),
             start: WatchStart::Now,
+            position_age: None,
             progress_interval: interval?,
             max_age: max_age?,
         })
@@ -116,6 +120,7 @@ impl Validator {
         Some(Watch {
             selector: selector?,
             start: start?,
+            position_age: None,
             progress_interval: progress_interval?,
             max_age: max_age?,
         })
