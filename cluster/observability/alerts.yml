@@ -4,7 +4,7 @@ groups:
   - name: roster
     rules:
       - alert: RosterAlarm
-        expr: roster_alarm{kind=~"NO_QUORUM|OTHER_CLUSTER|STATE_MISMATCH|MEMBER_QUARANTINED|DISK_FULL|DISK_SPACE_LOW|INSTANCES_KEPT"} == 1
+        expr: roster_alarm{kind=~"NO_QUORUM|OTHER_CLUSTER|LOG_DIVERGED|STATE_MISMATCH|MEMBER_QUARANTINED|DISK_FULL|DISK_SPACE_LOW|INSTANCES_KEPT"} == 1
         for: 1m
         labels: {severity: critical}
         annotations: &alarm
@@ -12,7 +12,7 @@ groups:
           description: "`roster cluster status` shows the details, and what to do."
           runbook: "docs/operations.md#{{ $labels.kind | toLower }}"
       - alert: RosterAlarm
-        expr: roster_alarm{kind!~"NO_QUORUM|OTHER_CLUSTER|STATE_MISMATCH|MEMBER_QUARANTINED|DISK_FULL|DISK_SPACE_LOW|INSTANCES_KEPT|UPGRADE_INCOMPLETE"} == 1
+        expr: roster_alarm{kind!~"NO_QUORUM|OTHER_CLUSTER|LOG_DIVERGED|STATE_MISMATCH|MEMBER_QUARANTINED|DISK_FULL|DISK_SPACE_LOW|INSTANCES_KEPT|UPGRADE_INCOMPLETE"} == 1
         for: 1m
         labels: {severity: warning}
         annotations: *alarm

@@ -39,10 +39,12 @@ alarm_kinds! {
         "Start the voters that are down, or repair the network between them.",
     OtherCluster = "OTHER_CLUSTER":
         "Find the nodes of each cluster with `roster cluster status -o wide`, and stop those of the unwanted one.",
+    LogDiverged = "LOG_DIVERGED":
+        "Keep the node's data, which may have the only copy of some writes. Stop it, and run `roster snapshot save --data-dir`.",
     StateMismatch = "STATE_MISMATCH":
         "Back up the data directories of the nodes whose state differs. Then replace those nodes and report a bug.",
     MemberQuarantined = "MEMBER_QUARANTINED":
-        "Replace the node: stop it, empty its data directory, and start it with --join.",
+        "With --join, the node repairs itself once the others have a quorum. Do not delete any node's data before that.",
     DiskFull = "DISK_FULL":
         "Expand the disks or free up space, and start the voters that are down. Keep the data directories intact.",
     MemberUnreachable = "MEMBER_UNREACHABLE":

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::{
     model::{NodeName, Revision},
+    raft::QuarantineCause,
     registry::Rejection,
 };
 
@@ -73,6 +74,9 @@ pub enum NodeError {
     /// Too few voters have free disk space to form a quorum. Nothing was proposed.
     #[error("too few nodes have enough free disk space to form a quorum")]
     DiskFull,
+    /// The node's log has been proven wrong. Nothing was proposed.
+    #[error("this node is quarantined, because it {0}; try another node")]
+    Quarantined(QuarantineCause),
 }
 
 fn describe_age(age: Option<Duration>) -> String {

@@ -272,10 +272,11 @@ impl Node {
                 // confirmation, so the leader can count the confirmation towards the quorum for this read index.
                 let confirmed_through = self.raft().confirm_leader(term, leader).map(|last| last.0);
                 let request = Request::ReadIndex(ReadIndexRequest { confirmed_through });
-                match self.forward(leader, term, request, remaining).await? {
-                    Response::ReadIndex(index) => Ok(LogIndex(index)),
-                    _ => Err(Failure::Unknown),
-                }
+                let Response::ReadIndex(index) = self.forward(leader, term, request, remaining).await? else {
+                    return Err(Failure::Unknown);
+                };
+                let is_accepted = self.raft().accepts_read_index(leader, term, LogIndex(index)).await;
+                is_accepted.then_some(LogIndex(index)).ok_or(Failure::NotLeader)
             }
             LeaderLocation::Unknown => Err(Failure::NotLeader),
         }

@@ -75,7 +75,8 @@ impl Node {
                 Ok(errors) => errors.join("; "),
                 Err(stop_reason) => return stop_reason,
             };
-            if healthy_at.elapsed() >= WARNING_INTERVAL && warning_log.allow() {
+            let is_quarantined = self.raft().quarantine().is_some();
+            if healthy_at.elapsed() >= WARNING_INTERVAL && !is_quarantined && warning_log.allow() {
                 if is_in_contact {
                     tracing::warn!(errors, "cannot update this node's addresses in the configuration");
                 } else {
@@ -128,6 +129,9 @@ impl Node {
     /// Handles a Join request, either from a new node or from an existing member that is confirming its membership and
     /// reporting its addresses.
     pub async fn serve_join(&self, request: JoinRequest) -> Result<JoinReply, JoinError> {
+        // The configuration of a quarantined node may be wrong, so it must not report a removal.
+        self.ensure_not_quarantined()
+            .map_err(|error| JoinError::Unavailable(error.to_string()))?;
         let caller = joining_member_from_proto(request.node.clone());
         let caller = caller.map_err(|error| JoinError::Rejected(error.to_string()))?;
         if caller.node_id == NodeId(0) {

@@ -125,6 +125,9 @@ struct Inner {
     role: OnceLock<Option<MemberRole>>,
     started_at: Duration,
     started_with_data: bool,
+    /// Cancelled when the node shuts down.
+    shutdown: CancellationToken,
+    /// A child of `shutdown`, which is also cancelled when the node is quarantined.
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -141,6 +144,7 @@ pub enum Freshness {
 impl Node {
     /// Returns a point-in-time view of the registry that is as fresh as `options` require.
     pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<(State, Freshness), NodeError> {
+        self.ensure_not_quarantined()?;
         let deadline = quorum_deadline(deadline);
         let requested = options.min_revision.unwrap_or_default();
         if options.consistency == Consistency::Linearizable || requested > self.revision() {
@@ -161,6 +165,11 @@ impl Node {
         };
         // Read the age first and the state second, so that a concurrent apply can only make the age an overestimate.
         Ok((self.state(), freshness))
+    }
+
+    /// Fails if this node's log has been proven wrong. Such a node only reports its own status.
+    pub(crate) fn ensure_not_quarantined(&self) -> Result<(), NodeError> {
+        self.raft().quarantine().map(NodeError::Quarantined).map_or(Ok(()), Err)
     }
 
     /// Refreshes the local state if it is older than `max_age`. Fails with `TooStale` if it is still too old.
@@ -242,9 +251,10 @@ impl Node {
     }
 
     /// Returns false until the node has loaded the registry, from the leader or from its own disk. Before that, its
-    /// state isn't merely stale: it is empty, or only the beginning of the log.
+    /// state isn't merely stale: it is empty, or only the beginning of the log. A quarantined node's state never counts.
     pub(crate) fn is_loaded(&self) -> bool {
-        self.age().is_some() || (self.0.started_with_data && self.raft().has_applied_own_join())
+        let has_data = self.age().is_some() || (self.0.started_with_data && self.raft().has_applied_own_join());
+        has_data && self.raft().quarantine().is_none()
     }
 
     /// Returns the local state, which may be stale.
@@ -317,9 +327,14 @@ impl Node {
         &self.0.parts.hub
     }
 
-    /// Returns a token that is cancelled when the node starts to shut down. Streams must then close.
+    /// Returns a token that is cancelled when the node starts to shut down, or is quarantined. Streams must then close.
     pub fn stopping(&self) -> CancellationToken {
         self.0.stop.clone()
+    }
+
+    /// Like [`Node::stopping`], for the tasks that keep reporting on a quarantined node.
+    pub(crate) fn shutting_down(&self) -> CancellationToken {
+        self.0.shutdown.clone()
     }
 
     /// Returns the iteration count of the proposer's loop, which runs at least every 100 ms until the node stops.
@@ -334,7 +349,7 @@ impl Node {
 
     /// Rejects new calls, closes streams, and waits until the calls in flight have completed.
     pub async fn shut_down(&self) {
-        self.0.stop.cancel();
+        self.0.shutdown.cancel();
         self.0.tasks.close();
         if tokio::time::timeout(DRAIN_TIMEOUT, self.0.tasks.wait()).await.is_err() {
             tracing::warn!("timed out waiting for calls in flight");

@@ -22,6 +22,7 @@ impl Node {
         let (proposer_task, proposer) = Proposer::new(parts.raft.clone(), parts.clock.clone(), parts.quorum_timeout);
         let (renewal_queue, renewals) = RenewalBatcher::queue();
         let (read_queue, barrier) = Barrier::queue();
+        let shutdown = CancellationToken::new();
         let node = Self(Arc::new(Inner {
             leadership: parts.raft.leadership(),
             leader_clock: LeaderClock::default(),
@@ -37,7 +38,8 @@ impl Node {
             role: OnceLock::new(),
             started_at: parts.clock.now(),
             started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.history_start().0 > 0,
-            stop: CancellationToken::new(),
+            stop: shutdown.child_token(),
+            shutdown,
             tasks: TaskTracker::new(),
             parts,
         }));
@@ -49,6 +51,15 @@ impl Node {
         tasks.spawn(node.stopping().run_until_cancelled_owned(format::upgrade(node.clone())));
         tasks.spawn(node.stopping().run_until_cancelled_owned(promotion::run(node.clone())));
         tasks.spawn(node.stopping().run_until_cancelled_owned(evict_pins));
+        tasks.spawn(
+            node.stopping()
+                .run_until_cancelled_owned(stop_when_quarantined(node.clone())),
+        );
         node
     }
+}
+
+async fn stop_when_quarantined(node: Node) {
+    node.raft().wait_for_quarantine().await;
+    node.0.stop.cancel();
 }

@@ -13,22 +13,24 @@ mod listener;
 mod metrics;
 mod monitoring;
 mod node_storage;
+mod raft_runtime;
+mod repair;
 mod running_node;
 mod watchdog;
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use tokio::{
-    runtime::{Builder, Handle},
+    runtime::Builder,
     signal::unix::{Signal, SignalKind, signal},
 };
 use tracing_subscriber::EnvFilter;
 
-use self::running_node::RunningNode;
 pub use self::{
     dev::{DevCluster, DevOptions, run_dev},
     error::ServerError,
 };
+use self::{raft_runtime::RaftRuntime, running_node::RunningNode};
 use crate::{
     config::{Config, ConfigError, Settings},
     file_limit,
@@ -44,7 +46,6 @@ const RAFT_THREADS_MAX: usize = 2;
 /// The number of CPUs per Raft thread. The API runtime gets a thread for each remaining CPU. With `--threads`, that
 /// number takes the place of the number of CPUs for Raft.
 const CPUS_PER_RAFT_THREAD: usize = 4;
-const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 roster_api::renamed!(
     const DEV_NODES_MAX: usize = crate::model::limits::VOTERS_MAX;
@@ -98,7 +99,7 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     }
     let log_json = settings.log_json.unwrap_or(false);
     run_process(log_filter, log_json, config.threads, async |raft_runtime, signals| {
-        match run_node(&config, raft_runtime, signals).await {
+        match run_node(config, raft_runtime, signals).await {
             // Exit with 0, so that supervisors don't restart the node.
             Err(error @ ServerError::Removed) => tracing::warn!(reason = %error, "stopped"),
             result => result?,
@@ -107,20 +108,27 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     })
 }
 
-async fn run_node(config: &Config, raft_runtime: &Handle, mut signals: Signals) -> Result<(), ServerError> {
-    let node = tokio::select! {
-        result = RunningNode::start(config, raft_runtime) => result?,
-        signal = signals.next() => {
-            tracing::info!(signal, "stopped before joining the cluster");
-            return Ok(());
+async fn run_node(mut config: Config, raft_runtime: &mut RaftRuntime, mut signals: Signals) -> Result<(), ServerError> {
+    let (node, result) = loop {
+        let node = tokio::select! {
+            result = RunningNode::start(&config, raft_runtime.handle()) => result?,
+            signal = signals.next() => {
+                tracing::info!(signal, "stopped before joining the cluster");
+                return Ok(());
+            }
+        };
+        let result = tokio::select! {
+            signal = signals.next() => {
+                tracing::info!(signal, "shutting down");
+                Some(Ok(()))
+            }
+            error = node.run_until_stopped() => Some(Err(error)),
+            () = node.wait_until_replaceable(), if !config.join.is_empty() => None,
+        };
+        match result {
+            Some(result) => break (node, result),
+            None => config = repair::set_aside(node, &config, raft_runtime).await?,
         }
-    };
-    let result = tokio::select! {
-        signal = signals.next() => {
-            tracing::info!(signal, "shutting down");
-            Ok(())
-        }
-        error = node.run_until_stopped() => Err(error),
     };
     match &result {
         Ok(()) => node.shut_down(true).await,
@@ -139,35 +147,32 @@ fn parse_log_filter(text: Option<&str>) -> Result<EnvFilter, ConfigError> {
     telemetry::parse_filter(text).map_err(|error| ConfigError::new("log", format!("{text:?}: {error}")))
 }
 
-/// Sets up logging, the runtimes and the signal handlers, then runs `main` on the API runtime. `main` receives a handle
-/// to the Raft runtime. `api_threads` is the value of `--threads`.
+/// Sets up logging, the runtimes and the signal handlers, then runs `main` on the API runtime. `main` receives the Raft
+/// runtime. `api_threads` is the value of `--threads`.
 fn run_process(
     log_filter: EnvFilter,
     log_json: bool,
     api_threads: Option<usize>,
-    main: impl AsyncFnOnce(&Handle, Signals) -> Result<(), ServerError>,
+    main: impl AsyncFnOnce(&mut RaftRuntime, Signals) -> Result<(), ServerError>,
 ) -> Result<(), ServerError> {
     telemetry::start_buffered(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
     telemetry::abort_on_panic();
     file_limit::raise_limit();
-    let start = |builder: &mut Builder| {
-        let runtime = builder.enable_all().build();
-        runtime.map_err(ServerError::system("cannot start threads"))
-    };
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft_threads = (api_threads.unwrap_or(cpus) / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
     let api_threads = api_threads.unwrap_or(cpus.saturating_sub(raft_threads).max(1));
-    let (mut api, mut raft) = (Builder::new_multi_thread(), Builder::new_multi_thread());
+    let mut api = Builder::new_multi_thread();
     // With tokio's LIFO slot, a newly woken task runs next. A connection's task would then run after every single
     // response and write it with a separate system call, instead of writing several responses at once.
     #[cfg(tokio_unstable)]
     api.disable_lifo_slot();
-    let api = start(api.thread_name("api").worker_threads(api_threads))?;
-    let raft = start(raft.thread_name("raft").worker_threads(raft_threads))?;
+    let api = api.thread_name("api").worker_threads(api_threads).enable_all().build();
+    let api = api.map_err(ServerError::system("cannot start threads"))?;
+    let mut raft = RaftRuntime::start(raft_threads)?;
     api.spawn(service::monitor_load());
-    let result = api.block_on(async { main(raft.handle(), Signals::new()?).await });
-    api.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
-    raft.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
+    let result = api.block_on(async { main(&mut raft, Signals::new()?).await });
+    api.shutdown_timeout(raft_runtime::STOP_TIMEOUT);
+    raft.stop();
     telemetry::flush();
     result
 }

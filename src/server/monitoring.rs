@@ -116,12 +116,12 @@ async fn handle_metrics(State((node, api, sources)): HttpState) -> Result<impl I
 
 /// Returns true if a quorum has recently confirmed that the node is up to date.
 pub(super) fn is_ready(node: &Node) -> bool {
-    node.age().is_some_and(|age| age <= READY_MAX_AGE)
+    node.is_loaded() && node.age().is_some_and(|age| age <= READY_MAX_AGE)
 }
 
 /// Updates the health service from the node's state until the node stops.
 pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<bool>) {
-    let stop = node.stopping();
+    let stop = node.shutting_down();
     // Contact the leader right away, so that a restarted node reports ready after one round trip instead of after a
     // full update interval.
     node.refresh_age(Instant::now() + HEALTH_UPDATE_INTERVAL).await;

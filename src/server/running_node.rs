@@ -232,6 +232,23 @@ impl RunningNode {
         ServerError::Removed
     }
 
+    /// Waits until this node has lost log entries, and the cluster can replace it.
+    pub(super) async fn wait_until_replaceable(&self) {
+        self.node.raft().wait_until_replaceable().await;
+    }
+
+    /// Returns the peer addresses of the members in this node's log.
+    pub(super) fn member_addresses(&self) -> impl Iterator<Item = String> {
+        self.node.raft().members().into_iter().map(|member| member.peer_address)
+    }
+
+    /// Shuts the node down, so that it starts without its data the next time. The data is kept in a subdirectory.
+    pub(super) async fn shut_down_for_repair(self) -> Result<(), ServerError> {
+        let data_dir = self.storage.data_dir.clone();
+        self.shut_down(false).await;
+        Ok(data_dir.set_aside_at_next_open()?)
+    }
+
     /// Closes streams and connections, stops Raft and closes the Raft log. If `transfer_leadership` is true, first
     /// hands leadership to another node; pass false when stopping the whole cluster.
     pub(super) async fn shut_down(self, transfer_leadership: bool) {
@@ -270,7 +287,7 @@ fn spawn_monitors(tasks: &TaskTracker, node: &Node, sources: metrics::Sources, c
     let leader_changes = metrics::count_leader_changes(node.clone(), sources.counts.clone());
     tasks.spawn(node.stopping().run_until_cancelled_owned(leader_changes));
     let alarms = alarms::monitor(node.clone(), sources, config.timings, config.state_check_interval);
-    tasks.spawn(node.stopping().run_until_cancelled_owned(alarms));
+    tasks.spawn(node.shutting_down().run_until_cancelled_owned(alarms));
 }
 
 fn new_peers(config: &Config, raft_runtime: &Handle, tls: Option<Tls>) -> Arc<Peers> {
@@ -328,8 +345,8 @@ fn log_ignored_backup(path: &Path, storage: &NodeStorage) {
     match own.zip(Backup::read_cluster_id(path)) {
         Some((own, backup)) if own == backup || !is_same_lineage(&own.to_string(), &backup.to_string()) => {
             tracing::warn!(
-                "the backup was not restored: this node already has data; stop all nodes and empty their \
-                data directories first"
+                "the backup was not restored: this node already has data; stop all nodes and move their \
+                data aside first"
             );
         }
         _ => tracing::info!("ignoring --restore: this node already has data"),
@@ -354,7 +371,7 @@ async fn obtain_identity(
             Err(ServerError::AlreadyRunning { cluster_id, .. }) if is_new() && config.restore.is_some() => {
                 return Err(ServerError::Bootstrap(format!(
                     "cannot restore the backup: cluster {cluster_id} is still running. Stop all its members and \
-                     empty their data directories, or remove --restore to join it"
+                     move their data aside, or remove --restore to join it"
                 )));
             }
             Err(ServerError::AlreadyRunning { .. }) if is_new() && !config.join.is_empty() => {}

@@ -304,6 +304,10 @@ impl Api {
             return Ok(stream.attach_to(add_error_details(response)));
         }
         let services = services.ok_or_else(not_ready)?;
+        if !call.method.describes_node() {
+            let result = services.node.ensure_not_quarantined();
+            result.map_err(|error| status::with_outcome(error.into(), WriteOutcome::NotApplied))?;
+        }
 
         let (caller, lane) = call.identify(&services.node, &head);
         call.admit(lane, &head).await?;

@@ -157,6 +157,11 @@ impl Method {
         }
     }
 
+    /// Returns true if the method only reports on the node or its cluster, and returns nothing from the registry.
+    pub(super) fn describes_node(&self) -> bool {
+        self.kind == Status && !self.reads_registry
+    }
+
     pub(super) fn is_etcd(&self) -> bool {
         is_etcd_path(self.path)
     }

@@ -30,6 +30,7 @@ pub(super) fn write_error(error: NodeError) -> Status {
         | NodeError::RevisionInFuture { .. }
         | NodeError::PageExpired
         | NodeError::TooManyWatches { .. }
+        | NodeError::Quarantined(_)
         | NodeError::DiskFull => WriteOutcome::NotApplied,
     };
     with_outcome(error.into(), outcome)
@@ -83,7 +84,7 @@ impl From<NodeError> for ApiError {
                 leader: leader.map(|name| name.to_string()),
                 ..new(Reason::NoQuorum)
             },
-            NodeError::Behind => new(Reason::NotReady),
+            NodeError::Behind | NodeError::Quarantined(_) => new(Reason::NotReady),
             NodeError::LeaderChanged => new(Reason::LeaderChanged),
             NodeError::OutcomeUnknown | NodeError::OutcomeEvicted => new(Reason::OutcomeUnknown),
             NodeError::QuorumLost => new(Reason::NoQuorum),

@@ -20,6 +20,7 @@ from .cluster import child_env, run_cli
 from .disk import SYNC_SYSCALLS, delay_syscalls
 from .full_disk import EXPECTED_LOGS as FULL_DISK_LOGS
 from .full_disk import mount_small_disk
+from .images import roll_back, take_image
 from .load import BackgroundWriter
 from .logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS, REMOVAL_LOGS
 from .operations import Authority, remove, replace_file, stop
@@ -302,7 +303,10 @@ def certificates(harness):
         expect_cleared(server, "CERTIFICATE_EXPIRING")
 
 
-QUARANTINE_LOGS = {"peer lost acknowledged log entries": "the check restores an old copy of a data directory"}
+QUARANTINE_LOGS = dict.fromkeys(
+    ["peer lost acknowledged log entries", "lacks log entries", "log entries that the leader lacks"],
+    "the check restores an old copy of a data directory",
+)
 
 
 @alarm_check("for-lost-entries", "MEMBER_QUARANTINED", expected_logs={**QUARANTINE_LOGS, **REMOVAL_LOGS})
@@ -321,6 +325,25 @@ def lost_entries(harness):
         expect_raised(leader, "MEMBER_QUARANTINED", f"{follower.name} has lost log entries")
         remove(cluster, follower)
         expect_cleared(leader, "MEMBER_QUARANTINED")
+
+
+@alarm_check("for-a-contradicted-log", "LOG_DIVERGED", expected_logs={**QUARANTINE_LOGS, **REMOVAL_LOGS})
+def contradicted_log(harness):
+    with closing(harness.new_cluster("diverged").start()) as cluster:
+        old_leader = cluster.leader()
+        away, reverted = cluster.others(old_leader.name)
+        take_image(reverted)
+        away.kill()
+        register(old_leader.node, new_instance("web", "lost"), permanent=True)
+        old_leader.terminate()
+        roll_back(reverted)
+        away.start()
+        reverted.start()
+        leader = cluster.leader()
+        old_leader.start()
+        expect_raised(leader, "LOG_DIVERGED", f"{old_leader.name} has committed log entries")
+        remove(cluster, old_leader)
+        expect_cleared(leader, "LOG_DIVERGED")
 
 
 def crc32c(data: bytes) -> int:

@@ -5,7 +5,7 @@ import { count } from "./format.js";
 import { card, icon, status, time } from "./parts.js";
 
 /** These alarms mean that calls fail or get wrong answers. All other alarms are early warnings. */
-const CRITICAL = ["NO_QUORUM", "STATE_MISMATCH", "MEMBER_QUARANTINED", "DISK_FULL"];
+const CRITICAL = ["NO_QUORUM", "LOG_DIVERGED", "STATE_MISMATCH", "MEMBER_QUARANTINED", "DISK_FULL"];
 
 /** Returns the alarms in the nodes' statuses, the critical ones first. Several nodes may report the same alarm. */
 export function collectAlarms(statuses) {

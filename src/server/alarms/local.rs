@@ -20,6 +20,9 @@ const REMOTE_STALE_AGE: Duration = Duration::from_secs(30);
 /// Returns the problems detected on this node. Reports a lost quorum if the node hasn't heard from a quorum for
 /// `contact_timeout`.
 pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration) -> Vec<Problem> {
+    if let Some(cause) = node.raft().quarantine() {
+        return vec![Problem::quarantine(node.name(), cause)];
+    }
     let (disk, tls) = (*sources.storage.disk.lock(), sources.tls.as_ref());
     let is_silent = node.status().quorum_age() > contact_timeout;
     // `quorum_age` also grows if a quorum is reachable but this node can't apply entries fast enough. Report that case

@@ -1,6 +1,6 @@
 //! The finding of a check, which becomes an alarm if it lasts.
 
-use crate::{model::NodeName, node::AlarmKind};
+use crate::{model::NodeName, node::AlarmKind, raft::QuarantineCause};
 
 /// A problem found by a check. If the problem persists, an alarm is raised.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +15,19 @@ impl Problem {
     pub(super) fn new(kind: AlarmKind, member: Option<&NodeName>, text: impl Into<String>) -> Self {
         let (member, text) = (member.cloned(), text.into());
         Self { kind, member, text }
+    }
+
+    /// Returns the problem of a quarantined member. The member and the leader report it alike.
+    pub(super) fn quarantine(member: &NodeName, cause: QuarantineCause) -> Self {
+        let kind = match cause {
+            QuarantineCause::LostEntries => AlarmKind::MemberQuarantined,
+            QuarantineCause::Diverged => AlarmKind::LogDiverged,
+        };
+        Self::new(
+            kind,
+            Some(member),
+            format!("{member} {cause}, and neither votes nor serves"),
+        )
     }
 }
 

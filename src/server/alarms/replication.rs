@@ -8,7 +8,7 @@ use super::problem::Problem;
 use crate::{
     model::{LogIndex, Member},
     node::AlarmKind,
-    raft::{Configuration, RaftStatus},
+    raft::{Configuration, QuarantineCause, RaftStatus},
 };
 
 /// A member is lagging if it lacks an entry that is older than this. The threshold is a duration, because a suitable
@@ -71,8 +71,11 @@ impl ReplicationMonitor {
             // The problems of the replacement are reported under the same name.
             return None;
         } else if progress.is_quarantined {
-            let text = "has lost log entries that it had acknowledged, and doesn't count towards the quorum";
-            (AlarmKind::MemberQuarantined, text.to_owned())
+            let cause = match progress.has_diverged {
+                true => QuarantineCause::Diverged,
+                false => QuarantineCause::LostEntries,
+            };
+            return Some(Problem::quarantine(&member.name, cause));
         } else if progress
             .since_contact
             .is_none_or(|silence| silence > self.contact_timeout)
@@ -108,6 +111,7 @@ mod tests {
         lag: 0,
         since_contact: Some(Duration::ZERO),
         is_quarantined: false,
+        has_diverged: false,
     };
 
     /// Checks a member once per second while the log grows by `rate` entries per second. Returns the alarm from the
@@ -161,5 +165,7 @@ mod tests {
         }
         progress.is_quarantined = true;
         assert_eq!(problem(0, progress), Some(AlarmKind::MemberQuarantined));
+        progress.has_diverged = true;
+        assert_eq!(problem(0, progress), Some(AlarmKind::LogDiverged));
     }
 }

@@ -144,6 +144,7 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
         }
     };
     run_process(log_filter, options.log_json, None, async |raft_runtime, mut signals| {
+        let raft_runtime = raft_runtime.handle();
         let root = &std::path::absolute(root).map_err(ServerError::system("cannot resolve --data-dir"))?;
         let mut sites = Site::plan(options, root)?;
         let agent = options

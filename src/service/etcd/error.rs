@@ -35,7 +35,9 @@ pub(super) fn from_node(error: NodeError) -> Status {
         NodeError::DiskFull => no_space(),
         NodeError::RevisionInFuture { .. } => future_revision(),
         NodeError::Rejected { rejection, .. } => from_rejection(&rejection),
-        NodeError::PageExpired | NodeError::TooManyWatches { .. } => ApiError::from(error).into_status(),
+        NodeError::PageExpired | NodeError::TooManyWatches { .. } | NodeError::Quarantined(_) => {
+            ApiError::from(error).into_status()
+        }
     }
 }
 

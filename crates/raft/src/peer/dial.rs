@@ -42,7 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The timeout for `Hello` and `Bootstrap` calls. With TLS, a call on a new connection takes four round trips.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// The HTTP/2 flow-control window of a stream. It is large enough for the largest append.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
@@ -329,22 +329,6 @@ impl Peers {
         call(HELLO_TIMEOUT, self.dial(address)?.hello(HelloRequest { name })).await
     }
 
-    /// Makes a call without any effect, which only shows the receiver that this cluster counts it as a member.
-    pub(crate) async fn show_presence(&self, to: NodeId) -> Result<(), PeerError> {
-        let mut client = self.client(to, ConnectionClass::Control)?;
-        let request = self.request_with_address(to, futures_util::stream::empty())?;
-        let rpc = async {
-            client
-                .append(request)
-                .await?
-                .into_inner()
-                .message()
-                .await
-                .map(Response::new)
-        };
-        call(HELLO_TIMEOUT, rpc).await.map(drop)
-    }
-
     /// Asks a member for the role that it was started with.
     #[doc(hidden)]
     pub async fn role_of(&self, to: NodeId) -> Result<Option<MemberRole>, PeerError> {
@@ -430,7 +414,10 @@ impl Peers {
 }
 
 /// Runs a unary call with a timeout. An error status may come from the transport or from the other node.
-async fn call<T>(timeout: Duration, rpc: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, PeerError> {
+pub(super) async fn call<T>(
+    timeout: Duration,
+    rpc: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, PeerError> {
     let result = tokio::time::timeout(timeout, rpc).await;
     let result = result.map_err(|_elapsed| PeerError::TimedOut)?;
     result.map(Response::into_inner).map_err(|status| match status.code() {

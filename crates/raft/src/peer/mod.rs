@@ -16,6 +16,7 @@ mod idle_timeout;
 mod join;
 mod metadata;
 mod other_clusters;
+mod presence;
 mod serve;
 
 pub use deprecated::*;
@@ -24,6 +25,7 @@ pub use dial::{PEER_MESSAGE_MAX_BYTES, PeerError, Peers};
 pub use forward::ForwardReply;
 pub use join::{Addresses, JoinError};
 pub use other_clusters::OtherClusters;
+pub use presence::LogReport;
 pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, ResponseFuture, serve,
     serve_connections,

@@ -21,7 +21,7 @@ use tonic::{
 };
 
 use super::{
-    OtherClusters,
+    LogReport, OtherClusters,
     dial::{CONNECTION_WINDOW_BYTES, PEER_MESSAGE_MAX_BYTES, STREAM_WINDOW_BYTES},
     forward::IN_FLIGHT_MAX,
     idle_timeout::{IdleTimeout, PING_TIMEOUT},
@@ -77,6 +77,12 @@ pub trait Consensus: Send + Sync + 'static {
     fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()>;
 
     fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse>;
+
+    /// Takes a member's report, and returns this node's report for that member.
+    #[doc(hidden)]
+    fn exchange_reports(&self, _from: NodeId, _report: LogReport) -> LogReport {
+        LogReport::default()
+    }
 }
 
 /// Handles the client requests that other nodes forward, as well as join requests.
@@ -229,6 +235,14 @@ impl Peer for PeerService {
     /// Passes the stream to [`Consensus::append`], which is implemented by [`Raft`](crate::raft::Raft#method.append).
     async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Self::AppendStream>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
+        if let Some(report) = LogReport::from_metadata(request.metadata()) {
+            // Wait for the end of the request, so that the response doesn't reset the stream.
+            request.into_inner().message().await?;
+            let mut response = Response::new(stream::empty().boxed());
+            let report = handlers.consensus.exchange_reports(from, report);
+            report.insert_into(response.metadata_mut());
+            return Ok(response);
+        }
         let requests = request.into_inner().boxed();
         Ok(Response::new(handlers.consensus.append(from, requests)))
     }

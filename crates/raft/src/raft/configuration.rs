@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use openraft::Instant as _;
 
 use super::{
-    Raft, codec,
+    QuarantineCause, Raft, codec,
     types::{Metrics, StoredMembership},
 };
 use crate::model::{LogIndex, Member, NodeId, limits::VOTERS_MAX};
@@ -32,6 +32,9 @@ pub struct MemberProgress {
     /// The time since the member last responded, or `None` if it hasn't responded in this term.
     pub since_contact: Option<Duration>,
     pub is_quarantined: bool,
+    /// True if the member is quarantined because it has committed entries that the leader lacks.
+    #[doc(hidden)]
+    pub has_diverged: bool,
 }
 
 impl Raft {
@@ -39,10 +42,12 @@ impl Raft {
         self.shared.metrics(|metrics| {
             let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
             let members = codec::members_of(effective.membership());
+            let quarantine = |id| self.shared.acknowledgements.quarantine(id);
             let progress = |id: NodeId| MemberProgress {
                 lag: lag(metrics, id.0),
                 since_contact: since_contact(metrics, id.0),
-                is_quarantined: self.shared.acknowledgements.is_quarantined(id),
+                is_quarantined: quarantine(id).is_some(),
+                has_diverged: quarantine(id) == Some(QuarantineCause::Diverged),
             };
             let ids = members.iter().map(|member| member.node_id);
             let ids = ids.filter(|_| metrics.state.is_leader());

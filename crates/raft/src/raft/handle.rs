@@ -29,9 +29,6 @@ use crate::{
     wire::log::Proposal,
 };
 
-/// The maximum time that a shutdown waits for the tasks that call into openraft.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
 #[derive(Clone)]
 pub struct Raft {
@@ -243,15 +240,7 @@ impl Raft {
     /// Stops Raft and waits until all of its tasks have exited. Proposals still in flight fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
-        // First stop the tasks that call into openraft, because openraft logs an error for any message that arrives
-        // after it has stopped.
-        self.shared.stopping.cancel();
-        self.shared.core_tasks.close();
-        // A timeout is harmless: at worst, openraft logs an error about a late message.
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.shared.core_tasks.wait()).await;
-        if self.shared.core.shutdown().await.is_err() {
-            tracing::warn!(target: "roster::raft::handle", "Raft did not shut down cleanly");
-        }
+        self.shared.stop_core().await;
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.abort();

@@ -26,8 +26,8 @@
 //! - A disk failure stops openraft, and [`Raft::fatal`] reports it.
 //!
 //! The module also contains safeguards that openraft leaves to its users. A restarted leader doesn't resume leadership
-//! without winning a new election. A node that has lost acknowledged entries is quarantined, and its vote doesn't
-//! count.
+//! without winning a new election. A node that has lost acknowledged entries, or whose committed entries the leader
+//! lacks, is quarantined: see [`standing`].
 //!
 //! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 
@@ -38,6 +38,7 @@ mod commit_notice;
 mod configuration;
 mod deprecated;
 mod disk_space;
+mod divergence;
 mod election_pacer;
 mod entry_cache;
 mod failover;
@@ -47,6 +48,7 @@ mod heartbeats;
 mod leader_contact;
 mod leadership;
 mod log;
+mod log_reports;
 mod log_retention;
 mod membership;
 mod network;
@@ -59,6 +61,7 @@ mod read_index;
 mod serve;
 mod shared;
 mod snapshot;
+mod standing;
 mod start;
 mod state_machine;
 mod stats;
@@ -67,6 +70,7 @@ mod tasks;
 mod term_limit;
 mod timings;
 mod types;
+mod withdrawal;
 
 pub use backup::{Backup, BackupError, store_initial_state};
 pub use configuration::{Configuration, MemberProgress};
@@ -81,6 +85,9 @@ pub use stats::RaftStats;
 pub use status::{RaftStatus, Role};
 pub use timings::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings};
 pub use types::{Leadership, TermStart};
+
+#[doc(hidden)]
+pub use crate::storage::QuarantineCause;
 
 #[cfg(test)]
 mod golden;

@@ -35,6 +35,7 @@ use super::{
     quarantine::Acknowledgements,
     quiet_periods::QuietPeriods,
     snapshot::{Snapshot, SnapshotData},
+    standing::Standing,
     term_limit,
     types::{NodeAddress, RpcResult, TypeConfig, Vote},
 };
@@ -71,6 +72,7 @@ pub(super) struct Network {
     pub(super) node_id: NodeId,
     pub(super) peers: Arc<Peers>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) standing: Arc<Standing>,
     pub(super) disks: Arc<DiskSpaceTracker>,
     pub(super) quiet_periods: Arc<QuietPeriods>,
     pub(super) log: Log,
@@ -191,13 +193,19 @@ impl RaftConnection {
     }
 
     fn check_quarantine(&self) -> Result<(), Unreachable<TypeConfig>> {
-        if self.network.acknowledgements.is_quarantined(self.target) {
+        if self.network.standing.cause().is_some() {
+            return Err(quarantine_error(self.network.node_id));
+        }
+        if self.network.acknowledgements.quarantine(self.target).is_some() {
             return Err(quarantine_error(self.target));
         }
         Ok(())
     }
 
     async fn request_vote(&self, request: VoteRequest<TypeConfig>, pre_vote: bool, timeout: Duration) -> VoteResult {
+        if !self.network.standing.may_vote_for(request.last_log_id) {
+            return Err(Unreachable::from_string("this node's log may lack committed entries").into());
+        }
         let message = internal::VoteRequest {
             vote: Some(codec::vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(codec::log_id_to_proto),
@@ -211,7 +219,8 @@ impl RaftConnection {
         let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())?;
         let vote = codec::vote_from_proto(response.vote.as_ref())?;
         check_term(&vote)?;
-        if !Acknowledgements::verify_voter_log(self.target, last_acked_commit, last) {
+        let acknowledgements = &self.network.acknowledgements;
+        if !acknowledgements.verify_voter_log(self.target, last_acked_commit, last) {
             return Err(Unreachable::from_string(format!("node {} lost acknowledged log entries", self.target)).into());
         }
         Ok(VoteResponse::new(vote, last, response.granted))
@@ -438,9 +447,7 @@ impl From<CodecError> for RPCError<TypeConfig> {
 }
 
 fn quarantine_error(node: NodeId) -> Unreachable<TypeConfig> {
-    Unreachable::from_string(format!(
-        "node {node} is quarantined (excluded from replication and quorums) because it lost acknowledged log entries"
-    ))
+    Unreachable::from_string(format!("node {node} is quarantined"))
 }
 
 /// Converts an error response. openraft only backs off from unreachable nodes, so a node that rejects the call is

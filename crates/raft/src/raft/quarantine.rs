@@ -4,14 +4,16 @@
 //! debug assertion for this, so this module checks it:
 //!
 //! * Within one term, a peer is *quarantined* if its log conflicts at or below the last index that it
-//!   acknowledged. Nothing is replicated to it until the leadership changes, so it can't be part of a quorum.
+//!   acknowledged. Nothing is replicated to it, so it can't be part of a quorum.
 //! * Across terms and restarts of this node, the module remembers which *committed* entries each peer has
 //!   acknowledged. A peer that lacks one of them is quarantined, and its vote doesn't count.
+//!
+//! The peer learns of this from this node's [reports](super::log_reports), and then withdraws from the cluster.
 //!
 //! Detection is best effort. Only a current or former leader knows what other nodes acknowledged, and it persists that
 //! information periodically, not on each acknowledgement.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,6 +25,7 @@ use super::{
 };
 use crate::{
     model::{LogIndex, NodeId},
+    storage::QuarantineCause,
     wire::internal,
 };
 
@@ -31,15 +34,29 @@ pub(super) struct Acknowledgements(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The last term in which this node was the leader. `matched` and `quarantined` apply only to that term.
+    /// The last term in which this node was the leader. `matched` and `lost` apply only to that term.
     term: u64,
     committed: Option<LogId>,
     matched: BTreeMap<u64, LogId>,
-    quarantined: BTreeSet<u64>,
+    /// For each peer that this node has quarantined, an acknowledged entry that the peer lacks.
+    lost: BTreeMap<u64, LogId>,
+    /// The peers that have reported their own quarantine.
+    withdrawn: BTreeMap<u64, QuarantineCause>,
     /// For each peer, the last committed entry that it has acknowledged in any term.
     committed_acks: BTreeMap<u64, LogId>,
     /// The contents of `committed_acks` at the last call of [`Acknowledgements::encode_if_changed`].
     previous_committed_acks: BTreeMap<u64, LogId>,
+}
+
+impl Inner {
+    fn last_ack(&self, peer: NodeId) -> Option<LogId> {
+        self.matched.get(&peer.0).max(self.committed_acks.get(&peer.0)).copied()
+    }
+
+    fn quarantine(&self, peer: NodeId) -> Option<QuarantineCause> {
+        let found = self.lost.contains_key(&peer.0).then_some(QuarantineCause::LostEntries);
+        self.withdrawn.get(&peer.0).copied().or(found)
+    }
 }
 
 impl Acknowledgements {
@@ -77,7 +94,8 @@ impl Acknowledgements {
     pub(super) fn retain(&self, is_member: impl Fn(u64) -> bool) {
         let mut inner = self.0.lock();
         inner.matched.retain(|id, _| is_member(*id));
-        inner.quarantined.retain(|id| is_member(*id));
+        inner.lost.retain(|id, _| is_member(*id));
+        inner.withdrawn.retain(|id, _| is_member(*id));
         inner.committed_acks.retain(|id, _| is_member(*id));
     }
 
@@ -88,7 +106,7 @@ impl Acknowledgements {
         if term > inner.term {
             inner.term = term;
             inner.matched.clear();
-            inner.quarantined.clear();
+            inner.lost.clear();
         }
         inner.committed = inner.committed.max(committed);
     }
@@ -119,27 +137,60 @@ impl Acknowledgements {
         if term != inner.term {
             return false;
         }
-        let matched = inner.matched.get(&peer.0);
-        let last_ack = matched.max(inner.committed_acks.get(&peer.0)).copied();
-        let Some(last_ack) = last_ack.filter(|ack| conflict.index() <= ack.index()) else {
+        let Some(last_ack) = inner.last_ack(peer).filter(|ack| conflict.index() <= ack.index()) else {
             return false;
         };
-        if inner.quarantined.insert(peer.0) {
+        if inner.lost.insert(peer.0, last_ack).is_none() {
             tracing::error!(
                 target: "roster::raft::quarantine",
                 node = peer.0,
                 acknowledged = %last_ack,
                 differs_at = %conflict,
-                "peer lost acknowledged log entries and is now quarantined (excluded from replication and \
-                 quorums); replace the peer, or restart it with its original data directory"
+                "peer lost acknowledged log entries and is now quarantined (excluded from replication and quorums)"
             );
         }
         true
     }
 
-    /// Returns true if a peer is quarantined. Nothing may be replicated to such a peer.
-    pub(super) fn is_quarantined(&self, peer: NodeId) -> bool {
-        self.0.lock().quarantined.contains(&peer.0)
+    /// Records what a peer has said about itself: whether it is quarantined, and its last log index. This ends the
+    /// quarantine of a peer that has been given its original data directory again.
+    pub(super) fn record_condition(&self, peer: NodeId, cause: Option<QuarantineCause>, last: LogIndex) {
+        let mut inner = self.0.lock();
+        let Some(cause) = cause else {
+            inner.withdrawn.remove(&peer.0);
+            inner.lost.retain(|id, lost| *id != peer.0 || lost.index() > last.0);
+            return;
+        };
+        if inner.withdrawn.insert(peer.0, cause).is_some() {
+            return;
+        }
+        match cause {
+            QuarantineCause::LostEntries => tracing::error!(
+                target: "roster::raft::quarantine",
+                node = peer.0,
+                "peer lost acknowledged log entries and is now quarantined until it is repaired"
+            ),
+            QuarantineCause::Diverged => tracing::error!(
+                target: "roster::raft::quarantine",
+                node = peer.0,
+                "peer has committed log entries that the leader lacks and is now quarantined: keep its data directory"
+            ),
+        }
+    }
+
+    /// Returns the cause if a peer is quarantined. Nothing may be replicated to such a peer.
+    pub(super) fn quarantine(&self, peer: NodeId) -> Option<QuarantineCause> {
+        self.0.lock().quarantine(peer)
+    }
+
+    /// Returns the last entry that a peer has acknowledged to this node, whether it is committed or not.
+    pub(super) fn last_ack(&self, peer: NodeId) -> Option<LogId> {
+        self.0.lock().last_ack(peer)
+    }
+
+    /// Returns the entry for whose loss this node has quarantined a peer.
+    pub(super) fn lost_entry(&self, peer: NodeId) -> Option<LogId> {
+        self.0.lock().lost.get(&peer.0).copied()
     }
 
     /// Returns the last committed entry that a voter has acknowledged. Call this before sending the vote request.
@@ -155,22 +206,22 @@ impl Acknowledgements {
     pub(super) fn is_log_intact(&self, peer: NodeId, last: LogIndex) -> bool {
         let inner = self.0.lock();
         let committed_ack = inner.previous_committed_acks.get(&peer.0);
-        !inner.quarantined.contains(&peer.0) && committed_ack.is_none_or(|ack| ack.index() <= last.0)
+        inner.quarantine(peer).is_none() && committed_ack.is_none_or(|ack| ack.index() <= last.0)
     }
 
     /// Returns true if the voter's last log id, `last`, is at least `committed_ack`. `committed_ack` is the last
     /// committed entry that the voter acknowledged before the vote request was sent.
-    pub(super) fn verify_voter_log(voter: NodeId, committed_ack: Option<LogId>, last: Option<LogId>) -> bool {
-        if committed_ack <= last {
+    pub(super) fn verify_voter_log(&self, voter: NodeId, committed_ack: Option<LogId>, last: Option<LogId>) -> bool {
+        let Some(lost) = committed_ack.filter(|ack| Some(*ack) > last) else {
             return true;
-        }
+        };
+        self.0.lock().lost.insert(voter.0, lost);
         tracing::error!(
             target: "roster::raft::quarantine",
             node = voter.0,
             acknowledged = ?committed_ack,
             last = ?last,
-            "peer lost acknowledged log entries: ignoring its vote; \
-             replace the peer, or restart it with its original data directory"
+            "peer lost acknowledged log entries: ignoring its vote"
         );
         false
     }
@@ -192,12 +243,12 @@ mod tests {
         );
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert!(!acks.handle_conflict(PEER, 1, log_id(1, 6)));
-        assert!(!acks.is_quarantined(PEER));
+        assert!(acks.quarantine(PEER).is_none());
         assert!(acks.handle_conflict(PEER, 1, log_id(1, 5)));
-        assert!(acks.is_quarantined(PEER));
-        assert!(!acks.is_quarantined(NodeId(3)));
+        assert!(acks.quarantine(PEER).is_some());
+        assert!(acks.quarantine(NodeId(3)).is_none());
         acks.record_leadership(2, None);
-        assert!(!acks.is_quarantined(PEER));
+        assert!(acks.quarantine(PEER).is_none());
         assert!(
             !acks.handle_conflict(PEER, 2, log_id(1, 5)),
             "uncommitted entries may be replaced"
@@ -221,8 +272,7 @@ mod tests {
         let acks = Acknowledgements::default();
         acks.record_leadership(2, Some(log_id(2, 4)));
         acks.record_ack(PEER, 2, log_id(2, 6));
-        let verify_voter_log =
-            |voter, last| Acknowledgements::verify_voter_log(voter, acks.last_acked_commit(voter), last);
+        let verify_voter_log = |voter, last| acks.verify_voter_log(voter, acks.last_acked_commit(voter), last);
         assert!(verify_voter_log(PEER, Some(log_id(2, 4))));
         assert!(verify_voter_log(PEER, Some(log_id(3, 2))));
         assert!(!verify_voter_log(PEER, Some(log_id(2, 3))));
@@ -238,7 +288,7 @@ mod tests {
         // The election was won without this voter, whose response is still in flight.
         acks.record_leadership(1, Some(log_id(1, 1)));
         acks.record_ack(PEER, 1, log_id(1, 1));
-        assert!(Acknowledgements::verify_voter_log(PEER, committed_ack, None));
+        assert!(acks.verify_voter_log(PEER, committed_ack, None));
     }
 
     #[test]
@@ -253,7 +303,7 @@ mod tests {
         );
         acks.record_ack(PEER, 2, log_id(2, 5));
         assert!(!acks.handle_conflict(PEER, 1, log_id(1, 5)));
-        assert!(!acks.is_quarantined(PEER));
+        assert!(acks.quarantine(PEER).is_none());
     }
 
     #[test]
@@ -263,7 +313,7 @@ mod tests {
         acks.record_leadership(2, Some(log_id(2, 6)));
         acks.record_ack(PEER, 2, log_id(2, 6));
         assert!(!acks.handle_conflict(PEER, 1, log_id(1, 5)));
-        assert!(!acks.is_quarantined(PEER));
+        assert!(acks.quarantine(PEER).is_none());
     }
 
     #[test]
@@ -275,11 +325,7 @@ mod tests {
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert_eq!(acks.last_acked_commit(PEER), None);
         assert!(!acks.handle_conflict(PEER, 3, log_id(1, 5)));
-        assert!(Acknowledgements::verify_voter_log(
-            PEER,
-            acks.last_acked_commit(PEER),
-            Some(log_id(1, 2))
-        ));
+        assert!(acks.verify_voter_log(PEER, acks.last_acked_commit(PEER), Some(log_id(1, 2))));
     }
 
     #[test]
@@ -312,6 +358,28 @@ mod tests {
         assert!(acks.is_log_intact(PEER, LogIndex(6)));
         assert!(acks.handle_conflict(PEER, 2, log_id(1, 4)));
         assert!(!acks.is_log_intact(PEER, LogIndex(6)), "quarantined");
+    }
+
+    #[test]
+    fn quarantine_ends_only_with_the_lost_entries() {
+        let acks = Acknowledgements::default();
+        acks.record_leadership(1, None);
+        acks.record_ack(PEER, 1, log_id(1, 5));
+        assert!(acks.handle_conflict(PEER, 1, log_id(1, 5)));
+        assert_eq!(acks.lost_entry(PEER), Some(log_id(1, 5)));
+        acks.record_condition(PEER, None, LogIndex(4));
+        assert_eq!(acks.quarantine(PEER), Some(QuarantineCause::LostEntries));
+        acks.record_condition(PEER, None, LogIndex(5));
+        assert_eq!(acks.quarantine(PEER), None);
+    }
+
+    #[test]
+    fn reported_quarantine_outlasts_the_term() {
+        let acks = Acknowledgements::default();
+        acks.record_condition(PEER, Some(QuarantineCause::Diverged), LogIndex(9));
+        acks.record_leadership(2, None);
+        assert_eq!(acks.quarantine(PEER), Some(QuarantineCause::Diverged));
+        assert!(!acks.is_log_intact(PEER, LogIndex(9)));
     }
 
     #[test]

@@ -57,6 +57,7 @@ impl Raft {
     /// for another leader or term, or if it is shutting down.
     pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
         let is_follower = self.shared.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
+        let is_follower = is_follower && self.shared.standing.may_follow(term.0);
         (is_follower && !self.shared.stopping.is_cancelled()).then(|| self.shared.log.last_index())
     }
 

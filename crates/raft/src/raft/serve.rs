@@ -18,12 +18,12 @@ use super::{
     shared::SharedState,
     snapshot::{self, SNAPSHOT_HEADROOM_BYTES, Snapshot, SnapshotData},
     term_limit,
-    types::{SnapshotMeta, TypeConfig, Vote},
+    types::{LogId, SnapshotMeta, TypeConfig, Vote},
 };
 use crate::{
     blocking,
     model::NodeId,
-    peer::{Consensus, MessageStream, ResponseFuture},
+    peer::{Consensus, LogReport, MessageStream, ResponseFuture},
     storage::{IncomingSnapshot, SnapshotStore, is_disk_full},
     wire::internal::{
         self, AppendRequest, AppendResponse, SnapshotChunk, SnapshotHead, SnapshotResponse, TransferLeaderRequest,
@@ -40,7 +40,7 @@ impl Consensus for Raft {
     fn vote(&self, from: NodeId, request: internal::VoteRequest) -> ResponseFuture<internal::VoteResponse> {
         let raft = Arc::clone(&self.shared);
         Box::pin(async move {
-            raft.check_running()?;
+            raft.wait_until_active().await?;
             let vote = codec::vote_from_proto(request.vote.as_ref())?;
             check_vote(from, &vote)?;
             let leadership_transfer_from = if request.leader_transfer {
@@ -54,7 +54,9 @@ impl Consensus for Raft {
                 last_log_id: codec::optional_log_id_from_proto(request.last_log_id.as_ref())?,
                 leadership_transfer_from,
             };
-            let response = if request.pre_vote {
+            let response = if !raft.standing.may_vote_for(vote_request.last_log_id) {
+                raft.reject_vote().await?
+            } else if request.pre_vote {
                 raft.handle_pre_vote(from, vote_request).await?
             } else {
                 raft.core.vote(vote_request).await.map_err(shutting_down)?
@@ -109,7 +111,7 @@ impl Consensus for Raft {
             // Abort the transfer on shutdown, because openraft logs an error if it receives a snapshot after it has
             // stopped.
             let transfer = raft.stopping.run_until_cancelled(raft.handle_snapshot(from, chunks));
-            transfer.await.unwrap_or_else(|| Err(shutting_down(())))
+            transfer.await.unwrap_or_else(|| Err(raft.stopped_status()))
         })
     }
 
@@ -134,7 +136,7 @@ impl Consensus for Raft {
     fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse> {
         let raft = Arc::clone(&self.shared);
         Box::pin(async move {
-            raft.check_running()?;
+            raft.wait_until_active().await?;
             let request = codec::transfer_from_proto(&request)?;
             check_vote(from, request.from_leader())?;
             let allowance = raft.log.commit_allowance();
@@ -157,6 +159,12 @@ impl Consensus for Raft {
                 }
             }
         })
+    }
+
+    fn exchange_reports(&self, from: NodeId, report: LogReport) -> LogReport {
+        // The sender repeats a report that doesn't fit into the queue.
+        let _ = self.shared.incoming_reports.try_send((from, report));
+        self.shared.report_for(from)
     }
 }
 
@@ -192,11 +200,38 @@ fn check_vote(from: NodeId, vote: &Vote) -> Result<(), Status> {
 }
 
 impl SharedState {
-    fn check_running(&self) -> Result<(), Status> {
-        if self.stopping.is_cancelled() {
-            return Err(shutting_down(()));
+    /// Waits until the other voters have been asked about this node's log. Fails if the node takes no part in Raft.
+    async fn wait_until_active(&self) -> Result<(), Status> {
+        let checked = self.stopping.run_until_cancelled(self.standing.checked.cancelled());
+        checked.await.ok_or_else(|| self.stopped_status())
+    }
+
+    fn stopped_status(&self) -> Status {
+        match self.standing.cause() {
+            Some(cause) => Status::failed_precondition(format!("this node is quarantined: it {cause}")),
+            None => shutting_down(()),
         }
-        Ok(())
+    }
+
+    /// Checks that openraft may see a message from `leader`, which names the log entries `ids`.
+    async fn admit_leader(&self, leader: &Vote, ids: impl IntoIterator<Item = LogId>) -> Result<(), Status> {
+        self.wait_until_active().await?;
+        let term = leader.leader_id.term;
+        // If this node is in a later term, openraft's rejection makes the leader step down.
+        let is_in_later_term = || self.log.latest_vote().is_some_and(|own| own.leader_id.term > term);
+        if !self.standing.may_follow(term) && !is_in_later_term() {
+            return Err(Status::failed_precondition("a later leader has committed entries"));
+        }
+        match self.check_leader(leader, ids).await {
+            true => Ok(()),
+            false => Err(self.stopped_status()),
+        }
+    }
+
+    async fn reject_vote(&self) -> Result<VoteResponse<TypeConfig>, Status> {
+        let response =
+            self.core_state(|state| VoteResponse::new(state.vote_ref(), state.log_ids.last().copied(), false));
+        response.await.ok_or_else(|| self.stopped_status())
     }
 
     async fn handle_pre_vote(
@@ -225,7 +260,7 @@ impl SharedState {
         let Some(Chunk::Head(head)) = next_chunk(&mut chunks).await?.and_then(|first| first.chunk) else {
             return Err(invalid_snapshot("the first chunk must be the header"));
         };
-        let (vote, meta) = self.validate_header(from, &head)?;
+        let (vote, meta) = self.validate_header(from, &head).await?;
         let store = self.snapshots.clone();
         let index = meta.last_log_id.map_or(0, |last| last.index());
         let create_task = blocking::run(move || create_file(&store, index, head.size_bytes));
@@ -249,7 +284,7 @@ impl SharedState {
 
     /// Rejects snapshot headers that would make openraft panic. The term of the snapshot's last entry must not exceed
     /// the leader's term, and that entry must not conflict with this node's committed log.
-    fn validate_header(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
+    async fn validate_header(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
         let vote = codec::vote_from_proto(head.vote.as_ref())?;
         check_vote(from, &vote)?;
         let meta = head.meta.clone().ok_or_else(|| invalid_snapshot("missing metadata"))?;
@@ -261,9 +296,13 @@ impl SharedState {
                 "the sender is not a leader"
             }));
         };
+        let is_from_later_term = last.committed_leader_id().term > vote.leader_id.term;
+        if !is_from_later_term {
+            self.admit_leader(&vote, [last]).await?;
+        }
         let committed = self.metrics(|metrics| metrics.local_committed);
         let has_conflict = committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
-        if last.committed_leader_id().term > vote.leader_id.term || has_conflict {
+        if is_from_later_term || has_conflict {
             return Err(invalid_snapshot(&format!(
                 "last log id {last} has a higher term than the leader, or conflicts with a committed entry"
             )));
@@ -354,7 +393,7 @@ impl IncomingAppends {
         };
         let next = tokio::select! {
             biased;
-            () = self.raft.stopping.cancelled() => return self.close_with(shutting_down(())),
+            () = self.raft.stopping.cancelled() => return self.close_with(self.raft.stopped_status()),
             next = next => next,
             // Always read the first request, because even a node with a full disk must know who the leader is.
             () = self.raft.disks.wait_until_exhausted(), if self.leader.is_some() => return self.close_with_disk_full(),
@@ -365,8 +404,7 @@ impl IncomingAppends {
         };
         // On a transport error, `Drop` reports the lost connection.
         match self.decode_request(request.ok()?) {
-            Ok(_) if self.raft.disks.local() == DiskSpace::Exhausted => self.close_with_disk_full(),
-            Ok(request) => Some(request),
+            Ok(request) => self.admit(request).await,
             Err(status) => {
                 tracing::error!(
                     target: "roster::raft::serve",
@@ -377,6 +415,28 @@ impl IncomingAppends {
                 self.close_with(status)
             }
         }
+    }
+
+    /// Returns the request if openraft may see it, and otherwise closes the stream.
+    async fn admit(&mut self, request: AppendEntriesRequest<TypeConfig>) -> Option<AppendEntriesRequest<TypeConfig>> {
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        let ids: Vec<LogId> = entries
+            .chain(request.prev_log_id)
+            .chain(request.leader_commit)
+            .collect();
+        if let Err(status) = self.raft.admit_leader(&request.vote, ids).await {
+            return self.close_with(status);
+        }
+        let leader = Leader {
+            term: request.vote.leader_id.term,
+            node_id: self.from.0,
+        };
+        self.raft.leader_contact.record_append(leader);
+        self.leader = Some(leader);
+        if self.raft.disks.local() == DiskSpace::Exhausted {
+            return self.close_with_disk_full();
+        }
+        Some(request)
     }
 
     /// Closes the stream with a status that tells the leader why.
@@ -394,17 +454,11 @@ impl IncomingAppends {
         result
     }
 
-    fn decode_request(&mut self, request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+    fn decode_request(&self, request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         let vote = request.vote;
         let request =
             codec::append_request_from_proto(request).map_err(|error| self.report_if_leader_is_newer(vote, error))?;
         check_vote(self.from, &request.vote)?;
-        let leader = Leader {
-            term: request.vote.leader_id.term,
-            node_id: self.from.0,
-        };
-        self.raft.leader_contact.record_append(leader);
-        self.leader = Some(leader);
         Ok(request)
     }
 

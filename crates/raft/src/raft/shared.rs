@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::{RaftState, async_runtime::watch::WatchReceiver as _};
 use tokio::{
-    sync::{Notify, Semaphore, mpsc, oneshot, watch},
+    sync::{Notify, OnceCell, Semaphore, mpsc, oneshot, watch},
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -16,17 +16,22 @@ use super::{
     log::Log,
     options::RaftOptions,
     quarantine::Acknowledgements,
+    standing::Standing,
     state_machine::Core,
-    types::{Leadership, LogId, Metrics},
+    types::{Leadership, LogId, Metrics, TypeConfig},
 };
 use crate::{
     model::{LogIndex, NodeId, Term},
-    peer::Peers,
+    peer::{LogReport, Peers},
     storage::SnapshotStore,
     watch::Hub,
 };
 
 const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The maximum time that a shutdown waits for the tasks that call into openraft.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for reading openraft's state. The core waits for the sync of a vote, which never ends on a full disk.
+const CORE_STATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state shared by the handles, the background tasks and the RPC handlers.
 pub(super) struct SharedState {
@@ -37,6 +42,9 @@ pub(super) struct SharedState {
     pub(super) snapshots: SnapshotStore,
     pub(super) peers: Arc<Peers>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) standing: Arc<Standing>,
+    /// Passes the reports in other members' calls to the task that checks them.
+    pub(super) incoming_reports: mpsc::Sender<(NodeId, LogReport)>,
     pub(super) leader_contact: LeaderContact,
     /// Ensures that the node receives one snapshot at a time.
     pub(super) snapshot_semaphore: Semaphore,
@@ -46,6 +54,7 @@ pub(super) struct SharedState {
     pub(super) stopping: CancellationToken,
     /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
     pub(super) core_tasks: TaskTracker,
+    pub(super) core_stopped: OnceCell<()>,
     pub(super) hub: Arc<Hub>,
     pub(super) disks: Arc<DiskSpaceTracker>,
     pub(super) progress: Arc<ApplyProgress>,
@@ -60,6 +69,39 @@ impl SharedState {
     /// while it runs.
     pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
         read(&self.core.metrics().borrow_watched())
+    }
+
+    /// Calls `read` with openraft's state, which unlike the metrics is never outdated. Returns `None` if the core is
+    /// stopping or blocked.
+    pub(super) async fn core_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+    ) -> Option<T> {
+        let _guard = self.core_tasks.token();
+        let (sender, receiver) = oneshot::channel();
+        let value = async {
+            let request = self.core.external_request(move |state| drop(sender.send(read(state))));
+            request.await.ok()?;
+            receiver.await.ok()
+        };
+        let value = tokio::time::timeout(CORE_STATE_TIMEOUT, value);
+        self.stopping.run_until_cancelled(value).await?.ok()?
+    }
+
+    /// Stops openraft, unless it has been stopped already.
+    pub(super) async fn stop_core(&self) {
+        let stop = async || {
+            // First stop the tasks that call into openraft, because openraft logs an error for any message that arrives
+            // after it has stopped.
+            self.stopping.cancel();
+            self.core_tasks.close();
+            // A timeout is harmless: at worst, openraft logs an error about a late message.
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.core_tasks.wait()).await;
+            if self.core.shutdown().await.is_err() {
+                tracing::warn!(target: "roster::raft::handle", "Raft did not shut down cleanly");
+            }
+        };
+        self.core_stopped.get_or_init(stop).await;
     }
 
     /// Asks `target` to take over the leadership, and returns the next leader if one is elected within `timeout`. Once

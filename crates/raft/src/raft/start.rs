@@ -5,7 +5,10 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 use futures_util::FutureExt as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::{
+    sync::{Notify, OnceCell, Semaphore, mpsc, watch},
+    task::JoinHandle,
+};
 use tokio_util::{
     sync::CancellationToken,
     task::{AbortOnDropHandle, TaskTracker},
@@ -16,23 +19,25 @@ use super::{
     apply_progress::ApplyProgress,
     disk_space::DiskSpaceTracker,
     failover,
-    leader_contact::LeaderContact,
+    leader_contact::{Leader, LeaderContact},
     leadership,
     log::Log,
     membership,
     network::Network,
     options::{self, RaftOptions, StartError},
-    presence,
+    presence::{self, StartCheck},
     quarantine::Acknowledgements,
     read_index,
-    shared::SharedState,
+    shared::{ReadIndexSender, SharedState},
     state_machine::{Core, StateMachine},
     tasks::{low_space::handle_low_space, snapshots::take_snapshots},
     types::Leadership,
+    withdrawal,
 };
 use crate::{
-    peer::Peers,
-    storage::{LogStorage, Marker, SnapshotStore},
+    model::NodeId,
+    peer::{LogReport, Peers},
+    storage::{LogStorage, Marker, Quarantine, SnapshotStore},
     watch::Hub,
 };
 
@@ -69,6 +74,7 @@ impl Raft {
             node_id,
             peers,
             acknowledgements: Arc::new(acknowledgements.map_err(|error| StartError::Restore(error.to_string()))?),
+            standing: Arc::default(),
             disks: Arc::new(DiskSpaceTracker::new(options.timings.liveness_timeout())),
             quiet_periods: Arc::default(),
             log: log.clone(),
@@ -79,6 +85,8 @@ impl Raft {
             Some(reason) => StartError::Fatal(reason),
             None => StartError::Restore(error.to_string()),
         };
+        let quarantine = snapshots.data_dir().read_quarantine();
+        let quarantine = quarantine.map_err(|error| restore_error(&error))?;
         let mut machine = StateMachine::new(hub.clone(), snapshots.clone(), log.clone(), progress.clone(), format);
         machine.restore().await.map_err(|error| restore_error(&error))?;
         let core = Core::new(node_id.0, config, network.clone(), log.clone(), machine).await;
@@ -89,6 +97,7 @@ impl Raft {
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (leader_contact, closed_connections) = LeaderContact::new();
         let (read_sender, read_receiver) = mpsc::channel(read_index::QUEUE_CAPACITY);
+        let (incoming_reports, report_receiver) = mpsc::channel(presence::QUEUE_CAPACITY);
         let shared = Arc::new(SharedState {
             node_id,
             options,
@@ -97,11 +106,14 @@ impl Raft {
             snapshots,
             peers: network.peers,
             acknowledgements: network.acknowledgements,
+            standing: network.standing,
+            incoming_reports,
             leader_contact,
             snapshot_semaphore: Semaphore::new(1),
             member_started: Notify::new(),
             stopping: CancellationToken::new(),
             core_tasks: TaskTracker::new(),
+            core_stopped: OnceCell::new(),
             hub,
             disks: network.disks,
             progress,
@@ -109,26 +121,62 @@ impl Raft {
             leadership,
             change_lock: Arc::default(),
         });
-        let tasks = [
-            failover::handle_started_members(shared.clone()).boxed(),
-            failover::handle_closed_connections(shared.clone(), closed_connections).boxed(),
-            presence::call_members_while_leaderless(shared.clone()).boxed(),
-            take_snapshots(shared.clone()).boxed(),
-            handle_low_space(shared.clone()).boxed(),
-            shared.clone().serve_read_indexes(read_receiver).boxed(),
-            persist_acknowledgements(shared.clone()).boxed(),
-            membership::complete_interrupted_changes(shared.clone()).boxed(),
-        ];
-        let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
-        let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
-        // This task keeps running after openraft has stopped, so that it can report the reason.
-        tasks.push(tokio::spawn(leadership::track_leadership(
-            shared.clone(),
+        let channels = TaskChannels {
             leadership_sender,
-        )));
+            closed_connections,
+            read_receiver,
+            report_receiver,
+        };
+        let tasks = spawn_tasks(&shared, channels, quarantine);
         let tasks = Arc::new(Mutex::new(tasks.into_iter().map(AbortOnDropHandle::new).collect()));
         Ok(Self { shared, tasks })
     }
+}
+
+/// The ends of the shared state's channels that belong to its tasks.
+struct TaskChannels {
+    leadership_sender: watch::Sender<Leadership>,
+    closed_connections: mpsc::Receiver<Leader>,
+    read_receiver: mpsc::Receiver<ReadIndexSender>,
+    report_receiver: mpsc::Receiver<(NodeId, LogReport)>,
+}
+
+/// Starts the background tasks. `quarantine` is the one in the data directory, if there is one.
+fn spawn_tasks(
+    shared: &Arc<SharedState>,
+    channels: TaskChannels,
+    quarantine: Option<Quarantine>,
+) -> Vec<JoinHandle<()>> {
+    let TaskChannels {
+        leadership_sender,
+        closed_connections,
+        read_receiver,
+        report_receiver,
+    } = channels;
+    let was_quarantined = quarantine.is_some();
+    if let Some(quarantine) = quarantine {
+        shared.withdraw(quarantine);
+    }
+    let start_check = StartCheck::begin(shared);
+    let tasks = [
+        failover::handle_started_members(shared.clone()).boxed(),
+        failover::handle_closed_connections(shared.clone(), closed_connections).boxed(),
+        take_snapshots(shared.clone()).boxed(),
+        handle_low_space(shared.clone()).boxed(),
+        shared.clone().serve_read_indexes(read_receiver).boxed(),
+        persist_acknowledgements(shared.clone()).boxed(),
+        membership::complete_interrupted_changes(shared.clone()).boxed(),
+    ];
+    let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
+    let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
+    // These tasks keep running after openraft has stopped, so that they can report the reason.
+    let reporting_tasks = [
+        leadership::track_leadership(shared.clone(), leadership_sender).boxed(),
+        presence::exchange_reports(shared.clone(), start_check, report_receiver).boxed(),
+        withdrawal::stop_when_quarantined(shared.clone(), was_quarantined).boxed(),
+    ];
+    tasks.extend(reporting_tasks.map(tokio::spawn));
+    tasks
 }
 
 /// Waits until openraft's metrics reflect the membership in the log, because [`Raft::members`] reads the metrics.

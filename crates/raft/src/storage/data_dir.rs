@@ -19,6 +19,7 @@ use super::{
     durable,
     error::{Context as _, OpenError, StorageError},
     identity::Identity,
+    set_aside::{self, OLD_DATA_DIR},
 };
 use crate::{files::sync_directory, model::ADMIN_SOCKET_FILE};
 
@@ -26,23 +27,24 @@ const REMOVED_FILE: &str = "removed";
 pub(super) const LOCK_FILE: &str = "lock";
 pub(super) const IDENTITY_FILE: &str = "identity";
 pub(super) const DELETIONS_FILE: &str = "deletions";
+pub(super) const QUARANTINE_FILE: &str = "quarantine";
 const RESERVE_FILE: &str = "reserve";
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const LOG_FORMAT_FILE: &str = "log-format";
 pub(super) const SNAPSHOT_DIR: &str = "snapshots";
 pub(super) const STAGING_DIR: &str = "log-migration";
-const KNOWN_FILE_NAMES: [&str; 10] = [
+/// The files that hold the data of one member.
+const MEMBER_FILE_NAMES: [&str; 8] = [
     DELETIONS_FILE,
-    ADMIN_SOCKET_FILE,
     REMOVED_FILE,
-    LOCK_FILE,
+    QUARANTINE_FILE,
     IDENTITY_FILE,
-    RESERVE_FILE,
     LOG_DIR,
     LOG_FORMAT_FILE,
     SNAPSHOT_DIR,
     STAGING_DIR,
 ];
+const OTHER_FILE_NAMES: [&str; 3] = [ADMIN_SOCKET_FILE, LOCK_FILE, RESERVE_FILE];
 
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserve file. Deleting the file frees enough disk space to log hours of lease renewals.
@@ -80,11 +82,12 @@ impl DataDir {
         create_directory(&path)?;
         let lock = lock(&path)?;
         rustix::fs::access(&path, Access::WRITE_OK | Access::EXEC_OK | Access::READ_OK).context("write to", &path)?;
-        for name in [IDENTITY_FILE, LOG_FORMAT_FILE, DELETIONS_FILE] {
+        for name in [IDENTITY_FILE, LOG_FORMAT_FILE, DELETIONS_FILE, QUARANTINE_FILE] {
             let partial = path.join(name).with_extension(durable::PARTIAL_EXTENSION);
             durable::remove_if_exists(&partial).context("remove", &partial)?;
         }
         restrict_permissions(&path)?;
+        set_aside::complete(&path, &MEMBER_FILE_NAMES)?;
         let identity_path = path.join(IDENTITY_FILE);
         let identity = match durable::read_if_exists(&identity_path)? {
             Some(text) => Identity::from_text(&identity_path, &text)?.into(),
@@ -145,6 +148,13 @@ impl DataDir {
         let text =
             "This node was removed from its cluster. To add it again, start it with --join and an empty directory.\n";
         durable::write_atomically(self.path(), REMOVED_FILE, text.as_bytes())
+    }
+
+    /// Makes the next [`DataDir::open`] move all data into a subdirectory, and return an empty directory. Blocks on disk
+    /// I/O.
+    #[doc(hidden)]
+    pub fn set_aside_at_next_open(&self) -> Result<(), OpenError> {
+        create_directory(&self.path().join(OLD_DATA_DIR))
     }
 
     /// Returns the free space that this process can use, in bytes, excluding reserved space.
@@ -227,7 +237,8 @@ fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
     }
     for entry in fs::read_dir(path).context("list", path)? {
         let name = entry.context("list", path)?.file_name();
-        if !KNOWN_FILE_NAMES.iter().any(|file_name| name == *file_name) {
+        let mut known_names = MEMBER_FILE_NAMES.iter().chain(&OTHER_FILE_NAMES);
+        if !known_names.any(|file_name| name == *file_name) && !name.to_string_lossy().starts_with(OLD_DATA_DIR) {
             tracing::warn!(
                 target: "roster::storage::data_dir",
                 path = %path.display(),

@@ -9,6 +9,8 @@
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
 //!   log/               RocksDB database with the log entries and Raft metadata (database.rs, encoding.rs)
 //!   log-migration/     exists while data of release 9021821 is being migrated (migration/)
+//!   old-data-N/        the data of a quarantined member that this node has replaced (set_aside.rs)
+//!   quarantine         exists once the log has been proven wrong (quarantine_file.rs)
 //!   removed            exists once the node has been removed from its cluster
 //!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
@@ -40,7 +42,9 @@ mod log_state;
 mod log_store;
 mod log_writer;
 mod migration;
+mod quarantine_file;
 mod recent_syncs;
+mod set_aside;
 mod snapshot_file;
 mod snapshot_store;
 mod stopped_node;
@@ -54,6 +58,8 @@ pub use identity::Identity;
 pub use log_store::{LogLimits, LogStats, LogStorage, LogStore};
 pub use log_writer::WriteCallback;
 pub use migration::migrate;
+pub(crate) use quarantine_file::Quarantine;
+pub use quarantine_file::QuarantineCause;
 pub use snapshot_file::{SnapshotEncoder, SnapshotFile};
 pub use snapshot_store::{IncomingSnapshot, InsufficientSpace, SnapshotStore, SnapshotWriter};
 pub use stopped_node::StoppedNode;

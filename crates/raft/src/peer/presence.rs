@@ -1,0 +1,69 @@
+//! The call with which members show each other that they are running, and compare their logs (ADR 33, ADR 46).
+//!
+//! The call is an `Append` stream without messages. Its request and its response each carry a [`LogReport`] in the
+//! metadata `roster-log-report-bin`. Earlier releases ignore that key, and their responses lack it.
+
+use prost::Message;
+use tonic::{
+    Response,
+    metadata::{MetadataMap, MetadataValue},
+};
+
+use super::{
+    ConnectionClass, PeerError, Peers,
+    dial::{HELLO_TIMEOUT, call},
+};
+use crate::{model::NodeId, wire::internal::LogId};
+
+const REPORT_KEY: &str = "roster-log-report-bin";
+
+/// A member's knowledge of its own log, and of the receiver's.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Message)]
+pub struct LogReport {
+    /// The last entry that the sender knows to be committed.
+    #[prost(message, optional, tag = "1")]
+    pub(crate) committed: Option<LogId>,
+    /// The index of the last entry in the sender's log.
+    #[prost(uint64, tag = "2")]
+    pub(crate) last_index: u64,
+    /// The last entry that the receiver has acknowledged to the sender.
+    #[prost(message, optional, tag = "3")]
+    pub(crate) acknowledged: Option<LogId>,
+    /// An acknowledged entry that the sender has found missing from the receiver's log.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) lost: Option<LogId>,
+    /// True if the sender is the leader, and has a quorum.
+    #[prost(bool, tag = "5")]
+    pub(crate) leads_quorum: bool,
+    /// The cause of the sender's own quarantine, or an empty string.
+    #[prost(string, tag = "6")]
+    pub(crate) quarantine: String,
+}
+
+impl LogReport {
+    pub(super) fn insert_into(&self, metadata: &mut MetadataMap) {
+        metadata.insert_bin(REPORT_KEY, MetadataValue::from_bytes(&self.encode_to_vec()));
+    }
+
+    pub(super) fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
+        Self::decode(metadata.get_bin(REPORT_KEY)?.to_bytes().ok()?).ok()
+    }
+}
+
+impl Peers {
+    /// Shows a member that this cluster counts it as one, and sends it `report`. Returns the member's report, unless
+    /// it runs an earlier release.
+    pub(crate) async fn show_presence(&self, to: NodeId, report: LogReport) -> Result<Option<LogReport>, PeerError> {
+        let mut client = self.client(to, ConnectionClass::Control)?;
+        let mut request = self.request_with_address(to, futures_util::stream::empty())?;
+        report.insert_into(request.metadata_mut());
+        let rpc = async {
+            let (metadata, mut responses, _) = client.append(request).await?.into_parts();
+            // Read the stream to its end, because HTTP/2 servers limit the number of cancelled streams.
+            responses.message().await?;
+            Ok(Response::new(LogReport::from_metadata(&metadata)))
+        };
+        call(HELLO_TIMEOUT, rpc).await
+    }
+}

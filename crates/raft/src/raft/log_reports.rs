@@ -1,0 +1,104 @@
+//! Tells other members what this node knows about their logs, and checks this node's log against their reports.
+//!
+//! A node is only ever quarantined on the evidence of its own log at the time of the check. A late report, or one that
+//! was meant for another copy of the data directory, is therefore harmless.
+
+use openraft::Instant as _;
+
+use super::{
+    codec::{log_id_from_proto, log_id_to_proto},
+    shared::SharedState,
+    types::{LogId, Metrics},
+};
+use crate::{
+    model::{LogIndex, NodeId},
+    peer::LogReport,
+    storage::{Quarantine, QuarantineCause},
+    wire::internal,
+};
+
+impl SharedState {
+    pub(super) fn report_for(&self, peer: NodeId) -> LogReport {
+        let cause = self.standing.cause();
+        let own = LogReport {
+            last_index: self.log.last_index().0,
+            quarantine: cause.map_or("", QuarantineCause::name).to_owned(),
+            ..LogReport::default()
+        };
+        // The rest would describe a history that the cluster has left.
+        if cause == Some(QuarantineCause::Diverged) {
+            return own;
+        }
+        let has_started_term = self.leadership.borrow().lead.is_some();
+        let (committed, has_quorum) = self.metrics(|metrics| (metrics.local_committed, self.has_quorum(metrics)));
+        LogReport {
+            committed: committed.as_ref().map(log_id_to_proto),
+            acknowledged: self.acknowledgements.last_ack(peer).as_ref().map(log_id_to_proto),
+            lost: self.acknowledgements.lost_entry(peer).as_ref().map(log_id_to_proto),
+            leads_quorum: cause.is_none() && has_started_term && has_quorum,
+            ..own
+        }
+    }
+
+    /// Returns true if a quorum has acknowledged this leader so recently that it can't have elected another one.
+    fn has_quorum(&self, metrics: &Metrics) -> bool {
+        let silence = metrics.last_quorum_acked.map(|at| at.elapsed());
+        let is_sole_voter = metrics.membership_config.voter_ids().eq([metrics.id]);
+        is_sole_voter || silence.is_some_and(|silence| silence < self.options.timings.election_max)
+    }
+
+    /// Records the condition of the node that answers at a member's address. Its own calls say nothing about that,
+    /// because they could come from a copy of its data directory.
+    pub(super) fn record_condition(&self, peer: NodeId, report: &LogReport) {
+        let cause = QuarantineCause::from_name(&report.quarantine);
+        self.acknowledgements
+            .record_condition(peer, cause, LogIndex(report.last_index));
+    }
+
+    /// Quarantines this node if a member's report proves that it has lost entries.
+    pub(super) async fn check_own_log(&self, reporter: NodeId, report: &LogReport) {
+        let decode = |id: Option<internal::LogId>| log_id_from_proto(&id?).ok();
+        self.standing.record_reported_commit(decode(report.committed));
+        if report.leads_quorum {
+            self.standing.quorum_reported.notify_waiters();
+        }
+        let (acknowledged, lost) = (decode(report.acknowledged), decode(report.lost));
+        if acknowledged.max(lost) <= self.metrics(|metrics| metrics.local_committed) {
+            return;
+        }
+        let own = self.core_state(|state| (state.vote_ref().leader_id.term, state.log_ids.last().copied()));
+        let Some((term, last)) = own.await else { return };
+        if let Some(missing) = missing_entry(acknowledged, lost, term, last) {
+            let last = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends at {last}"));
+            self.withdraw(Quarantine {
+                cause: QuarantineCause::LostEntries,
+                evidence: format!("this node has acknowledged {missing} to node {reporter}, but its log {last}"),
+            });
+        }
+    }
+}
+
+/// Returns a reported entry that a node in `term`, whose log ends at `last`, must have but doesn't.
+fn missing_entry(acknowledged: Option<LogId>, lost: Option<LogId>, term: u64, last: Option<LogId>) -> Option<LogId> {
+    // The leader of a later term may have truncated an acknowledged entry.
+    let acknowledged = acknowledged.filter(|id| id.committed_leader_id().term >= term);
+    acknowledged.max(lost).filter(|id| Some(*id) > last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::types::log_id, *};
+
+    #[test]
+    fn entry_is_missing_unless_a_later_leader_may_have_truncated_it() {
+        let entry = Some(log_id(3, 10));
+        for (term, last) in [(3, Some(log_id(3, 9))), (2, Some(log_id(2, 12))), (0, None)] {
+            assert_eq!(missing_entry(entry, None, term, last), entry);
+        }
+        assert_eq!(missing_entry(entry, None, 4, Some(log_id(3, 9))), None);
+        assert_eq!(missing_entry(None, entry, 4, Some(log_id(3, 9))), entry);
+        for last in [entry, Some(log_id(4, 8))] {
+            assert_eq!(missing_entry(entry, entry, 3, last), None);
+        }
+    }
+}

@@ -1,0 +1,189 @@
+"""A disk that returns from a snapshot loses no acknowledged write while the others can tell, and never makes nodes
+serve different histories."""
+
+import grpc
+import pytest
+
+from operating import (
+    alarms,
+    assert_unchanged,
+    cli,
+    instances,
+    members,
+    readiness,
+    roles,
+    slow_down_syncs,
+    wait,
+    wait_until_voter,
+    write,
+)
+from prove.client import parse_error, select_services, stale_read
+from prove.images import roll_back, take_image
+from prove.stubs import pb
+
+full = pytest.mark.full
+NO_JOIN = {"join": None}
+# Longer than the check of a node that has just started, and an election.
+ELECTION_S = 3
+
+
+def stale_list(server):
+    """Returns the ids that a node serves without a quorum, or the message of its error."""
+    try:
+        page = server.node.registry.List(pb.ListRequest(selector=select_services("web"), read=stale_read()))
+    except grpc.RpcError as error:
+        return f"{parse_error(error).reason}: {error.details()}"
+    return [instance.key.id for instance in page.instances]
+
+
+def wait_for_alarm(server, kind, member):
+    wait(f"{server.name} raises {kind}", lambda: (kind, member.name) in alarms(server))
+
+
+def assert_no_leader(*servers):
+    for server in servers:
+        wait(f"{server.name} responds", lambda it=server: it.node.status())
+    assert_unchanged(lambda: [server.node.status().leader for server in servers], ELECTION_S)
+    assert not any(server.node.status().leader for server in servers)
+
+
+def lose_write(cluster, count=1):
+    """Stores writes on the leader and one follower alone, and rolls that follower back. Returns the leader, the
+    follower that was away, and the one that was rolled back. Both followers are stopped."""
+    leader = cluster.leader()
+    away, reverted = cluster.others(leader.name)
+    write(leader, "before")
+    for server in cluster:
+        wait(f"{server.name} has the write", lambda it=server: instances(it) == ["before"])
+    take_image(reverted)
+    away.kill()
+    for _ in range(count):
+        write(leader, "acknowledged")
+    roll_back(reverted)
+    return leader, away, reverted
+
+
+def test_rolled_back_node_elects_nobody_even_after_a_restart(new_cluster):
+    cluster = new_cluster(NO_JOIN)
+    leader, away, reverted = lose_write(cluster)
+    reverted.start()
+    for server in (reverted, leader):
+        wait_for_alarm(server, "MEMBER_QUARANTINED", reverted)
+    assert stale_list(reverted).startswith("NOT_READY: this node is quarantined")
+    assert readiness(reverted) == 503
+
+    wait("the quarantine is stored", (reverted.data_dir / "quarantine").exists)
+    leader.kill()
+    reverted.kill()
+    assert_no_leader(reverted.start(), away.start())
+    assert alarms(reverted) == {("MEMBER_QUARANTINED", reverted.name)}
+
+    leader.start()
+    write(away, "after")
+    assert instances(away) == instances(leader) == ["acknowledged", "after", "before"]
+    assert "2 of 3 voters are available" in cluster.cli("cluster", "status")
+
+
+@full
+def test_node_with_join_repairs_itself_once_there_is_a_quorum(new_cluster):
+    cluster = new_cluster()
+    leader, away, reverted = lose_write(cluster)
+    old_members = members(leader)
+    reverted.start()
+    wait_for_alarm(reverted, "MEMBER_QUARANTINED", reverted)
+    assert_unchanged(lambda: (reverted.data_dir / "quarantine").exists(), ELECTION_S)
+
+    away.start()
+    wait_until_voter(reverted)
+    assert roles(reverted) == [("n1", "VOTER"), ("n2", "VOTER"), ("n3", "VOTER")]
+    assert members(reverted) != old_members
+    leader.kill()
+    write(reverted, "after")
+    assert instances(reverted) == ["acknowledged", "after", "before"]
+    kept = cli([away], f"snapshot inspect --list {reverted.data_dir / 'old-data-1'}")
+    assert "before" in kept.stdout, kept.stderr
+
+
+@full
+def test_follower_that_has_the_write_prevents_an_election_without_it(new_cluster):
+    cluster = new_cluster(NO_JOIN, size=5)
+    leader = cluster.leader()
+    witness, reverted, *away = cluster.others(leader.name)
+    take_image(reverted)
+    for server in away:
+        server.kill()
+    write(leader, "acknowledged")
+    wait("the follower has the write", lambda: stale_list(witness) == ["acknowledged"])
+    leader.kill()
+    roll_back(reverted)
+    # The other three are a quorum, and the follower can't store a vote for itself before they have elected one of them.
+    slow_down_syncs([witness], 1500)
+    for server in (reverted, *away):
+        server.start()
+    write(reverted, "after")
+    for server in (witness, reverted, *away):
+        assert wait(f"{server.name} lists", lambda it=server: instances(it)) == ["acknowledged", "after"]
+
+
+@pytest.mark.parametrize(("lost", "added"), [(20, 1), pytest.param(1, 40, marks=full)])
+def test_contradicted_node_serves_nothing_and_keeps_its_writes(new_cluster, tmp_path, lost, added):
+    cluster = new_cluster(proxied=True)
+    leader, away, reverted = lose_write(cluster, lost)
+    cluster.proxy.isolate(leader.name, [away.name, reverted.name])
+    for server in (away, reverted):
+        server.start()
+    for _ in range(added):
+        write(away, "after")
+    request = pb.WatchRequest(selector=select_services("web"), max_age={"seconds": 0})
+    watch = leader.node.registry.Watch(request, timeout=60)
+    next(watch)
+
+    cluster.proxy.heal()
+    for server in (leader, cluster.leader(among=[away.name, reverted.name])):
+        wait_for_alarm(server, "LOG_DIVERGED", leader)
+    with pytest.raises(grpc.RpcError) as end:
+        assert not any(message.changes for message in watch)
+    assert end.value.code() == grpc.StatusCode.UNAVAILABLE
+    assert stale_list(leader).startswith("NOT_READY: this node is quarantined")
+    assert instances(away) == instances(reverted) == ["after", "before"]
+    status = cluster.cli("cluster", "status")
+    assert "healthy" not in status
+    assert "only copy" in status
+
+    wait("the quarantine is stored", (leader.data_dir / "quarantine").exists)
+    leader.kill()
+    leader.start()
+    wait_for_alarm(leader, "LOG_DIVERGED", leader)
+    # Although it has --join.
+    assert_unchanged(lambda: (leader.data_dir / "quarantine").exists(), 2)
+    assert leader.terminate()[0] == 0
+    cluster.cli("snapshot", "save", tmp_path / "rescued", "--data-dir", leader.data_dir)
+    assert "acknowledged" in cluster.cli("snapshot", "inspect", "--list", tmp_path / "rescued")
+
+
+@full
+@pytest.mark.parametrize("leader_position", [0, 1, 2])
+def test_disks_from_different_times_never_diverge(new_cluster, leader_position):
+    cluster = new_cluster(NO_JOIN)
+    leader = cluster.leader()
+    order = cluster.others(leader.name)
+    order.insert(leader_position, leader)
+    for number, server in enumerate(order):
+        write(leader, str(number))
+        # The leader stores what the others have acknowledged once per second.
+        assert_unchanged(lambda: instances(leader), 2.5)
+        take_image(server)
+    roll_back(*cluster)
+    for server in cluster:
+        server.start()
+
+    # Those with older images than the leader have lost what they had acknowledged to it.
+    for server in order[:leader_position]:
+        wait_for_alarm(server, "MEMBER_QUARANTINED", server)
+    intact = order[leader_position:]
+    if len(intact) == 1:
+        assert_no_leader(*cluster)
+        assert stale_list(leader) == ["0", "1", "2"]
+    else:
+        write(leader, "after")
+        assert [instances(server) for server in intact] == [["0", "1", "2", "after"]] * len(intact)
