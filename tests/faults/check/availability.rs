@@ -44,8 +44,9 @@ const SLOW_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOWING_FAULTS: [&str; 4] = ["disk_slow", "slow_sync", "delay", "throttle"];
 /// Faults during which the availability check (A1) is skipped, because the harness can't tell which nodes they affect,
 /// or when. These are cluster-wide faults, client connection faults and disk faults.
-const UNATTRIBUTABLE_FAULTS: [&str; 8] = [
+const UNATTRIBUTABLE_FAULTS: [&str; 9] = [
     "client",
+    "names",
     "delay",
     "resets",
     "throttle",

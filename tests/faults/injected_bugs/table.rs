@@ -75,7 +75,7 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "log-sync-skipped", effect: "the log writer never calls fsync", actions: ALWAYS, harness: directed("confirmed_append_is_synced"), caught_by: &["confirmed_append_is_synced"] },
     InjectedBug { name: "log-sync-skipped", effect: "an acknowledged write is lost in a power cut of all nodes", actions: ALWAYS, harness: processes("power-cut-all", 180), caught_by: &["D1", "I2", "I1"] },
     InjectedBug { name: "write-error-ignored", effect: "a failed sync is ignored", actions: ALWAYS, harness: processes("sync-error", 120), caught_by: &["node-exits-on-fsync-error", "D1"] },
-    InjectedBug { name: "lost-log-accepted", effect: "a node that lost acknowledged log entries rejoins the cluster unnoticed", actions: ALWAYS, harness: processes("rolled-back", 180), caught_by: &["rollback-is-detected", "D1"] },
+    InjectedBug { name: "lost-log-accepted", effect: "a node that lost acknowledged log entries rejoins the cluster unnoticed", actions: ALWAYS, harness: processes("rolled-back", 180), caught_by: &["D3", "D1"] },
     InjectedBug { name: "snapshot-not-synced", effect: "the log is purged before the snapshot that replaces it is synced", actions: ALWAYS, harness: directed("committed_snapshot_survives_power_cut"), caught_by: &["committed_snapshot_survives_power_cut"] },
     InjectedBug { name: "commit-marker-not-flushed", effect: "revisions regress after kill -9 of all nodes", actions: ALWAYS, harness: directed("commit_marker_survives_kill"), caught_by: &["commit_marker_survives_kill"] },
     // Disks and logs.

@@ -19,9 +19,15 @@ use crate::background::{Condition, PROGRESS_TIMEOUT};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn build_slow_sync_library(dir: &Path) -> io::Result<PathBuf> {
-    let (source, library) = (dir.join("slow_sync.c"), std::path::absolute(dir.join("slow_sync.so"))?);
+    build_library(dir, "slow_sync", include_str!("../../harness/slow_sync.c"))
+}
+
+/// Compiles a library for `LD_PRELOAD` in `dir`, and returns its path.
+pub(super) fn build_library(dir: &Path, name: &str, code: &str) -> io::Result<PathBuf> {
+    let source = dir.join(format!("{name}.c"));
+    let library = std::path::absolute(source.with_extension("so"))?;
     fs::create_dir_all(dir)?;
-    fs::write(&source, include_str!("../../harness/slow_sync.c"))?;
+    fs::write(&source, code)?;
     shell::run(
         "cc",
         &[

@@ -232,7 +232,8 @@ fn select_scenarios(only: &[String]) -> io::Result<Vec<&'static Scenario>> {
 impl Campaign<'_> {
     fn cluster_config(&self, kind: RunKind, seed: u64) -> ClusterConfig {
         let requested_nodes = self.arguments.nodes.as_deref().and_then(|nodes| nodes.parse().ok());
-        // A quarter of the random runs enable clock jumps, and another quarter pipe their log output.
+        // A quarter of the random runs enable clock jumps, and another quarter pipe their log output. The others
+        // have as many threads as a large server.
         let (clock_jumps, pipe_output) = match kind {
             RunKind::Scenario(scenario) => (scenario.needs_libfaketime(), scenario.needs_piped_output()),
             RunKind::Random(_) => (seed.is_multiple_of(4), seed % 4 == 2),
@@ -242,7 +243,12 @@ impl Campaign<'_> {
             // Every third cluster has five nodes.
             RunKind::Random(_) => (
                 requested_nodes.unwrap_or(if seed.is_multiple_of(3) { 5 } else { 3 }),
-                [random::NODE_FLAGS, if pipe_output { VERBOSE_LOG_FLAGS } else { &[] }].concat(),
+                [
+                    random::NODE_FLAGS,
+                    if pipe_output { VERBOSE_LOG_FLAGS } else { &[] },
+                    if seed % 2 == 1 { random::MANY_THREADS_FLAGS } else { &[] },
+                ]
+                .concat(),
             ),
         };
         ClusterConfig {
@@ -259,6 +265,7 @@ impl Campaign<'_> {
             libfaketime: self.libfaketime.clone().filter(|_| clock_jumps),
             pipe_output,
             late_member: matches!(kind, RunKind::Scenario(scenario) if scenario.late_member),
+            uses_names: matches!(kind, RunKind::Random(_)),
         }
     }
 

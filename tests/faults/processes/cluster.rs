@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{
     disk::DiskBackend,
+    names::{Resolver, host_name},
     network::{LinkEnd, Mode, Network},
     server::{LaunchOptions, Server},
 };
@@ -65,6 +66,8 @@ pub(crate) struct ClusterConfig {
     pub(crate) pipe_output: bool,
     /// True if [`LATE_MEMBER`] is unreachable while the cluster forms.
     pub(crate) late_member: bool,
+    /// True if the nodes advertise host names instead of IP addresses.
+    pub(crate) uses_names: bool,
 }
 
 /// A cluster. Dropping it kills all processes, unmounts all disks and closes all connections.
@@ -75,6 +78,7 @@ pub(crate) struct Cluster {
     pub(crate) spares: BTreeSet<usize>,
     pub(crate) network: Network,
     pub(crate) launch_options: LaunchOptions,
+    pub(crate) resolver: Resolver,
     channels: Vec<Channel>,
     clients: u32,
 }
@@ -92,6 +96,10 @@ impl Cluster {
         let mut processes = Node::cluster(dir, (0..config.nodes).map(addresses));
         let spare = |node: usize| Node::new(dir, format!("n{}", node + 1), addresses(node));
         processes.extend(spares.clone().map(spare));
+        let resolver = Resolver::new(dir, processes.iter().map(|it| it.addresses.advertised.ip()).collect())?;
+        if config.uses_names {
+            advertise_names(&mut processes, config.nodes);
+        }
         let mut cluster = Self {
             servers: Vec::new(),
             spares: spares.collect(),
@@ -101,8 +109,10 @@ impl Cluster {
                 flags: config.flags.clone(),
                 libfaketime: config.libfaketime.clone(),
                 slow_sync_library: super::background::build_slow_sync_library(dir)?,
+                resolver: config.uses_names.then(|| resolver.clone()),
                 pipe_output: config.pipe_output,
             },
+            resolver,
             channels: Vec::new(),
             clients: config.clients,
         };
@@ -133,7 +143,7 @@ impl Cluster {
     /// Configures every node to use `--join` with the current addresses of all members. Takes effect the next time each
     /// node starts. The cluster must already have formed.
     pub(crate) fn update_seeds(&mut self) {
-        let address = |node: usize| self.servers[node].addresses.advertised.to_string();
+        let address = |node: usize| self.servers[node].advertised_address();
         let seeds: Vec<String> = self.all_nodes().into_iter().map(address).collect();
         for server in &mut self.servers {
             server.initial_cluster.clear();
@@ -156,9 +166,8 @@ impl Cluster {
             "client {client} has no proxies: there are {} clients",
             self.clients
         );
-        let uri = |server: &Server| {
-            let port = FIRST_PROXY_PORT + u16::try_from(client).unwrap_or(u16::MAX);
-            let authority = SocketAddr::new(server.addresses.advertised.ip(), port).to_string();
+        let uri = |node: usize| {
+            let authority = self.client_proxy(node, client).to_string();
             let uri = http::Uri::builder()
                 .scheme("http")
                 .authority(authority)
@@ -167,8 +176,15 @@ impl Cluster {
         };
         self.servers
             .iter()
-            .map(|server| (server.name.clone(), uri(server)))
+            .enumerate()
+            .map(|(node, server)| (server.name.clone(), uri(node)))
             .collect()
+    }
+
+    /// Returns the address at which a client reaches a node.
+    pub(crate) fn client_proxy(&self, node: usize, client: u32) -> SocketAddr {
+        let port = FIRST_PROXY_PORT + u16::try_from(client).unwrap_or(u16::MAX);
+        SocketAddr::new(self.servers[node].addresses.advertised.ip(), port)
     }
 
     /// Starts a node with its usual data directory.
@@ -176,6 +192,13 @@ impl Cluster {
         let server = &mut self.servers[node];
         let pid = server.start(&self.launch_options)?;
         server.may_exit = false;
+        self.network.set_pid(node, Some(pid));
+        Ok(())
+    }
+
+    /// Starts a node on another data directory than its usual one.
+    pub(crate) fn start_on(&mut self, node: usize, data: &Path) -> io::Result<()> {
+        let pid = self.servers[node].start_on(&self.launch_options, data)?;
         self.network.set_pid(node, Some(pid));
         Ok(())
     }
@@ -248,16 +271,7 @@ impl Cluster {
 
     /// Reads a counter from a node's metrics. Returns 0 if the counter doesn't exist, or `None` if the request fails.
     pub(crate) async fn counter(&self, node: usize, name: &str) -> Option<u64> {
-        let address = self.servers[node].addresses.client;
-        let page = timeout(STATUS_TIMEOUT, async {
-            let mut stream = TcpStream::connect(address).await?;
-            let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-            stream.write_all(request.as_bytes()).await?;
-            let mut page = String::new();
-            stream.read_to_string(&mut page).await?;
-            io::Result::Ok(page)
-        });
-        let page = page.await.ok()?.ok()?;
+        let page = http_get(self.servers[node].addresses.client, "/metrics", STATUS_TIMEOUT).await?;
         let value = |line: &str| line.strip_prefix(name)?.trim().parse().ok();
         Some(page.lines().find_map(value).unwrap_or(0))
     }
@@ -369,7 +383,7 @@ impl Cluster {
         let running: Vec<bool> = self
             .servers
             .iter_mut()
-            .map(|server| server.is_running() && !server.paused)
+            .map(|server| server.is_running() && !server.paused && !server.is_rolled_back)
             .collect();
         let links = self.network.links();
         let connected = |a: usize, b: usize| {
@@ -385,6 +399,7 @@ impl Cluster {
     /// Reverts all faults on the network, disks, processes and clocks, and starts the nodes that aren't running.
     pub(crate) fn heal(&mut self) -> io::Result<()> {
         self.network.links().heal();
+        self.resolver.set_fault(None)?;
         for node in self.all_nodes() {
             let server = &mut self.servers[node];
             server.disk.thaw()?;
@@ -434,6 +449,31 @@ impl Cluster {
         }
         Err(last_error)
     }
+}
+
+/// Makes all nodes advertise host names. The first `founders` form the cluster.
+fn advertise_names(nodes: &mut [Node], founders: usize) {
+    for node in nodes.iter_mut() {
+        node.host_name = Some(host_name(node.addresses.advertised.ip()));
+    }
+    let entry = |node: &Node| format!("{}={}", node.name, node.advertised_address());
+    let initial_cluster: Vec<String> = nodes[..founders].iter().map(entry).collect();
+    for node in &mut nodes[..founders] {
+        node.initial_cluster = initial_cluster.join(",");
+    }
+}
+
+/// Returns the whole response to a request, including its head. HTTP/1.0 keeps the body from being sent in chunks.
+pub(super) async fn http_get(address: SocketAddr, path: &str, time_limit: Duration) -> Option<String> {
+    let response = timeout(time_limit, async {
+        let mut stream = TcpStream::connect(address).await?;
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        io::Result::Ok(response)
+    });
+    response.await.ok()?.ok()
 }
 
 /// The loopback addresses of a cluster. Each node gets one address for itself and one for its proxies, so that another

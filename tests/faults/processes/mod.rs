@@ -9,6 +9,8 @@
 //! | `run_kind` | what happens to one cluster: a scenario, or random faults |
 //! | `scenarios`, `custom_scenarios/` | the scenario table; scenarios that need custom code |
 //! | `random` | random faults that overlap |
+//! | `rollback`, `names` | disks that go back to an image; host names that resolve slowly, wrongly or not at all |
+//! | `copies` | an agent and a mirror that follow the cluster through its faults |
 //! | `test_run/` | one run, from starting a new cluster to collecting its history and logs |
 //! | `fault_kind/` | the faults that can be injected and reverted |
 //! | `server`, `cluster` | one node; three or five nodes with their disks and proxies |
@@ -26,6 +28,7 @@ mod background;
 mod campaign;
 mod cluster;
 pub(crate) mod committed_log;
+mod copies;
 mod custom_scenarios;
 mod disk;
 mod fault_kind;
@@ -33,9 +36,11 @@ pub(crate) mod gaps;
 mod injections;
 pub(crate) mod ledger;
 pub(crate) mod load_monitor;
+mod names;
 mod network;
 mod random;
 pub(crate) mod results;
+mod rollback;
 mod run_kind;
 mod scenarios;
 mod server;

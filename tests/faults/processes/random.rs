@@ -2,22 +2,34 @@
 //! the long faults, because they ignore faults that are short or overlap with others.
 //!
 //! Two of three such cycles run under a background condition. The third keeps the checks that need a fast cluster.
+//!
+//! Among the faults of a burst, a disk may be rolled back, and names may resolve slowly, wrongly or not at all. An agent
+//! and a mirror follow the cluster throughout, and are checked after each cycle.
 
 use std::{io, time::Duration};
 
-use rand::{Rng as _, rngs::StdRng};
+use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tokio::time::Instant;
 
 use super::{
     background::{ActiveCondition, check_progress},
+    copies,
     custom_scenarios::change_members_randomly,
     fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
+    names::NameFault,
     network::Mode,
+    rollback::Image,
     test_run::TestRun,
 };
 
 /// Flags that make nodes take frequent snapshots without purging any log entries during the run.
-pub(crate) const NODE_FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-entries", "90000"];
+/// Nodes that advertise names need `--insecure`.
+pub(crate) const NODE_FLAGS: &[&str] = &[
+    "--snapshot-after-bytes=1000000",
+    "--log-kept-entries=90000",
+    "--insecure",
+];
+pub(crate) const MANY_THREADS_FLAGS: &[&str] = &["--threads=8"];
 /// The maximum number of simultaneous faults.
 const CONCURRENT_FAULTS_MAX: usize = 3;
 /// The number of faults per burst. A burst averages three faults and is followed by one long fault, so a quarter of all
@@ -27,6 +39,8 @@ const FAULTS_PER_BURST: std::ops::RangeInclusive<u32> = 1..=5;
 const BURST_DURATION_MAX: Duration = Duration::from_secs(18);
 const MEMBER_CHANGES_PER_BURST: u32 = 3;
 const FAULT_INTERVAL: Duration = Duration::from_secs(4);
+/// The duration of a rollback or a fault of names in ms.
+const EXTRA_FAULT_MS: std::ops::RangeInclusive<u64> = 1_000..=6_000;
 /// The duration of a long fault in ms.
 const LONG_FAULT_MS: std::ops::RangeInclusive<u64> = 9_000..=14_000;
 
@@ -36,6 +50,8 @@ pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: b
     let until = Instant::now() + duration;
     let mut rng = super::campaign::schedule_rng(test.seed());
     let mut background_rng = super::campaign::schedule_rng(!test.seed());
+    let mut extra_rng = super::campaign::schedule_rng(test.seed().rotate_left(32));
+    let mut copies = copies::start(test).await?;
     for is_slow in [false, true, true].into_iter().cycle() {
         for _ in 0..if members { MEMBER_CHANGES_PER_BURST } else { 0 } {
             change_members_randomly(test, &mut rng).await?;
@@ -43,14 +59,20 @@ pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: b
         let background = is_slow
             .then(|| ActiveCondition::begin(test, &mut background_rng))
             .transpose()?;
-        inject_burst(test, &mut rng, until.min(Instant::now() + BURST_DURATION_MAX)).await?;
+        // With `--join`, a node doesn't wait for its own data to return. `change_members_randomly` covers that.
+        let extras = Extras::choose(test, &mut extra_rng, !members).await?;
+        let burst_end = until.min(Instant::now() + BURST_DURATION_MAX);
+        inject_burst(test, &mut rng, extras, &mut extra_rng, burst_end).await?;
         check_progress(test).await;
         test.wait(FAULT_INTERVAL).await;
         let has_time_left = Instant::now() + Duration::from_millis(*LONG_FAULT_MS.start()) <= until;
         if has_time_left {
-            inject_long_fault(test, &mut rng).await?;
+            let names = [Some(NameFault::Slow), Some(NameFault::Failing), None, None, None];
+            let names = *names.choose(&mut extra_rng).expect("never empty");
+            inject_long_fault(test, &mut rng, names).await?;
         }
         background.map(|background| background.end(test)).transpose()?;
+        copies::check(test, &mut copies).await;
         if !has_time_left {
             break;
         }
@@ -59,7 +81,54 @@ pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: b
     Ok(())
 }
 
-async fn inject_burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> io::Result<()> {
+/// The faults that a burst has beside those of [`choose_fault`], until they have been injected.
+struct Extras {
+    image: Option<Image>,
+    names: Option<NameFault>,
+}
+
+impl Extras {
+    async fn choose(test: &mut TestRun, rng: &mut StdRng, may_roll_back: bool) -> io::Result<Self> {
+        let leader = test.cluster.leader().await;
+        let mut followers = test.cluster.all_nodes();
+        followers.retain(|node| Some(*node) != leader);
+        let image = match followers.choose(rng).filter(|_| may_roll_back) {
+            Some(node) => Image::take(test, *node).await?,
+            None => None,
+        };
+        let names = [
+            NameFault::Slow,
+            NameFault::Failing,
+            NameFault::Swapped,
+            NameFault::Swapped,
+        ];
+        let names = names.choose(rng).copied().filter(|_| rng.random_ratio(2, 3));
+        Ok(Self { image, names })
+    }
+
+    /// May inject one of the faults.
+    async fn inject(&mut self, test: &mut TestRun, rng: &mut StdRng) -> io::Result<Option<ActiveFault>> {
+        if let Some(image) = self.image.filter(|_| rng.random_bool(0.7))
+            && image.has_witness(test).await
+        {
+            self.image = None;
+            test.reserved_nodes.insert(image.node);
+            return image.roll_back(test).await;
+        }
+        match self.names.take_if(|_| rng.random_bool(0.3)) {
+            Some(fault) => try_inject(test, FaultKind::Names(fault)).await,
+            None => Ok(None),
+        }
+    }
+}
+
+async fn inject_burst(
+    test: &mut TestRun,
+    rng: &mut StdRng,
+    mut extras: Extras,
+    extra_rng: &mut StdRng,
+    until: Instant,
+) -> io::Result<()> {
     let mut active: Vec<(Instant, ActiveFault)> = Vec::new();
     let mut remaining = rng.random_range(FAULTS_PER_BURST);
     while Instant::now() < until && (remaining > 0 || !active.is_empty()) {
@@ -81,6 +150,10 @@ async fn inject_burst(test: &mut TestRun, rng: &mut StdRng, until: Instant) -> i
             }
         }
         test.wait(Duration::from_millis(rng.random_range(100..1_500))).await;
+        if let Some(injected) = extras.inject(test, extra_rng).await? {
+            let hold = Duration::from_millis(extra_rng.random_range(EXTRA_FAULT_MS));
+            active.push((Instant::now() + hold, injected));
+        }
     }
     for (_, fault) in active {
         revert(test, fault).await?;
@@ -101,15 +174,23 @@ async fn try_inject(test: &mut TestRun, fault: FaultKind) -> io::Result<Option<A
     }
 }
 
-/// Injects a single long fault, with no other faults active except for a background condition.
-async fn inject_long_fault(test: &mut TestRun, rng: &mut StdRng) -> io::Result<()> {
+/// Injects a single long fault, with no other faults active except for a background condition and `names`. Running nodes
+/// know each other's addresses, so the cluster must make progress all the same.
+async fn inject_long_fault(test: &mut TestRun, rng: &mut StdRng, names: Option<NameFault>) -> io::Result<()> {
     let fault = choose_long_fault(rng, test.cluster.all_nodes().len());
     let hold = Duration::from_millis(rng.random_range(LONG_FAULT_MS));
     match ActiveFault::inject_when_possible(test, fault).await? {
         InjectionResult::Injected(active) => {
             let until = Instant::now() + hold;
+            let names = match names {
+                Some(fault) => try_inject(test, FaultKind::Names(fault)).await?,
+                None => None,
+            };
             check_progress(test).await;
             test.wait(until.saturating_duration_since(Instant::now())).await;
+            if let Some(names) = names {
+                names.revert(test).await?;
+            }
             active.revert(test).await
         }
         InjectionResult::NoTarget => {

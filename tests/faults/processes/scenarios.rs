@@ -451,7 +451,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::custom("shared-directory", "start a second process on a data directory that is in use: it must exit", (&[("shared_directory", 3)], 12), |test| {
         Box::pin(custom_scenarios::share_data_dir(test))
     }),
-    Scenario::custom("rolled-back", "replace a node's data with an older copy: other nodes must notice", (&[("roll_back", 2), ("kill", 1)], 25), |test| {
+    Scenario::custom("rolled-back", "replace a node's data with an older copy: it must be quarantined", (&[("roll_back", 2), ("kill", 1)], 25), |test| {
         Box::pin(custom_scenarios::roll_back_data_dir(test))
     }),
     Scenario::custom("torn-and-flipped", "damage a node's files: it must recover from a torn log, and detect a flipped byte", (&[("damage_torn", 1), ("damage_flipped", 2)], 12), |test| {

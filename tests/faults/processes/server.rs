@@ -16,7 +16,7 @@ use std::{
 
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
-use super::disk::Disk;
+use super::{disk::Disk, names::Resolver};
 use crate::{
     harness::processes::{Node, open_log},
     simulate::child,
@@ -39,6 +39,8 @@ pub(crate) struct LaunchOptions {
     pub(crate) libfaketime: Option<PathBuf>,
     /// The library that delays syncs: see [`Server::set_sync_delay`].
     pub(crate) slow_sync_library: PathBuf,
+    /// The resolver, if the nodes advertise host names.
+    pub(crate) resolver: Option<Resolver>,
     /// True if the node's output goes to a pipe, which the harness can stop draining.
     pub(crate) pipe_output: bool,
 }
@@ -85,6 +87,8 @@ pub(crate) struct Server {
     /// True if the current fault may make the process exit.
     pub(crate) may_exit: bool,
     pub(crate) paused: bool,
+    /// True while the node runs on an outdated image of its data, and so counts towards no quorum.
+    pub(crate) is_rolled_back: bool,
     tracer: Option<Child>,
     /// Copies the node's output from a pipe to its log file. `None` if the node writes to the file directly.
     reader: Option<OutputReader>,
@@ -112,6 +116,7 @@ impl Server {
             starts: Arc::default(),
             may_exit: false,
             paused: false,
+            is_rolled_back: false,
             tracer: None,
             reader: None,
         }
@@ -146,9 +151,13 @@ impl Server {
         let libraries = launch_options
             .libfaketime
             .iter()
-            .chain([&launch_options.slow_sync_library]);
+            .chain([&launch_options.slow_sync_library])
+            .chain(launch_options.resolver.iter().map(|resolver| &resolver.library));
         command.env("LD_PRELOAD", std::env::join_paths(libraries).map_err(io::Error::other)?);
         command.env("SLOW_SYNC_FILE", self.sync_delay_file());
+        if let Some(resolver) = &launch_options.resolver {
+            resolver.configure(&mut command);
+        }
         if launch_options.libfaketime.is_some() {
             fs::write(self.clock_file(), "+0")?;
             command
@@ -215,8 +224,16 @@ impl Server {
     /// Frees the space that RocksDB has preallocated for its write-ahead log. Otherwise appends would keep succeeding
     /// even though the disk is full.
     pub(crate) fn free_preallocated_space(&mut self) -> io::Result<()> {
-        let pid = self.running_pid()?.as_raw_nonzero().to_string();
         // Pause the node so that the truncation can't race with an append.
+        self.pause_and_wait()?;
+        let freed = truncate_wal_files(&self.disk.data_dir().join("log"));
+        self.resume();
+        freed
+    }
+
+    /// Pauses the process, and waits until all its threads have stopped.
+    pub(crate) fn pause_and_wait(&mut self) -> io::Result<()> {
+        let pid = self.running_pid()?.as_raw_nonzero().to_string();
         self.pause();
         let deadline = Instant::now() + ATTACH_TIMEOUT;
         while !all_threads_have_status(&pid, "State:\tT") {
@@ -226,9 +243,7 @@ impl Server {
             }
             thread::sleep(POLL_INTERVAL);
         }
-        let freed = truncate_wal_files(&self.disk.data_dir().join("log"));
-        self.resume();
-        freed
+        Ok(())
     }
 
     /// Stops or resumes draining the node's output. Returns an error if the output isn't piped.

@@ -16,7 +16,7 @@ use super::{
     configurations::Configurations,
     disk::CrashKind,
     invariants::InvariantChecker,
-    machine::{CLIENT_PORT, Machine, MachineConfig, PEER_PORT},
+    machine::{CLIENT_PORT, Image, Machine, MachineConfig, PEER_PORT},
     network::{LinkFaults, Streams},
     peer_wrapper::{FirstViolation, MessageDuplication},
     trace::Trace,
@@ -65,6 +65,8 @@ pub(super) struct SimCluster {
     pub(super) down: BTreeSet<usize>,
     /// The unused machines, which have no data and run no node. They are also in `down`.
     pub(super) spares: BTreeSet<usize>,
+    /// The nodes that run on an outdated image of their data, and so count towards no quorum.
+    pub(super) rolled_back: BTreeSet<usize>,
     changes_members: bool,
     /// Nodes that exited on their own or whose disk hung, and their scheduled restart times.
     exited: Vec<(usize, Duration)>,
@@ -146,6 +148,7 @@ impl SimCluster {
             rng,
             down: BTreeSet::new(),
             spares: spares.collect(),
+            rolled_back: BTreeSet::new(),
             changes_members: config.members,
             exited: Vec::new(),
             recorder: recorder.clone(),
@@ -173,9 +176,35 @@ impl SimCluster {
         self.machines[node].wipe();
         self.invariants.record_wipe(node);
         self.spares.insert(node);
+        self.rolled_back.remove(&node);
         self.trace.record(format_args!("{} is wiped", self.name(node)));
         let fault = Fault::minor("wipe", vec![self.name(node)], self.now_nanos(), self.now_nanos());
         self.recorder.record(Event::Fault(fault));
+    }
+
+    /// Restarts a node on an earlier image of its data.
+    pub(super) fn roll_back(&mut self, node: usize, image: Image) {
+        self.crash(node, CrashKind::Process);
+        self.machines[node].roll_back(image);
+        self.invariants.record_wipe(node);
+        self.rolled_back.insert(node);
+        self.start(node);
+    }
+
+    /// Restarts a quarantined node on its original data. A node that has taken part again keeps the data that it has.
+    pub(super) fn undo_rollback(&mut self, node: usize) {
+        self.rolled_back.remove(&node);
+        if self.machines[node].has_stored_quarantine() {
+            let was_running = !self.down.contains(&node);
+            let restart_at = self.exited.iter().find(|(other, _)| *other == node).copied();
+            self.crash(node, CrashKind::Process);
+            self.exited.extend(restart_at);
+            self.machines[node].undo_rollback();
+            self.invariants.record_wipe(node);
+            if was_running {
+                self.start(node);
+            }
+        }
     }
 
     /// Starts a node on a spare machine, so that it joins the cluster. Does nothing on other machines.
@@ -340,9 +369,13 @@ impl SimCluster {
         a == b || self.link_faults.is_open(&self.machines[a].name, &self.machines[b].name)
     }
 
+    fn takes_part(&self, node: usize) -> bool {
+        !self.down.contains(&node) && !self.rolled_back.contains(&node)
+    }
+
     /// Returns the largest fully connected set of running nodes with writable disks.
     pub(super) fn largest_connected_group(&self) -> Vec<usize> {
-        let is_healthy = |node: &usize| !self.down.contains(node) && !self.machines[*node].disk.is_frozen();
+        let is_healthy = |node: &usize| self.takes_part(*node) && !self.machines[*node].disk.is_frozen();
         let sets = 0_u32..1 << self.machines.len();
         let members = |set: u32| (0..self.machines.len()).filter(move |node| set >> node & 1 == 1);
         let connected =
@@ -356,7 +389,7 @@ impl SimCluster {
     /// Returns true if any running node can reach a quorum. Nodes with frozen disks count towards the quorum, because
     /// they can still confirm leadership for linearizable reads.
     pub(super) fn has_majority(&self) -> bool {
-        let is_running = |node: &usize| !self.down.contains(node);
+        let is_running = |node: &usize| self.takes_part(*node);
         let all = 0..self.machines.len();
         let reached = |a: usize| all.clone().filter(is_running).filter(move |b| self.can_reach(a, *b));
         all.clone().filter(is_running).any(|a| self.is_quorum(reached(a)))

@@ -182,7 +182,14 @@ impl Disk {
         former
     }
 
-    /// Undoes [`Disk::take_contents`].
+    /// Returns a new disk with a copy of this disk's durable contents.
+    pub(super) fn copy_contents(&self) -> Self {
+        let copy = Self::new(0);
+        copy.lock().durable = self.lock().durable.clone();
+        copy
+    }
+
+    /// Replaces the contents of a stopped node's disk with those of `former`.
     pub(super) fn restore_contents(&self, former: &Self) {
         let mut inner = self.lock();
         inner.durable = former.lock().durable.clone();

@@ -226,6 +226,7 @@ pub(super) enum UndoAction {
     FreeDisks(Vec<(usize, u64)>),
     RestoreClockRate(usize, u64),
     EndDuplication(u64),
+    UndoRollback(usize),
 }
 
 impl UndoAction {
@@ -260,6 +261,7 @@ impl UndoAction {
                 .for_each(|(node, id)| cluster.machines[*node].remove_disk_limit(*id)),
             Self::RestoreClockRate(node, id) => cluster.machines[node].clock.restore_rate(cluster.now(), id),
             Self::EndDuplication(id) => cluster.duplication.stop(id),
+            Self::UndoRollback(node) => cluster.undo_rollback(node),
         }
     }
 }

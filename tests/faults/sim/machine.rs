@@ -1,7 +1,7 @@
 //! A simulated node, assembled like the real server but with a simulated disk, clock and network.
 
 use std::{
-    io,
+    fs, io,
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -83,6 +83,15 @@ pub(super) struct MachineState {
     /// addresses to its peers or ask them whether it has been removed.
     seeds: Mutex<Vec<String>>,
     knows_of_removal: AtomicBool,
+    images: AtomicU64,
+    is_replaceable: AtomicBool,
+}
+
+/// A node's data as a disk snapshot would have it.
+pub(super) struct Image {
+    replica: Replica,
+    /// An upper bound on the last index of its log and its snapshot.
+    pub(super) last_index: u64,
 }
 
 /// A running node and its restart count.
@@ -145,6 +154,8 @@ impl Machine {
             peer_port: AtomicU16::new(PEER_PORT),
             seeds: Mutex::default(),
             knows_of_removal: AtomicBool::new(false),
+            images: AtomicU64::new(0),
+            is_replaceable: AtomicBool::new(false),
         }));
         machine.add_replica(id);
         machine
@@ -179,6 +190,7 @@ impl Machine {
         self.with_replica(|replica| replica.disk = self.disk.take_contents());
         self.add_replica(None);
         self.knows_of_removal.store(false, Ordering::Relaxed);
+        self.is_replaceable.store(false, Ordering::Relaxed);
     }
 
     /// Gives a machine that has just been wiped the data directory of its former node `id`.
@@ -189,6 +201,58 @@ impl Machine {
         self.disk.restore_contents(&former.disk);
         former.disk = self.disk.clone();
         replicas.push(former);
+    }
+
+    /// Copies the node's durable data.
+    pub(super) fn take_image(&self) -> Image {
+        let number = self.images.fetch_add(1, Ordering::Relaxed);
+        let dir = DataDir::open(&self.dir.join(format!("{}-image-{number}", self.name)));
+        let dir = dir.expect("the scratch directory is writable");
+        let snapshot = self.with_replica(|replica| replica.snapshots.as_ref()?.latest());
+        if let Some(snapshot) = &snapshot {
+            let snapshots = dir.path().join("snapshots");
+            let copy = snapshots.join(snapshot.path.file_name().expect("a snapshot is a file"));
+            let copied = fs::create_dir(snapshots).and_then(|()| fs::copy(&snapshot.path, copy));
+            copied.expect("the scratch directory is writable");
+        }
+        Image {
+            last_index: self
+                .disk
+                .last_index()
+                .max(snapshot.map_or(0, |snapshot| snapshot.index)),
+            replica: Replica {
+                id: self.id(),
+                disk: self.disk.copy_contents(),
+                dir,
+                snapshots: None,
+            },
+        }
+    }
+
+    /// Replaces the stopped node's data with an image of it.
+    pub(super) fn roll_back(&self, Image { mut replica, .. }: Image) {
+        self.with_replica(|original| original.disk = self.disk.copy_contents());
+        self.disk.restore_contents(&replica.disk);
+        replica.disk = self.disk.clone();
+        self.replicas().push(replica);
+    }
+
+    /// Gives the stopped node the data back that it had before [`Machine::roll_back`].
+    pub(super) fn undo_rollback(&self) {
+        self.replicas().pop();
+        self.with_replica(|original| {
+            self.disk.restore_contents(&original.disk);
+            original.disk = self.disk.clone();
+        });
+    }
+
+    pub(super) fn has_stored_quarantine(&self) -> bool {
+        self.with_replica(|replica| replica.dir.path().join("quarantine").exists())
+    }
+
+    /// Returns true once a server with `--join` would set its data aside.
+    pub(super) fn is_replaceable(&self) -> bool {
+        self.is_replaceable.load(Ordering::Relaxed)
     }
 
     /// Returns true if the node has exited because it was removed. Such a node can't restart with the same data
@@ -291,6 +355,11 @@ impl Machine {
             seeds: Arc::clone(&seeds),
         });
         self.update_disk_space();
+        let (machine, raft) = (self.clone(), node.raft().clone());
+        tokio::spawn(async move {
+            raft.wait_until_replaceable().await;
+            machine.is_replaceable.store(true, Ordering::Relaxed);
+        });
         let mut fatal = node.raft().fatal();
         let failure = async {
             tokio::select! {

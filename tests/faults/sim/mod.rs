@@ -13,13 +13,15 @@
 //!
 //! 1. In some runs, the cluster forms while one member is unreachable.
 //! 2. In the *safety phase*, random faults overlap. With `--members`, a simulated operator makes membership changes at
-//!    the same time, and completes any pending changes once the faults have ended.
+//!    the same time, and completes any pending changes once the faults have ended. Without it, disks are also rolled
+//!    back.
 //! 3. In some runs, messages are then delayed without any other fault.
 //! 4. In some runs, a *long phase* follows with a single fault. It lasts long enough to check the guarantees for
 //!    sustained faults.
 //! 5. In the *liveness phase*, at least a majority is healthy and must commit.
 //! 6. In the *slow phase*, disks or links are slow while random faults overlap. A healthy majority must then commit and
-//!    keep its leader. In some runs with `--members`, a voter also loses its disk, and the cluster must repair itself.
+//!    keep its leader. In some runs with `--members`, a voter's disk is also lost or rolled back, and the cluster must
+//!    repair itself.
 //! 7. Finally everything is healed, the clients stop, and every node must be able to list all instances.
 //!
 //! A violation found during the run aborts it and is the only one reported, because the checkers can't run on an
@@ -43,6 +45,7 @@ mod operator;
 mod peer_wrapper;
 mod removals;
 mod replica;
+mod rollback;
 mod trace;
 
 use std::{
@@ -63,6 +66,7 @@ use self::{
     machine::CLIENT_PORT,
     nemesis::{LATE_MEMBER_KIND, Nemesis},
     operator::Operator,
+    rollback::{ROLL_BACK_KIND, Rollbacks},
     trace::Trace,
 };
 use crate::{
@@ -179,7 +183,7 @@ impl SimulationResult {
         for kind in FaultKind::ALL
             .iter()
             .map(|kind| kind.name())
-            .chain([LATE_MEMBER_KIND])
+            .chain([LATE_MEMBER_KIND, ROLL_BACK_KIND])
             .chain(Condition::KINDS)
         {
             report.faults.entry(kind.to_owned()).or_default();
@@ -295,8 +299,16 @@ fn run_safety_phase(
     if cluster.random_ratio(1, 8) {
         form_cluster_with_late_member(cluster, nemesis)?;
     }
+    let mut rollbacks = (!config.members).then(|| Rollbacks::new(cluster, config.random_faults_duration));
     while cluster.now() < config.random_faults_duration {
-        nemesis.update_and_inject(cluster);
+        if let Some(rollbacks) = &mut rollbacks {
+            rollbacks.update(cluster, nemesis)?;
+        }
+        if rollbacks.as_ref().is_some_and(Rollbacks::is_detecting) {
+            nemesis.update(cluster);
+        } else {
+            nemesis.update_and_inject(cluster);
+        }
         if let Some(operator) = &mut operator {
             operator.update_and_act(cluster, nemesis)?;
         }

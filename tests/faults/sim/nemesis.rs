@@ -11,6 +11,8 @@ use super::{
     cluster::SimCluster,
     disk::CrashKind,
     fault_kind::{FaultKind, UndoAction, crash, crash_fault_name, cut, freeze, hold, links_between},
+    machine::Image,
+    rollback::ROLL_BACK_KIND,
 };
 use crate::{
     history::{Event, Fault},
@@ -253,6 +255,26 @@ impl Nemesis {
             (names, undo, "isolates a minority".to_owned()),
             Duration::MAX,
         );
+    }
+
+    /// Kills `nodes`, and restarts them at `until`.
+    pub(super) fn kill_until(&mut self, cluster: &mut SimCluster, nodes: Vec<usize>, until: Duration) {
+        let (leader, names) = (cluster.leader(), nodes.iter().map(|node| cluster.name(*node)).collect());
+        let undo = crash(cluster, nodes, CrashKind::Process);
+        self.track_fault(cluster, leader, "kill", (names, undo, String::new()), until);
+    }
+
+    /// Restarts a node on an earlier image of its data, and on its original data at `until`.
+    pub(super) fn roll_back(&mut self, cluster: &mut SimCluster, node: usize, image: Image, until: Duration) {
+        let (leader, details) = (cluster.leader(), format!("to index {}", image.last_index));
+        cluster.roll_back(node, image);
+        let injection = (vec![cluster.name(node)], UndoAction::UndoRollback(node), details);
+        self.track_fault(cluster, leader, ROLL_BACK_KIND, injection, until);
+    }
+
+    /// Returns true if the kind of an active fault starts with `prefix`.
+    pub(super) fn has_active_fault(&self, prefix: &str) -> bool {
+        self.active.iter().any(|active| active.fault.kind.starts_with(prefix))
     }
 
     /// Records the faults that are still active when the run ends.

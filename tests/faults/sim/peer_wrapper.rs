@@ -14,7 +14,7 @@ use prost::Message;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use roster::{
     model::NodeId,
-    peer::{Consensus, MessageStream},
+    peer::{Consensus, LogReport, MessageStream},
     raft::Raft,
     wire::internal::{
         AppendRequest, AppendResponse, LogId, LogRecord, SnapshotChunk, SnapshotResponse, TransferLeaderRequest,
@@ -287,6 +287,11 @@ impl Consensus for PeerWrapper {
 
     fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()> {
         self.raft.peer_started(from)
+    }
+
+    fn exchange_reports(&self, from: NodeId, report: LogReport) -> LogReport {
+        self.trace_message("report", from, &report);
+        self.raft.exchange_reports(from, report)
     }
 
     fn transfer_leader(

@@ -54,6 +54,7 @@ pub use background_lease::grant_background_lease;
 pub use final_reads::final_reads;
 pub use members::{MemberChange, change_members};
 pub use target::{Target, node_sample, node_status};
+pub(crate) use test_data::service_name;
 
 /// The behaviour of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

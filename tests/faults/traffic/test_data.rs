@@ -21,7 +21,7 @@ const INVALID_DIGEST: u64 = 1;
 const FIRST_LEASE_ID: i64 = 1 << 62;
 
 /// Returns the name of the service with this number.
-pub(super) fn service_name(number: u32) -> String {
+pub(crate) fn service_name(number: u32) -> String {
     let prefix = SERVICE_PREFIXES[usize::from(!number.is_multiple_of(2))];
     format!("{prefix}-{number}")
 }

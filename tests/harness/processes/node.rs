@@ -47,6 +47,8 @@ pub struct Node {
     pub addresses: Addresses,
     pub data_dir: PathBuf,
     pub log_path: PathBuf,
+    /// The host name that the node advertises instead of the IP address in `addresses.advertised`.
+    pub host_name: Option<String>,
     /// The value of `--initial-cluster`, or empty to omit it.
     pub initial_cluster: String,
     /// Extra command-line arguments, passed every time the node starts.
@@ -78,12 +80,21 @@ impl Node {
         Self {
             data_dir: directory.join(&name),
             log_path: directory.join(format!("{name}.log")),
+            host_name: None,
             initial_cluster: String::new(),
             flags: Vec::new(),
             name,
             addresses,
             child: None,
             exit_status: None,
+        }
+    }
+
+    /// Returns the peer address as other nodes know it.
+    pub fn advertised_address(&self) -> String {
+        match &self.host_name {
+            Some(host) => format!("{host}:{}", self.addresses.advertised.port()),
+            None => self.addresses.advertised.to_string(),
         }
     }
 
@@ -106,7 +117,7 @@ impl Node {
         }
         arguments.extend(self.flags.iter().cloned());
         if advertised != peer {
-            arguments.push(format!("--peer-advertise-addr={advertised}"));
+            arguments.push(format!("--peer-advertise-addr={}", self.advertised_address()));
         }
         arguments
     }

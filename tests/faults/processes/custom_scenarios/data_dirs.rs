@@ -2,14 +2,8 @@
 
 use std::{fs, io, time::Duration};
 
-use super::{
-    FAULT_INTERVAL, copy_dir, expect_startup_failure, kill_nodes, leader_and_followers, print_detail, restart_nodes,
-    start_and_wait_for_exit,
-};
-use crate::processes::test_run::TestRun;
-
-/// The message a node logs when it detects that a peer has lost acknowledged entries.
-const LOST_ENTRIES_MESSAGE: &str = "peer lost acknowledged log entries";
+use super::{FAULT_INTERVAL, expect_startup_failure, kill_nodes, leader_and_followers, print_detail, restart_nodes};
+use crate::processes::{rollback::Image, test_run::TestRun};
 
 /// Checks that a wiped node exits without voting, even if the cluster needs its vote for a quorum. Also checks that two
 /// wiped nodes don't bootstrap a second cluster.
@@ -104,71 +98,31 @@ pub(crate) async fn share_data_dir(test: &mut TestRun) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks that the cluster detects a node that lost acknowledged entries because its disk was rolled back. The node
-/// must not count towards a quorum, and must recover once its up-to-date data is restored.
+/// Checks that a node whose disk was rolled back is quarantined, and recovers once it has its own data again. In the
+/// second round, the other follower is down while the node acknowledges the entries that it loses, and returns without
+/// them. The two must not elect a leader.
 pub(crate) async fn roll_back_data_dir(test: &mut TestRun) -> io::Result<()> {
-    for round in 0..2 {
-        let (_, node, _) = leader_and_followers(test).await;
-        let data = test.cluster.servers[node].disk.data_dir();
-        let (old, current) = (data.with_extension("old"), data.with_extension("present"));
-        test.cluster.servers[node].pause();
-        let copied = copy_dir(&data, &old);
-        test.cluster.servers[node].resume();
-        copied?;
-        test.wait(Duration::from_secs(4)).await;
-
-        let fault = kill_nodes(test, "roll_back", &[node]).await;
-        fs::rename(&data, &current)?;
-        fs::rename(&old, &data)?;
-        let logs: Vec<u64> = test.cluster.servers.iter().map(|server| server.log_bytes()).collect();
-        let exit_output = start_and_wait_for_exit(test, node, &data).await?;
-        // Only a current or former leader knows which entries the node acknowledged. Give that leader time to detect
-        // that the node has lost them.
-        test.wait(Duration::from_secs(4)).await;
-        if round == 1 {
-            // Kill the leader, so that a quorum would need the rolled-back node.
-            let (leader, ..) = leader_and_followers(test).await;
-            let leader_kill = kill_nodes(test, "kill", &[leader]).await;
-            test.wait(Duration::from_secs(5)).await;
-            restart_nodes(test, &[leader], leader_kill).await?;
+    for is_other_away in [false, true] {
+        let (_, node, other) = leader_and_followers(test).await;
+        let image = Image::take(test, node).await?;
+        let image = image.ok_or_else(|| io::Error::other("the node doesn't respond"))?;
+        let away = match is_other_away {
+            true => Some(kill_nodes(test, "kill", &[other]).await),
+            false => None,
+        };
+        test.wait(FAULT_INTERVAL).await;
+        let fault = image.roll_back(test).await?;
+        let fault = fault.ok_or_else(|| io::Error::other("cannot roll the node back"))?;
+        if let Some(away) = away {
+            restart_nodes(test, &[other], away).await?;
         }
-        let detected = test
-            .cluster
-            .servers
-            .iter()
-            .zip(&logs)
-            .any(|(server, before)| server.log_since(*before).contains(LOST_ENTRIES_MESSAGE));
-        let name = &test.cluster.servers[node].name;
-        match (exit_output, detected) {
-            (None, true) => print_detail("the node is quarantined"),
-            (Some(output), true) => print_detail(output.lines().last().unwrap_or_default()),
-            // An exit alone doesn't show that the rollback was detected: the node may have failed for another reason.
-            (exit_output, false) => {
-                let description = format!(
-                    "{name} restarted without log entries that it had acknowledged, and no node reported it; {}",
-                    exit_output.map_or("it is running".to_owned(), |output| format!("it exited: {output}"))
-                );
-                test.results.add_violation("rollback-is-detected", description);
-            }
+        test.wait(2 * FAULT_INTERVAL).await;
+        fault.revert(test).await?;
+        if let Err(reason) = test.cluster.wait_ready(&[node], Duration::from_secs(60)).await {
+            test.results
+                .add_violation("node-recovers", format!("after restoring its data: {reason}"));
         }
-        test.cluster.kill(&[node]);
-        fs::remove_dir_all(&data)?;
-        fs::rename(&current, &data)?;
-        test.cluster.start(node)?;
-        // The leader keeps the node quarantined for the rest of its term, so restart the leader.
-        let (leader, ..) = leader_and_followers(test).await;
-        test.stop_node(leader);
-        test.cluster.start(leader)?;
-        end_fault_when_ready(test, node, fault).await;
         test.wait(FAULT_INTERVAL).await;
     }
     Ok(())
-}
-
-async fn end_fault_when_ready(test: &mut TestRun, node: usize, fault: super::FaultHandle) {
-    if let Err(reason) = test.cluster.wait_ready(&[node], Duration::from_secs(60)).await {
-        test.results
-            .add_violation("node-recovers", format!("after restoring its data: {reason}"));
-    }
-    test.end_fault(fault);
 }

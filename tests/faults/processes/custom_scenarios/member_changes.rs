@@ -7,13 +7,14 @@ use roster::wire::v1::{ListMembersRequest, Member, cluster_client::ClusterClient
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{kill_nodes, print_detail, restart_nodes};
+use super::{copy_dir, kill_nodes, print_detail, restart_nodes};
 use crate::{
     check::{REMOVED_EXIT_TIMEOUT, REPAIR_TIMEOUT},
     history::{Event, Fault},
     processes::{
         fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
         network::Mode,
+        rollback::{Image, image_dir},
         test_run::TestRun,
     },
     traffic::{MemberChange, change_members},
@@ -77,12 +78,34 @@ pub(super) async fn remove_voter(test: &mut TestRun, node: usize, interruption: 
 
 /// Deletes a voter's data, restarts the node, and checks that it votes again without an operator (M7).
 pub(super) async fn replace_disk(test: &mut TestRun, node: usize) -> io::Result<()> {
+    check_repair(test, node, None).await
+}
+
+/// Like [`replace_disk`], but a follower restarts with an outdated copy of its data.
+pub(super) async fn roll_back_disk(test: &mut TestRun, node: usize) -> io::Result<()> {
+    let image = Image::take(test, node).await?;
+    let image = image.ok_or_else(|| io::Error::other("the node doesn't respond"))?;
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    while !image.has_witness(test).await {
+        if Instant::now() > deadline {
+            return Err(io::Error::other("the node acknowledges no entries"));
+        }
+        test.wait(RETRY_INTERVAL).await;
+    }
+    check_repair(test, node, Some(image)).await
+}
+
+async fn check_repair(test: &mut TestRun, node: usize, image: Option<Image>) -> io::Result<()> {
     let name = test.cluster.servers[node].name.clone();
     let id = test.view.nodes[&name];
     test.update_view(|view| view.nodes.retain(|other, _| *other != name));
-    let fault = kill_nodes(test, "wipe", &[node]).await;
+    let fault = kill_nodes(test, image.map_or("wipe", |_| "roll_back"), &[node]).await;
     make_spare(test, node)?;
     test.cluster.spares.remove(&node);
+    if image.is_some() {
+        let server = &test.cluster.servers[node];
+        copy_dir(&image_dir(server), &server.disk.data_dir())?;
+    }
     test.cluster.start(node)?;
     let started_at = Instant::now();
     let is_successor = |it: &Member| it.name == name && it.member_id.cast_unsigned() != id && it.role() == Role::Voter;
@@ -114,7 +137,7 @@ pub(super) async fn move_nodes(test: &mut TestRun, nodes: &[usize]) -> io::Resul
     test.cluster.update_seeds();
     restart_nodes(test, nodes, fault).await?;
     let servers = nodes.iter().map(|node| &test.cluster.servers[*node]);
-    let addresses: Vec<String> = servers.map(|it| it.addresses.advertised.to_string()).collect();
+    let addresses: Vec<String> = servers.map(|it| it.advertised_address()).collect();
     let has_moved = |members: &[Member]| {
         addresses
             .iter()

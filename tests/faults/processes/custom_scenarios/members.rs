@@ -6,7 +6,9 @@ use rand::{Rng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{
     FAULT_INTERVAL, kill_nodes, leader_and_followers,
-    member_changes::{Interruption, add_voters, move_nodes, remove_voter, replace_disk, transfer_leadership},
+    member_changes::{
+        Interruption, add_voters, move_nodes, remove_voter, replace_disk, roll_back_disk, transfer_leadership,
+    },
     restart_nodes,
 };
 use crate::processes::test_run::TestRun;
@@ -75,7 +77,8 @@ pub(crate) async fn change_members_randomly(test: &mut TestRun, rng: &mut StdRng
     match rng.random_range(0..10) {
         0..5 if grows => add_voters(test, &spares[..rng.random_range(1..=spares.len())], interruption).await,
         0..5 => remove_voter(test, node, interruption).await,
-        5..7 => replace_disk(test, node).await,
+        5 => replace_disk(test, node).await,
+        6 => roll_back_disk(test, follower).await,
         7 => move_nodes(test, &[node]).await,
         8 => move_nodes(test, &voters).await,
         _ => transfer_leadership(test, follower).await,

@@ -6,11 +6,12 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{FaultKind, LinkChange};
+use super::{FaultKind, LinkChange, peer_links};
 use crate::{
     processes::{
         disk::Ballast,
         network::{Flow, LinkEnd, Links, Mode},
+        rollback::image_dir,
         test_run::TestRun,
     },
     stragglers::{self, StragglerFault},
@@ -88,6 +89,18 @@ pub(super) fn inject(
     let cluster = &mut test.cluster;
     match fault {
         FaultKind::Kill(_) => cluster.kill(nodes),
+        FaultKind::RollBack(_) => {
+            cluster.kill(nodes);
+            for &node in nodes {
+                cluster.servers[node].is_rolled_back = true;
+                cluster.start_on(node, &image_dir(&cluster.servers[node]))?;
+            }
+        }
+        FaultKind::Names(fault) => {
+            cluster.resolver.set_fault(Some(fault))?;
+            // Only a new connection needs a name.
+            peer_links(cluster.servers.len()).for_each(|link| links.change(link, |flow| flow.resets += 1));
+        }
         FaultKind::PowerCut(_) => {
             if let Some(node) = nodes.iter().find(|node| !cluster.servers[**node].disk.is_image()) {
                 let name = &cluster.servers[*node].name;
@@ -153,10 +166,17 @@ fn inject_into_node(test: &mut TestRun, fault: FaultKind, node: usize) -> io::Re
 
 /// Reverts [`inject`], even if it failed halfway. Killed nodes aren't restarted.
 pub(super) fn revert(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> io::Result<()> {
+    if let FaultKind::Names(_) = fault {
+        test.cluster.resolver.set_fault(None)?;
+    }
     for &node in nodes {
         let server = &mut test.cluster.servers[node];
         match fault {
             FaultKind::Pause(_) => server.resume(),
+            FaultKind::RollBack(_) => {
+                server.kill();
+                server.is_rolled_back = false;
+            }
             FaultKind::FreezeDisk(_) => server.disk.thaw()?,
             FaultKind::SlowSync { .. } | FaultKind::SyncError(_) => server.detach_strace(),
             FaultKind::DiskFull { .. } | FaultKind::GradualDiskFill(_) => server.disk.remove_ballast()?,

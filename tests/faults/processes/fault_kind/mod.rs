@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use link_changes::{LinkChange, peer_links};
 
 use super::{
+    names::{self, NameFault},
     network::Mode,
     test_run::{FROZEN_QUORUM_KIND, FaultHandle, TestRun},
 };
@@ -105,6 +106,10 @@ pub(crate) enum FaultKind {
     ClockJump { targets: Targets, hours: i32 },
     /// Prevents a node from opening more files.
     FileLimit(Targets),
+    /// Restarts nodes on the [images](super::rollback::Image) of their data. Reverting restarts them on their own data.
+    RollBack(Targets),
+    /// Changes how all processes resolve the servers' names, and resets the peer connections once.
+    Names(NameFault),
 }
 
 impl FaultKind {
@@ -134,6 +139,10 @@ impl FaultKind {
             Self::BlockOutput(_) => "unread_log",
             Self::ClockJump { .. } => "clock_jump",
             Self::FileLimit(_) => "no_files",
+            Self::RollBack(_) => "roll_back",
+            Self::Names(NameFault::Slow) => "names_slow",
+            Self::Names(NameFault::Failing) => "names_failing",
+            Self::Names(NameFault::Swapped) => "names_swapped",
         }
     }
 
@@ -154,6 +163,7 @@ impl FaultKind {
                 | Self::BlockOutput(_)
                 | Self::ClockJump { .. }
                 | Self::FileLimit(_)
+                | Self::RollBack(_)
         )
     }
 
@@ -181,8 +191,10 @@ impl FaultKind {
             | Self::GradualDiskFill(targets)
             | Self::BlockOutput(targets)
             | Self::ClockJump { targets, .. }
-            | Self::FileLimit(targets) => targets,
-            Self::Bridge
+            | Self::FileLimit(targets)
+            | Self::RollBack(targets) => targets,
+            Self::Names(_)
+            | Self::Bridge
             | Self::Ring
             | Self::Delay { .. }
             | Self::DelayConnections { .. }
@@ -296,7 +308,8 @@ impl ActiveFault {
                 let minority = nodes.len() < test.cluster.quorum();
                 leader.is_some_and(|leader| nodes.contains(&leader) == minority)
             }
-            FaultKind::Bridge
+            FaultKind::Names(_)
+            | FaultKind::Bridge
             | FaultKind::Ring
             | FaultKind::Delay { .. }
             | FaultKind::DelayConnections { .. }
@@ -379,6 +392,9 @@ impl ActiveFault {
                 );
                 test.results.add_violation("node-recovers", description);
             }
+        }
+        if self.fault_kind == FaultKind::Names(NameFault::Swapped) {
+            test.wait(names::RECOVERY_TIME).await;
         }
         test.end_fault(self.fault);
         Ok(())

@@ -1,5 +1,5 @@
-//! Wipes a voter, interrupts its automatic repair, and checks that the cluster completes it without an operator and
-//! never has fewer voters (M7).
+//! Wipes a voter or rolls its disk back, interrupts its automatic repair, and checks that the cluster completes it
+//! without an operator and never has fewer voters (M7).
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use rand::seq::IndexedRandom as _;
 use super::{Operator, random_ms};
 use crate::{
     history::Configuration,
-    sim::{cluster::SimCluster, fault_kind::FaultKind, nemesis::Nemesis},
+    sim::{cluster::SimCluster, fault_kind::FaultKind, nemesis::Nemesis, rollback},
 };
 
 /// The time for a repair on slow disks, from its last interruption.
@@ -60,6 +60,9 @@ impl Operator {
         let (interruption, step, case) = *CASES.choose(&mut cluster.rng).expect("never empty");
         let (node, voters) = (cluster.random_voters(1)[0], cluster.voters().len());
         let (repair, old_id) = (Repair { node, voters, case }, cluster.machines[node].id());
+        if cluster.leader() != Some(node) && cluster.random_ratio(1, 2) {
+            self.roll_back(cluster, nemesis, &repair)?;
+        }
         restart_empty(cluster, node);
         self.run_until(cluster, nemesis, &repair, |cluster| current_step(cluster, node) >= step)?;
         if step <= Step::Learner {
@@ -84,6 +87,27 @@ impl Operator {
             }
             cluster.now() - unfinished_at > Duration::from_secs(4)
         })
+    }
+
+    /// Rolls the node's disk back, and waits until a server would set that data aside.
+    fn roll_back(&mut self, cluster: &mut SimCluster, nemesis: &mut Nemesis, repair: &Repair) -> Result<(), String> {
+        let (node, term) = (repair.node, rollback::leader_term(cluster));
+        // A new leader doesn't know what the node has acknowledged.
+        let has_new_leader = |cluster: &SimCluster| rollback::leader_term(cluster) != term;
+        let image = cluster.machines[node].take_image();
+        self.run_until(cluster, nemesis, repair, |cluster| {
+            has_new_leader(cluster) || rollback::has_acknowledged_more(cluster, node, &image)
+        })?;
+        if has_new_leader(cluster) {
+            return Ok(());
+        }
+        nemesis.roll_back(cluster, node, image, Duration::MAX);
+        self.run_until(cluster, nemesis, repair, |cluster| {
+            has_new_leader(cluster) || cluster.machines[node].is_replaceable()
+        })?;
+        cluster.wipe(node);
+        nemesis.heal(cluster);
+        Ok(())
     }
 
     fn run_until(
