@@ -22,7 +22,7 @@ use crate::{
     model::{
         MemberRole, NodeName,
         datacenter::DatacenterName,
-        limits::{MEMBERS_MAX, VOTERS_MAX},
+        limits::{HISTORY_MAX_CHANGES, MEMBERS_MAX, VOTERS_MAX},
     },
     mount::{MountConfig, Mounts},
     raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
@@ -39,6 +39,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(3);
 const STATE_CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(3_600);
 const STATE_CHECK_INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(30 * 24 * 3_600);
+const HISTORY_CHANGES_RANGE: RangeInclusive<usize> = 1_000..=HISTORY_MAX_CHANGES;
 const THREADS_RANGE: RangeInclusive<usize> = 1..=1_024;
 
 /// The settings as given by the user. Any field may be unset.
@@ -131,6 +132,9 @@ pub struct Settings {
     /// Deprecated name of --log-kept-entries
     #[arg(long, env = "ROSTER_LOG_KEPT_RECORDS", value_name = "NUMBER", hide_short_help = true)]
     pub log_kept_records: Option<u64>,
+    /// Number of changes to keep in memory for watches that resume, of instances and of keys each [default: 100000]
+    #[arg(long, env = "ROSTER_HISTORY_CHANGES", value_name = "NUMBER")]
+    pub history_changes: Option<usize>,
     /// Interval at which the leader checks that all members have the same state [default: 1h]
     #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
     #[serde(deserialize_with = "config_file::text")]
@@ -216,6 +220,8 @@ pub struct Config {
     pub snapshot_after_bytes: u64,
     /// The number of entries to keep when the log is compacted, so that slow followers can catch up.
     pub log_kept_entries: u64,
+    /// The number of changes in the history of instances, and in that of stored keys.
+    pub(crate) history_changes: usize,
     /// The interval at which the leader compares the hashes of all members' states.
     pub state_check_interval: Duration,
 }
@@ -257,6 +263,7 @@ impl Settings {
             snapshot_after_bytes: self.snapshot_after_bytes.or(fallback.snapshot_after_bytes),
             log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
             log_kept_records: self.log_kept_records.or(fallback.log_kept_records),
+            history_changes: self.history_changes.or(fallback.history_changes),
             state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
@@ -326,6 +333,8 @@ impl Settings {
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
             log_kept_entries,
+            history_changes: check_range("history-changes", self.history_changes, HISTORY_CHANGES_RANGE)?
+                .unwrap_or(HISTORY_MAX_CHANGES),
             state_check_interval: self.state_check_interval()?,
         };
         if config.role == Some(MemberRole::Replica) && !config.is_join_only() {
@@ -603,6 +612,14 @@ mod tests {
         for (count, is_valid) in [(0, false), (1, true), (1_024, true), (1_025, false)] {
             let rejected = rejected_setting(&format!("threads = {count}"));
             assert_eq!(rejected, (!is_valid).then_some("threads"), "{count}");
+        }
+    }
+
+    #[test]
+    fn history_size_is_limited() {
+        for (count, is_valid) in [(999, false), (1_000, true), (100_000, true), (100_001, false)] {
+            let rejected = rejected_setting(&format!("history-changes = {count}"));
+            assert_eq!(rejected, (!is_valid).then_some("history-changes"), "{count}");
         }
     }
 

@@ -432,7 +432,11 @@ async fn start_node(
     storage: &NodeStorage,
     peers: Arc<Peers>,
 ) -> Result<(Node, Raft), ServerError> {
-    let hub = Hub::with_mounts(HubLimits::default(), &config.mounts);
+    let limits = HubLimits {
+        history_changes: config.history_changes,
+        ..HubLimits::default()
+    };
+    let hub = Hub::with_mounts(limits, &config.mounts);
     let (log, snapshots) = (storage.log.clone(), storage.snapshots.clone());
     let options = RaftOptions {
         timings: config.timings,
