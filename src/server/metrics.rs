@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::SystemTime};
 
+use tokio::runtime::Handle;
+
 use super::{alarms::StateCheckCounts, listener::ClientQuotas, monitoring::is_ready, node_storage::NodeStorage};
 use crate::{
     metrics::{Counter, Page, add_process_metrics, http_responses},
@@ -21,16 +23,19 @@ pub(super) struct Sources {
     pub(super) tls: Option<Tls>,
     pub(super) counts: Arc<Counts>,
     started_at: SystemTime,
+    runtimes: [(&'static str, Handle); 2],
 }
 
 impl Sources {
-    pub(super) fn new(storage: NodeStorage, quotas: ClientQuotas, tls: Option<Tls>) -> Self {
+    /// Must be called on the API runtime.
+    pub(super) fn new(storage: NodeStorage, quotas: ClientQuotas, tls: Option<Tls>, raft_runtime: Handle) -> Self {
         Self {
             storage,
             quotas,
             tls,
             counts: Arc::default(),
             started_at: SystemTime::now(),
+            runtimes: [("api", Handle::current()), ("raft", raft_runtime)],
         }
     }
 }
@@ -65,6 +70,7 @@ pub(super) fn render(node: &Node, api: &Api, sources: &Sources) -> String {
     add_watches(&mut page, node);
     add_registry(&mut page, node);
     add_remotes(&mut page, node);
+    add_resources(&mut page, sources);
     add_process_metrics(&mut page, sources.started_at);
     page.encode()
 }
@@ -73,6 +79,18 @@ fn add_gauges<const N: usize>(page: &mut Page, gauges: [(&str, &str, u64); N]) {
     for (name, help, value) in gauges {
         page.gauge(name, help, i64::try_from(value).unwrap_or(i64::MAX));
     }
+}
+
+fn add_resources(page: &mut Page, sources: &Sources) {
+    let runtimes = sources.runtimes.iter();
+    let tasks = runtimes.map(|(name, runtime)| ([("runtime", *name)], runtime.metrics().num_alive_tasks() as u64));
+    page.gauges("tasks", "Asynchronous tasks that have not ended", tasks);
+    let budgets = service::budget_usage().map(|(name, used)| ([("budget", name)], used as u64));
+    page.gauges(
+        "budget_used",
+        "The amount of a limited resource that calls hold",
+        budgets,
+    );
 }
 
 fn add_remotes(page: &mut Page, node: &Node) {

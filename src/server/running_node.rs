@@ -146,6 +146,7 @@ impl RunningNode {
             storage.clone(),
             ClientQuotas::new(config.connections_per_address),
             tls.clone(),
+            raft_runtime.clone(),
         );
         let ports = Ports::serve(config, listeners, sources.clone(), peer_service, raft_runtime).await?;
         if let Some(tls) = tls {

@@ -55,5 +55,5 @@ pub(crate) use self::{
         CLUSTER_VERSION as ETCD_CLUSTER_VERSION, DESCRIPTOR_SET as ETCD_DESCRIPTOR_SET, VERSION as ETCD_VERSION,
         unsupported_call as unsupported_etcd_call,
     },
-    limits::{paced_input::PacedInput, request_body::READ_TIMEOUT},
+    limits::{budget_usage, paced_input::PacedInput, request_body::READ_TIMEOUT},
 };

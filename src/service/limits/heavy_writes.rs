@@ -42,6 +42,13 @@ impl Default for HeavyWrites {
 }
 
 impl HeavyWrites {
+    pub(super) fn usage(&self) -> [(&'static str, usize); 2] {
+        [
+            ("large_write_bytes", self.pending_bytes.used()),
+            ("large_write_keys", self.apply_costs.used()),
+        ]
+    }
+
     /// Waits until a write may be sent to the leader. `keys` is the result of [`count_keys`]. Hold the returned shares
     /// until the write has completed. A small write has none.
     pub(super) async fn admit(

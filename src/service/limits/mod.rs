@@ -118,6 +118,15 @@ impl Limits {
     }
 }
 
+/// Returns the name of each budget of this process, and the amount that calls hold.
+pub(crate) fn budget_usage() -> impl Iterator<Item = (&'static str, usize)> {
+    let limits = Limits::of_process();
+    let streams = limits.streams.usage().into_iter();
+    streams
+        .chain(limits.heavy_writes.usage())
+        .chain([limits.renewals.usage()])
+}
+
 impl fmt::Debug for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Limits").finish_non_exhaustive()

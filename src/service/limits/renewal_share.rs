@@ -20,6 +20,10 @@ impl Default for RenewalShares {
 }
 
 impl RenewalShares {
+    pub(super) fn usage(&self) -> (&'static str, usize) {
+        ("queued_renewals", self.0.used())
+    }
+
     /// Waits until the token's share of the renewal queue has capacity for a request with `ids` lease ids, and reserves
     /// that capacity.
     pub(in crate::service) async fn acquire(&self, holder: Holder, ids: usize) -> Share {

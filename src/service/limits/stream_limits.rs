@@ -69,6 +69,23 @@ impl Default for StreamLimits {
 }
 
 impl StreamLimits {
+    pub(super) fn usage(&self) -> [(&'static str, usize); 5] {
+        let Self {
+            bidirectional,
+            reflection,
+            watches,
+            event_streams,
+            subscription_bytes,
+        } = self;
+        [
+            ("streams", bidirectional.used()),
+            ("reflection_streams", reflection.used()),
+            ("watches", watches.used()),
+            ("event_streams", event_streams.used()),
+            ("subscription_bytes", subscription_bytes.used()),
+        ]
+    }
+
     /// Reserves a stream slot for a call that requires a token. The slot counts towards both the node's stream limit
     /// and the token's share of that limit. Returns an empty reservation if the method has no request stream.
     pub(in crate::service) fn reserve_stream(

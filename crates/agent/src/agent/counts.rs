@@ -1,8 +1,9 @@
-//! Counts the agent's connections and responses, for its metrics.
+//! Counts the agent's connections, responses and tasks, for its metrics.
 
 use std::{sync::Arc, time::SystemTime};
 
 use http::StatusCode;
+use tokio::runtime::Handle;
 
 use super::config::Protocol;
 use crate::metrics::Counter;
@@ -16,21 +17,28 @@ pub(super) struct Counts {
     pub(super) consul_responses: ResponseCounts,
     pub(super) eureka_responses: ResponseCounts,
     pub(super) dns_queries: Counter,
+    runtimes: Vec<Handle>,
 }
 
-impl Default for Counts {
-    fn default() -> Self {
+impl Counts {
+    pub(super) fn new(runtimes: Vec<Handle>) -> Self {
         Self {
             started_at: SystemTime::now(),
             connections: Default::default(),
             consul_responses: Default::default(),
             eureka_responses: Default::default(),
             dns_queries: Counter::new(),
+            runtimes,
         }
     }
-}
 
-impl Counts {
+    pub(super) fn tasks(&self) -> u64 {
+        self.runtimes
+            .iter()
+            .map(|it| it.metrics().num_alive_tasks() as u64)
+            .sum()
+    }
+
     /// Counts a connection, which is open until the result is dropped.
     pub(super) fn open_connection(&self, protocol: Protocol) -> impl Send + use<> {
         let accepted = &self.connections[protocol as usize];

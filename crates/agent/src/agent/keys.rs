@@ -1,6 +1,6 @@
 //! Reads and writes stored keys through the nodes' etcd API.
 
-use std::{sync::LazyLock, time::Duration};
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
@@ -9,11 +9,11 @@ use tokio::runtime::Handle;
 use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use super::{
+    budgets::KEY_WATCHES,
     error::{Error, Result},
     memory::{self, Reservation},
 };
 use crate::{
-    budget::Budget,
     model::{KeyRange, LeaseId},
     mount::etcd::lease_from_etcd,
     wire::{
@@ -31,8 +31,6 @@ const DECODE_MAX_BYTES: usize = 64 << 20;
 const PAGE_KEYS: i64 = 2_000;
 /// The maximum size of a listing. As JSON, it still fits into a response.
 const LISTING_MAX_BYTES: usize = 64 << 20;
-/// The maximum number of open watches. Each takes a stream, and a node limits the streams of a connection.
-const WATCHES_MAX: usize = 1_000;
 
 /// The stored keys, as far as the token of a client can access them.
 #[derive(Clone)]
@@ -175,8 +173,7 @@ impl KeyStore {
     /// Waits until a key in `ranges` has changed after `revision`, or that revision turns out to be compacted. Returns
     /// `None` if the watch fails.
     pub(super) async fn wait_for_change(&self, ranges: &[KeyRange], revision: i64) -> Option<()> {
-        static WATCHES: LazyLock<Budget> = LazyLock::new(|| Budget::new(WATCHES_MAX));
-        let _share = WATCHES.try_acquire(None, 1).ok()?;
+        let _share = KEY_WATCHES.try_acquire(None, 1).ok()?;
         let create = |range: &KeyRange| WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
                 key: range.start.clone(),

@@ -19,9 +19,9 @@ const WATCHES_MAX_BYTES: usize = 256 << 20;
 const EXEMPT_WATCHES: usize = 64;
 const WATCH_OVERHEAD_BYTES: usize = 128;
 
-static UNREAD_BYTES: LazyLock<Budget> =
+pub(super) static UNREAD_BYTES: LazyLock<Budget> =
     LazyLock::new(|| Budget::new(UNREAD_MAX_BYTES).with_exempt_size(SMALL_RESPONSE_MAX_BYTES));
-static WATCH_BYTES: LazyLock<Budget> = LazyLock::new(|| Budget::new(WATCHES_MAX_BYTES));
+pub(super) static WATCH_BYTES: LazyLock<Budget> = LazyLock::new(|| Budget::new(WATCHES_MAX_BYTES));
 
 /// A memory reservation, which counts towards a limit until it is dropped.
 pub(super) type Reservation = Share;

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use serde_json::{Value as Json, json};
 
-use super::{consul_model::CheckStatus, context::Context};
+use super::{budgets, consul_model::CheckStatus, context::Context};
 use crate::metrics::{Page, add_process_metrics};
 
 /// Returns the name, the description and the value of each gauge without labels.
@@ -84,6 +84,13 @@ pub(super) fn page(context: &Context) -> Page {
         counts.eureka_responses.samples(),
     );
     page.counter("agent_dns_queries", "DNS queries", counts.dns_queries.value());
+    page.gauge("agent_tasks", "Asynchronous tasks that have not ended", counts.tasks());
+    let budgets = budgets::usage().map(|(name, used)| ([("budget", name)], used as u64));
+    page.gauges(
+        "agent_budget_used",
+        "The amount of a limited resource that clients hold",
+        budgets,
+    );
     add_process_metrics(&mut page, counts.started_at);
     page
 }

@@ -16,6 +16,7 @@
 //! writes for local services run on the caller's runtime.
 
 mod backend;
+mod budgets;
 mod caller_grants;
 mod config;
 mod connection;
@@ -56,7 +57,7 @@ use tokio::{
 #[doc(hidden)]
 pub use self::consul::instance_from_consul;
 use self::{
-    backend::Backend, context::Context, datacenters::Datacenters, keys::KeyStore, local::LocalState,
+    backend::Backend, context::Context, counts::Counts, datacenters::Datacenters, keys::KeyStore, local::LocalState,
     node_index::NodeIndex, path_index::PathIndex, threads::BackgroundRuntime, view::View,
 };
 pub use self::{
@@ -172,6 +173,14 @@ impl Agent {
         let local = LocalState::open(&config, Arc::clone(&backend)).await?;
         let stores_nodes = config.keys && config.serves(Protocol::Zookeeper);
         let nodes = stores_nodes.then(|| zookeeper::NodeStore::new(backend.client.clone()));
+        let threads = listeners
+            .iter()
+            .map(|listener| &listener.threads)
+            .chain([&renewal_thread]);
+        let runtimes = threads
+            .map(|it| it.handle().clone())
+            .chain([Handle::current()])
+            .collect();
         let context = Arc::new(Context {
             datacenters: Datacenters::new(&config),
             config,
@@ -181,7 +190,7 @@ impl Agent {
             session_keeper: Default::default(),
             nodes,
             relay: Default::default(),
-            counts: Default::default(),
+            counts: Counts::new(runtimes),
             eureka: Default::default(),
             caller_grants: Default::default(),
             main_runtime: Handle::current(),

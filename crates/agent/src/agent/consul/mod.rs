@@ -17,10 +17,7 @@ mod render;
 mod scheduling;
 mod token;
 
-use std::{
-    io,
-    sync::{Arc, LazyLock},
-};
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
@@ -44,6 +41,7 @@ use self::{
     token::Access,
 };
 use super::{
+    budgets::CONSUL_WRITES,
     connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
     consul_model::{CheckStatus, remote_host},
     context::Context,
@@ -51,14 +49,10 @@ use super::{
     http_server::{self, metrics_response, read_body, reject_host, text_response},
     metrics,
 };
-use crate::{
-    budget::Budget,
-    wire::{text::truncate, v1},
-};
+use crate::wire::{text::truncate, v1};
 
 /// The version that the agent reports to clients, which use it to choose between old and new URLs.
 const VERSION: &str = "1.17.0";
-const CONCURRENT_WRITES_MAX: usize = 1_024;
 
 /// The Consul client on a connection. Services are tracked per client host, as if each host ran its own Consul agent.
 struct Caller {
@@ -155,8 +149,7 @@ impl Caller {
             return self.read(&head, &path, &params, access).await;
         }
         // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
-        static WRITES: LazyLock<Budget> = LazyLock::new(|| Budget::new(CONCURRENT_WRITES_MAX));
-        let permit = WRITES.acquire(None, 1).await;
+        let permit = CONSUL_WRITES.acquire(None, 1).await;
         // Run on the main runtime, so that probes started by this write don't time out when the adapter is busy.
         let runtime = self.context.main_runtime.clone();
         let write = async move {

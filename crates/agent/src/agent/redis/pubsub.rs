@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, LazyLock, OnceLock},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     agent::{
+        budgets::REDIS_PATTERN_COST,
         context::Context,
         error::{Error, Result},
         snapshot::{PathChange, Snapshot},
@@ -32,13 +33,9 @@ const SUBSCRIPTIONS_MAX: usize = 1_000;
 /// The limit on the total [`matching_cost`] of a connection's patterns. It is high enough to allow any single pattern.
 const MATCHING_COST_MAX: usize = PATTERN_MAX_BYTES * BACKTRACKING_COST;
 const BACKTRACKING_COST: usize = 64;
-/// The pattern matching cost that each connection may incur without being charged to [`SHARED_COST`]. This allowance
-/// keeps cheap patterns working when other connections have exhausted the shared budget.
+/// The pattern matching cost that each connection may incur without being charged to [`REDIS_PATTERN_COST`]. This
+/// allowance keeps cheap patterns working when other connections have exhausted the shared budget.
 const EXEMPT_COST: usize = 1 << 10;
-const SHARED_COST_MAX: usize = 32 * MATCHING_COST_MAX;
-
-/// Limits the total cost of pattern matching across all connections.
-static SHARED_COST: LazyLock<Budget> = LazyLock::new(|| Budget::new(SHARED_COST_MAX));
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
@@ -91,7 +88,7 @@ impl Subscriptions {
             }
             let cursor = context.backend.view.cursor()?;
             if is_pattern {
-                self.reserve_matching_cost(names, &SHARED_COST)?;
+                self.reserve_matching_cost(names, &REDIS_PATTERN_COST)?;
             }
             self.cursor.get_or_insert(cursor);
             self.inbox.get_or_insert_with(|| context.relay.inbox());
@@ -110,7 +107,7 @@ impl Subscriptions {
             replies.push(vec![command.into(), name.into(), Reply::count(self.count())]);
         }
         if is_pattern && is_removal {
-            self.reserve_matching_cost(&[], &SHARED_COST)?;
+            self.reserve_matching_cost(&[], &REDIS_PATTERN_COST)?;
         }
         if replies.is_empty() {
             replies.push(vec![command.into(), Reply::Null, Reply::count(self.count())]);
@@ -234,7 +231,7 @@ mod tests {
                 patterns: current.into_iter().collect(),
                 ..Default::default()
             };
-            subscriptions.reserve_matching_cost(&[added], &SHARED_COST)
+            subscriptions.reserve_matching_cost(&[added], &REDIS_PATTERN_COST)
         };
         let expensive = |last: char| format!("*{}{last}", "[".repeat(PATTERN_MAX_BYTES - 2));
         assert!(check(vec![expensive('a')], &expensive('a')).is_ok());

@@ -11,17 +11,17 @@ use tokio::{runtime::Handle, sync::Notify, time::sleep};
 use super::session::{Session, all_sessions, session_key};
 use crate::{
     agent::{
+        budgets::CONSUL_SESSIONS,
         consul_model::CheckStatus,
         error::{Error, Result},
         keys::{KeyStore, range_request},
         local::LocalState,
     },
-    budget::{Budget, Share},
+    budget::Share,
     throttle::Throttle,
     wire::{Reason, text::truncate, v1::renew_result::Outcome},
 };
 
-const SESSIONS_MAX: usize = 4_096;
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,16 +41,16 @@ struct Kept {
 
 /// Reserves room for a session. Returns `None` if the session doesn't depend on the agent.
 pub(super) fn reserve(session: &Session) -> Result<Option<Share>> {
-    static SLOTS: LazyLock<Budget> = LazyLock::new(|| Budget::new(SESSIONS_MAX));
     if session.ttl().is_some() && session.local_checks().next().is_none() {
         return Ok(None);
     }
     let full = |_| {
         Error::Failed(format!(
-            "this agent already has {SESSIONS_MAX} sessions with checks or without a TTL"
+            "this agent already has {} sessions with checks or without a TTL",
+            CONSUL_SESSIONS.capacity()
         ))
     };
-    SLOTS.try_acquire(None, 1).map(Some).map_err(full)
+    CONSUL_SESSIONS.try_acquire(None, 1).map(Some).map_err(full)
 }
 
 impl SessionKeeper {
