@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::stream;
 use prost::Message as _;
 use roster_client::Client;
 use tokio::runtime::Handle;
@@ -188,7 +188,9 @@ impl KeyStore {
             request
                 .metadata_mut()
                 .insert("hasleader", MetadataValue::from_static("true"));
-            let request = request.map(|creates| stream::iter(creates).chain(stream::pending()));
+            // The requests must end. Until they do, HTTP/2 keeps the stream open even if its responses are dropped. A
+            // node goes on serving the watches after the last request.
+            let request = request.map(stream::iter);
             mark_definite_errors(async move { WatchClient::new(channel).watch(request).await })
         };
         // The adapter's runtime has its own connection, so watches can't use up the streams that other calls need.
