@@ -386,21 +386,37 @@ async fn startup_announcement_from_another_cluster_is_ignored() {
     assert_eq!(leader.started_peers.lock().unwrap().len(), 1);
 }
 
+/// More requests than a stream can queue and have in flight.
+const BURST: u64 = 16_000;
+
 #[tokio::test]
-async fn requests_beyond_the_queue_limit_fail_immediately() {
+async fn burst_beyond_the_queue_limit_waits_for_room() {
+    let leader = FakeLeader::new(Semaphore::MAX_PERMITS);
+    let server = PeerServer::open("127.0.0.1:0", &leader, true);
+    let peers = peer_client(&server.address, test_cluster_id());
+    let burst = (0..BURST).map(|number| tokio::spawn(peers.forward(NodeId(2), TERM, renewal_request(number), TIMEOUT)));
+    for (number, task) in (0..).zip(Vec::from_iter(burst)) {
+        assert_eq!(task.await.unwrap().unwrap().response, Response::ReadIndex(number));
+    }
+}
+
+#[tokio::test]
+async fn request_that_finds_no_room_is_never_sent() {
     let leader = FakeLeader::new(0);
     let server = PeerServer::open("127.0.0.1:0", &leader, true);
     let peers = peer_client(&server.address, test_cluster_id());
-    let mut pending = Vec::new();
-    let rejection = loop {
-        assert!(pending.len() < 100_000, "the queue is unbounded");
-        let mut next = Box::pin(peers.forward(NodeId(2), TERM, read_index_request(), TIMEOUT));
-        match (&mut next).now_or_never() {
-            Some(rejection) => break rejection.unwrap_err(),
-            None => pending.push(next),
-        }
-    };
+    let forward = |number, timeout| peers.forward(NodeId(2), TERM, renewal_request(number), timeout);
+    let burst = Vec::from_iter((0..BURST).map(|number| tokio::spawn(forward(number, TIMEOUT))));
+    let rejection = tokio::spawn(forward(BURST, Duration::from_millis(100)))
+        .await
+        .unwrap()
+        .unwrap_err();
     assert!(matches!(rejection, PeerError::QueueFull), "{rejection:?}");
+    leader.permits.add_permits(Semaphore::MAX_PERMITS);
+    for task in burst {
+        task.await.unwrap().unwrap();
+    }
+    assert!(!leader.requests.lock().unwrap().contains(&BURST));
 }
 
 #[tokio::test]

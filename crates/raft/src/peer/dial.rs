@@ -263,8 +263,8 @@ impl Peers {
 
     /// Sends a request to the node `to` over a long-lived stream. Followers use this method to forward calls to the
     /// leader of `term`, and the leader uses it to send `ConfirmLeader` to the other voters. Renewals use a separate
-    /// stream. Each stream sends requests in the order in which they were submitted. Dropping the future doesn't cancel
-    /// the request.
+    /// stream. Each stream sends requests in the order in which they were submitted, unless they have to wait for room
+    /// in its queue. Dropping the future doesn't cancel a queued request.
     ///
     /// The peer passes the request to [`ForwardHandler::handle_request`](super::ForwardHandler::handle_request).
     pub fn forward(

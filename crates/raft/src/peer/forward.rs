@@ -8,6 +8,9 @@
 //!
 //! A request is considered sent once it is handed to an open stream. When a stream breaks, the requests that are still
 //! in the queue are sent on the next one. If no new stream can be opened, they fail with `NotSent`.
+//!
+//! A node with many threads admits writes faster than the queue drains, so a caller that finds it full waits for room.
+//! It gives up with `QueueFull` after half of its timeout, so that a request that is sent has time for its response.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +25,10 @@ use std::{
 use futures_util::{Stream, StreamExt as _};
 use tokio::{
     runtime::Handle,
-    sync::{mpsc, oneshot},
+    sync::{
+        mpsc::{self, error::TrySendError},
+        oneshot,
+    },
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -99,15 +105,20 @@ impl ForwardConnection {
             is_claimed: Arc::clone(&is_claimed),
             response_tx,
         };
-        self.jobs.try_send(job).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => PeerError::QueueFull,
-            mpsc::error::TrySendError::Closed(_) => PeerError::NotSent("the connection is closed".to_owned()),
-        })?;
+        let waiting_job = match self.jobs.try_send(job) {
+            Ok(()) => None,
+            // The box keeps the future of each write small.
+            Err(TrySendError::Full(job)) => Some(Box::new(job)),
+            Err(TrySendError::Closed(_)) => return Err(connection_closed()),
+        };
         // Keep the stream open for this request, even if the node switches to a new connection.
         let connection = self.clone();
         Ok(async move {
-            let _connection = connection;
-            match tokio::time::timeout(timeout, response_rx).await {
+            let deadline = Instant::now() + timeout;
+            if let Some(job) = waiting_job {
+                Box::pin(connection.wait_for_room(*job, timeout / 2)).await?;
+            }
+            match tokio::time::timeout_at(deadline, response_rx).await {
                 Ok(Ok(result)) => result,
                 _ if !is_claimed.swap(true, Ordering::AcqRel) => Err(PeerError::NotSent("not connected".to_owned())),
                 // The task drops the senders of all requests in flight when the stream breaks.
@@ -116,6 +127,15 @@ impl ForwardConnection {
             }
         })
     }
+
+    async fn wait_for_room(&self, job: QueuedRequest, timeout: Duration) -> Result<(), PeerError> {
+        let sent = tokio::time::timeout(timeout, self.jobs.send(job)).await;
+        sent.map_err(|_| PeerError::QueueFull)?.map_err(|_| connection_closed())
+    }
+}
+
+fn connection_closed() -> PeerError {
+    PeerError::NotSent("the connection is closed".to_owned())
 }
 
 async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Receiver<QueuedRequest>) {
