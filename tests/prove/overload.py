@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import socket
 import ssl
 import threading
@@ -19,8 +20,8 @@ from pathlib import Path
 import grpc
 
 from . import http2
-from .checks import assert_equal, check, poll, require
-from .client import batch_register, new_instance, parse_error, select_services, to_duration
+from .checks import assert_equal, check, http_get, poll, require
+from .client import batch_register, instance_key, new_instance, parse_error, register, select_services, to_duration
 from .logs import EVICTION_LOGS
 from .operations import Authority
 from .stubs import pb
@@ -229,6 +230,33 @@ def overload_cannot_bypass_admission(harness):
     summary = "slowest renewal beside " + ", ".join(f"{name}: {it * 1000:.0f} ms" for name, it in results.items())
     require(max(results.values()) < P99_MAX_S, f"{summary}; want less than {P99_MAX_S * 1000:.0f} ms")
     return summary
+
+
+@check("overload-of-forwarded-writes")
+def overload_of_forwarded_writes(harness):
+    """The leader stalls for 1 s while a follower with 8 threads admits more removals than it can forward. None fails."""
+    cluster, connection_count, streams = harness.new_cluster("forwarded"), 14, 1_000
+    for server in cluster:
+        server.flags.update(threads=8, election_min="2s", election_max="3s")
+    request = http2.grpc_message(pb.DeregisterRequest(key=instance_key("web", "a")))
+    with closing(cluster.start()), ExitStack() as stack:
+        leader, follower = cluster.leader(), cluster.follower()
+        register(follower.node, new_instance("web", "a"))
+        connections = [stack.enter_context(http2.connect(follower.client_port)) for _ in range(connection_count)]
+        frames = http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE) + calls(streams, "/roster.v1.Registry/Deregister", request)
+        leader.pause()
+        for connection in connections:
+            connection.sendall(frames)
+        time.sleep(1)
+        leader.resume()
+
+        def codes():
+            with http_get(f"http://{follower.client_address}/metrics") as page:
+                found = re.findall(r'requests_total\{method="Registry/Deregister",code="(\w+)"\} (\d+)', page.read().decode())
+            counts = {code: int(count) for code, count in found if count != "0"}
+            return sum(counts.values()) == connection_count * streams and counts
+
+        assert_equal(poll("all removals end", codes, 30), {"OK": connection_count * streams}, "results")
 
 
 def client_hello() -> bytes:

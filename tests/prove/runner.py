@@ -34,6 +34,7 @@ class Harness:
         self.root = root
         self.seed = seed
         self.repo_root = REPO_ROOT
+        self.threads: int | None = None  # the value of `--threads` for the nodes of new clusters
         self.rng = random.Random(seed)
         self._clusters: list = []
         self._processes: list = []
@@ -55,6 +56,8 @@ class Harness:
         from .cluster import Cluster
 
         cluster = Cluster(self.binary, self.new_dir(name), **options)
+        for server in cluster if self.threads else ():
+            server.flags["threads"] = self.threads
         self._clusters.append(cluster)
         return cluster
 
@@ -128,6 +131,7 @@ def main() -> int:
         return self_test.main()
 
     harness = new_harness("prove", arguments.seed)
+    harness.threads = arguments.threads
     print(f"# seed {harness.seed}, binary {harness.binary}", flush=True)
     return run_all(harness, selected, arguments)
 
@@ -241,5 +245,6 @@ def _parse_arguments():
     parser.add_argument("--list", action="store_true", help="print the names of all checks and exit")
     parser.add_argument("--seed", type=int, help=f"random seed (default: {DEFAULT_SEED})")
     parser.add_argument("--keep", action="store_true", help="keep data and logs even if all checks pass")
+    parser.add_argument("--threads", type=int, help="the number of threads with which each node serves clients")
     parser.add_argument("--self-test", action="store_true", help="test the harness itself; needs no server")
     return parser.parse_args()

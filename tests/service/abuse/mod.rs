@@ -196,12 +196,29 @@ async fn run_scenario(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: floods a node"]
 async fn well_behaved_clients_are_served_during_abuse() {
+    run_scenarios(&Cluster::start(3).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: floods a node"]
+async fn clients_are_served_during_abuse_with_eight_threads() {
+    let mut cluster = Cluster::stopped(3);
+    for node in &mut cluster.nodes {
+        node.flags.push("--threads=8".into());
+        node.start();
+    }
+    for node in &cluster.nodes {
+        node.wait_ready().await;
+    }
+    run_scenarios(&cluster).await;
+}
+
+async fn run_scenarios(cluster: &Cluster) {
     let seconds = env::var("ROSTER_ABUSE_S").map_or(1, |text| text.parse().expect("ROSTER_ABUSE_S is a number"));
     let duration = Duration::from_secs(seconds);
     let name_filter = env::var("ROSTER_ABUSE").unwrap_or_default();
-    let cluster = Cluster::start(3).await;
     let node_index = cluster.leader().await;
-    let baseline = measure_baseline(&cluster).await;
+    let baseline = measure_baseline(cluster).await;
     let is_busy = baseline.p99 > BUSY_MACHINE_P99;
     println!(
         "baseline: {baseline:?}{}",
@@ -215,7 +232,7 @@ async fn well_behaved_clients_are_served_during_abuse() {
         for &port in scenario.ports.iter().filter(|_| scenario.name.contains(&name_filter)) {
             println!(
                 "{}",
-                run_scenario(&cluster, node_index, scenario, port, duration, is_busy).await
+                run_scenario(cluster, node_index, scenario, port, duration, is_busy).await
             );
         }
     }
