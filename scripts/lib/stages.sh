@@ -92,6 +92,9 @@ stage_rust_full() { scripts/check --ignored-tests; }
 define_stage prove full 18 "each guarantee from end to end, and the runbooks for Compose"
 stage_prove() { scripts/prove; }
 
+define_stage admission full 4 "floods and bursts at nodes with 8 threads"
+stage_admission() { scripts/prove --threads 8 --only overload burst security-burst security-queued; }
+
 define_stage clients full 12 "all checks of the protocols and the web UI"
 stage_clients() { scripts/test-clients; }
 
@@ -124,6 +127,9 @@ stage_resilience() { run_pytest -m full tests/resilience; }
 
 define_stage libraries full 15 "the client libraries: time limits, installations and the example application"
 stage_libraries() { run_pytest -m full tests/libraries; }
+
+define_stage leaks full 4 "each call of each protocol leaves nothing behind, however it ends"
+stage_leaks() { run_pytest -m full tests/leaks; }
 
 define_stage scenarios full 10 "19 fault scenarios, with their time limits"
 stage_scenarios() {

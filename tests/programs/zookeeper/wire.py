@@ -119,6 +119,8 @@ class Reply(NamedTuple):
 
 
 class Session:
+    timeout_ms = 40_000
+
     def __init__(self, address):
         self.id, self.password = 0, bytes(16)
         self.zxid = Zxid(0)
@@ -130,7 +132,8 @@ class Session:
         """Starts the session, or resumes it without its watches."""
         self.socket = socket.create_connection(tuple(address.split(":")), TIMEOUT_S)
         self.file = self.socket.makefile("rb")
-        self.socket.sendall(frame(bytes(Connect(0, self.zxid, 40_000, self.id, self.password, False).serialize())))
+        request = Connect(0, self.zxid, self.timeout_ms, self.id, self.password, False)
+        self.socket.sendall(frame(bytes(request.serialize())))
         response = Connect.deserialize(self.read_frame(), 0)[0]
         assert response.time_out > 0, "the session has expired"
         self.id, self.password = response.session_id, response.passwd

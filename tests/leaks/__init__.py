@@ -1,0 +1,1 @@
+"""Checks that calls leave nothing behind, and that memory stops growing."""
