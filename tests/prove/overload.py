@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
 import socket
 import ssl
 import threading
@@ -20,7 +19,7 @@ from pathlib import Path
 import grpc
 
 from . import http2
-from .checks import assert_equal, check, http_get, poll, require
+from .checks import assert_equal, check, poll, require
 from .client import batch_register, instance_key, new_instance, parse_error, register, select_services, to_duration
 from .logs import EVICTION_LOGS
 from .operations import Authority
@@ -234,29 +233,24 @@ def overload_cannot_bypass_admission(harness):
 
 @check("overload-of-forwarded-writes")
 def overload_of_forwarded_writes(harness):
-    """The leader stalls for 1 s while a follower with 8 threads admits more removals than it can forward. None fails."""
-    cluster, connection_count, streams = harness.new_cluster("forwarded"), 14, 1_000
+    """While the leader stalls, a follower with 8 threads admits more updates than it can queue. They wait for room."""
+    cluster = harness.new_cluster("forwarded")
     for server in cluster:
-        server.flags.update(threads=8, election_min="2s", election_max="3s")
-    request = http2.grpc_message(pb.DeregisterRequest(key=instance_key("web", "a")))
+        server.flags.update(threads=8, election_min="5s", election_max="6s")
+    # Large requests fill the stream's window, so that the others stay in the queue.
+    request = http2.grpc_message(pb.UpdateRequest(key=instance_key("web", "a"), set_metadata={"k": "x" * 4_000}))
+    frames = http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE) + calls(500, "/roster.v1.Registry/Update", request)
+
     with closing(cluster.start()), ExitStack() as stack:
         leader, follower = cluster.leader(), cluster.follower()
         register(follower.node, new_instance("web", "a"))
-        connections = [stack.enter_context(http2.connect(follower.client_port)) for _ in range(connection_count)]
-        frames = http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE) + calls(streams, "/roster.v1.Registry/Deregister", request)
         leader.pause()
-        for connection in connections:
-            connection.sendall(frames)
-        time.sleep(1)
-        leader.resume()
-
-        def codes():
-            with http_get(f"http://{follower.client_address}/metrics") as page:
-                found = re.findall(r'requests_total\{method="Registry/Deregister",code="(\w+)"\} (\d+)', page.read().decode())
-            counts = {code: int(count) for code, count in found if count != "0"}
-            return sum(counts.values()) == connection_count * streams and counts
-
-        assert_equal(poll("all removals end", codes, 30), {"OK": connection_count * streams}, "results")
+        for _ in range(12):
+            stack.enter_context(http2.connect(follower.client_port)).sendall(frames)
+        rejected = 'roster_requests_total{method="Registry/Update",code="RESOURCE_EXHAUSTED"}'
+        poll("the queue overflows", lambda: follower.metric(rejected), 30)
+        quick = 'roster_request_duration_seconds_bucket{le="1.0",method="Registry/Update"}'
+        assert_equal(follower.metric(quick), 0, "updates that failed within 1 s")
 
 
 def client_hello() -> bytes:
