@@ -10,4 +10,5 @@ from .deployment import Deployment
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory):
     with new_harness(tmp_path_factory.mktemp("leaks")) as shared, closing(Deployment(shared)) as deployment:
+        deployment.open_shared_connections()
         yield deployment

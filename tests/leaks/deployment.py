@@ -48,6 +48,20 @@ class Deployment:
         self.eureka = EurekaClient(self.agent.address("eureka"))
         self._numbers = itertools.count(1)
 
+    def open_shared_connections(self):
+        """Opens the connections that are only made on demand, and would later look like a leak."""
+        # The leader only asks the second follower to confirm a read if the first is slow.
+        leader = self.cluster.leader()
+        for follower in self.cluster.others(leader.name):
+            follower.pause()
+            self.cluster.wait_ready([leader.name])
+            follower.resume()
+        # Renewals have their own connections, from the agent to the node and from there to the leader.
+        renewals = 'roster_renewals_total{outcome="renewed"}'
+        before, session = self.server.metric(renewals), self.consul.session()
+        poll("the agent renews a session", lambda: self.server.metric(renewals) > before, SETTLE_TIMEOUT_S)
+        self.consul.destroy(session)
+
     def start_mirror(self, harness, remote_name="east"):
         """Returns the only node of another datacenter, which follows `server`."""
         cluster = harness.new_cluster("mirror", size=1)
@@ -82,7 +96,8 @@ class Deployment:
         """Waits until no count is above its baseline."""
 
         def has_returned():
-            excess = {key: count - baseline[key] for key, count in self.counts().items() if count > baseline[key]}
+            counts = self.counts()
+            excess = {key: counts[key] - limit for key, limit in baseline.items() if counts[key] > limit}
             require(not excess, f"left behind: {excess}")
             return True
 

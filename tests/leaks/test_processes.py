@@ -1,6 +1,7 @@
 """Nothing is left behind by the libraries, by the command line, by a mirror, or by a process that fails."""
 
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
@@ -21,10 +22,10 @@ def wait_for_watches(deployment, count):
     poll(f"the node has {count} watches", lambda: deployment.counts()[WATCHES] >= count, SETTLE_TIMEOUT_S)
 
 
-def repeat(deployment, action):
-    """Runs `action` once to open what is shared, and checks that further runs leave nothing behind."""
+def repeat(deployment, action, process=None):
+    """Runs `action` once to open what is shared. Further runs must leave nothing behind on `process`, or on any."""
     action()
-    baseline = deployment.baseline()
+    baseline = {key: count for key, count in deployment.baseline().items() if process in (None, key[0])}
     for _ in range(CALLS):
         action()
     deployment.wait_for_return(baseline)
@@ -75,6 +76,7 @@ def test_leader_changes_leave_nothing_behind(deployment):
             deployment.cluster.cli("cluster", "transfer", server.name)
             for other in deployment.cluster:
                 grant_lease(other.node, TTL_S)
+            deployment.open_shared_connections()
 
     leader = deployment.cluster.leader()
     repeat(deployment, rotate)
@@ -85,6 +87,11 @@ def interrupt_calls(deployment, interrupt):
         for case in AGENT_CASES:
             calls.enter_context(case.open(deployment))
         interrupt()
+    # The counts are only comparable once the agent has connected again for each purpose.
+    for case in AGENT_CASES:
+        with replace(case, ending=Ending.ANSWER).open(deployment):
+            pass
+    deployment.open_shared_connections()
 
 
 def test_killed_agent_leaves_nothing_on_the_node(deployment):
@@ -92,7 +99,7 @@ def test_killed_agent_leaves_nothing_on_the_node(deployment):
         deployment.agent.close()
         deployment.agent.start()
 
-    repeat(deployment, lambda: interrupt_calls(deployment, restart))
+    repeat(deployment, lambda: interrupt_calls(deployment, restart), "node")
 
 
 def test_killed_node_leaves_nothing_on_the_agent(deployment):
@@ -100,4 +107,4 @@ def test_killed_node_leaves_nothing_on_the_agent(deployment):
         deployment.server.kill()
         deployment.cluster.heal()
 
-    repeat(deployment, lambda: interrupt_calls(deployment, restart))
+    repeat(deployment, lambda: interrupt_calls(deployment, restart), "agent")
