@@ -25,6 +25,7 @@ mod pins;
 mod promotion;
 mod proposer;
 mod renewals;
+mod space;
 mod start;
 mod status;
 pub(crate) mod usage;
@@ -43,6 +44,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
 pub(crate) use self::datacenters::{Datacenters, Mirror, Remote, Source, SourceError};
+pub(crate) use self::space::Shortage;
 use self::{
     barrier::BarrierHandle,
     batch::Sender,
@@ -50,6 +52,7 @@ use self::{
     error::Failure,
     proposer::ProposerHandle,
     renewals::{ClientRenewals, RenewalCounts},
+    space::DiskReport,
     usage::Usage,
 };
 pub use self::{
@@ -118,6 +121,7 @@ struct Inner {
     renewal_counts: RenewalCounts,
     barrier: BarrierHandle,
     health: ArcSwap<Health>,
+    disk_report: DiskReport,
     pins: Arc<Pins>,
     usage: Usage,
     datacenters: OnceLock<Arc<Datacenters>>,

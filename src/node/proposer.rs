@@ -8,6 +8,7 @@
 //! queued, and fail without being proposed when their deadline passes.
 
 use std::{
+    cell::Cell,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -27,6 +28,7 @@ use super::{
     Clock,
     batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     error::Failure,
+    space::FullDiskGate,
 };
 use crate::{
     lease_clock::{LeaseClock, TickSchedule},
@@ -34,6 +36,7 @@ use crate::{
     model::{LeaseId, LogIndex, Revision, Term},
     raft::{CommittedEntry, Leadership, Raft},
     registry::{Command, CommandReply, RenewalOutcome},
+    watch::Hub,
     wire::{command::Write, log::Proposal},
 };
 
@@ -96,6 +99,8 @@ struct Caller<T> {
     term: Option<Term>,
     /// The deadline on the node's [`Clock`], which keeps running while the host is suspended.
     propose_by: Duration,
+    /// True once the [`FullDiskGate`] has counted the call.
+    is_admitted: Cell<bool>,
     reply: oneshot::Sender<Result<T, Failure>>,
 }
 
@@ -105,6 +110,7 @@ impl<T> Caller<T> {
         let caller = Self {
             term,
             propose_by,
+            is_admitted: Cell::new(false),
             reply,
         };
         (caller, response)
@@ -201,6 +207,8 @@ pub(super) struct FinishedEntry {
 
 pub(super) struct Proposer {
     raft: Raft,
+    hub: Arc<Hub>,
+    full_disk_gate: FullDiskGate,
     clock: Arc<dyn Clock>,
     /// Entries are proposed only while the last quorum acknowledgement is at most this old.
     quorum_timeout: Duration,
@@ -281,7 +289,12 @@ impl Batcher for Proposer {
 }
 
 impl Proposer {
-    pub(super) fn new(raft: Raft, clock: Arc<dyn Clock>, quorum_timeout: Duration) -> (Self, ProposerHandle) {
+    pub(super) fn new(
+        raft: Raft,
+        hub: Arc<Hub>,
+        clock: Arc<dyn Clock>,
+        quorum_timeout: Duration,
+    ) -> (Self, ProposerHandle) {
         let (writes, write_sender) = Queue::new(WRITE_QUEUE_CAPACITY, WRITE_THRESHOLDS);
         let (renewals, renewal_sender) = Queue::new(RENEWAL_QUEUE_CAPACITY, RENEWAL_THRESHOLDS);
         let handle = ProposerHandle {
@@ -292,6 +305,8 @@ impl Proposer {
         };
         let proposer = Self {
             raft,
+            hub,
+            full_disk_gate: FullDiskGate::new(),
             clock,
             quorum_timeout,
             status: handle.status.clone(),
@@ -324,9 +339,14 @@ impl Proposer {
         // Report `DiskFull` only while this node is in contact with a quorum. Otherwise, the peers' disk reports may be
         // outdated, and this node may have been deposed.
         let quorum_lacks_space = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
+        let view = quorum_lacks_space.then(|| self.hub.view());
         let rejected = self.writes.extract_if(|(write, caller, _)| {
-            let disk_full = (quorum_lacks_space && write.request.command.adds_data()).then_some(Failure::DiskFull);
-            caller.precondition_failure(leader_term, now).or(disk_full)
+            caller.precondition_failure(leader_term, now).or_else(|| {
+                let state = &view.as_ref()?.state;
+                let is_admitted = caller.is_admitted.get() || self.full_disk_gate.admit(write, state);
+                caller.is_admitted.set(is_admitted);
+                (!is_admitted).then_some(Failure::DiskFull)
+            })
         });
         for ((_, caller, _), failure) in rejected {
             caller.respond(Err(failure));

@@ -19,7 +19,12 @@ use super::{
 impl Node {
     /// Starts the node's tasks.
     pub fn start(parts: NodeParts) -> Self {
-        let (proposer_task, proposer) = Proposer::new(parts.raft.clone(), parts.clock.clone(), parts.quorum_timeout);
+        let (proposer_task, proposer) = Proposer::new(
+            parts.raft.clone(),
+            parts.hub.clone(),
+            parts.clock.clone(),
+            parts.quorum_timeout,
+        );
         let (renewal_queue, renewals) = RenewalBatcher::queue();
         let (read_queue, barrier) = Barrier::queue();
         let shutdown = CancellationToken::new();
@@ -31,6 +36,7 @@ impl Node {
             renewal_counts: RenewalCounts::default(),
             barrier,
             health: ArcSwap::default(),
+            disk_report: Default::default(),
             pins: Arc::default(),
             usage: Usage::default(),
             check_in_requested: Notify::new(),

@@ -79,11 +79,18 @@ fn has_voter_flag(query: &str) -> Result<bool, (StatusCode, &'static str)> {
     }
 }
 
-/// Handles etcd's `/health`, which is like `/readyz`. With `?serializable=true`, the node needs no quorum.
+/// Handles etcd's `/health`, which is like `/readyz`. With `?serializable=true`, the node needs no quorum. It
+/// also fails while the cluster is full, unless it has `?exclude=NOSPACE`.
 async fn handle_etcd_health(State((node, ..)): HttpState, RawQuery(query): RawQuery) -> impl IntoResponse {
-    let is_serializable = query.unwrap_or_default().split('&').any(|it| it == "serializable=true");
+    let query = query.unwrap_or_default();
+    let has = |parameter| query.split('&').any(|it| it == parameter);
+    let is_full = match node.get() {
+        Some(node) if !has("exclude=NOSPACE") => node.shortage().await.is_some(),
+        _ => false,
+    };
     let problem = match node.get() {
-        Some(node) if is_serializable && node.is_loaded() => None,
+        _ if is_full => Some("ALARM NOSPACE".to_owned()),
+        Some(node) if has("serializable=true") && node.is_loaded() => None,
         Some(node) if node.leader_id().is_some() => {
             let result = node.read(ReadOptions::default(), Instant::now() + READYZ_TIMEOUT).await;
             result.err().map(|error| format!("RANGE ERROR:{error}"))

@@ -30,7 +30,7 @@ pub(super) fn to_line(method: &MethodDescriptor, encoded: &[u8]) -> Vec<u8> {
 /// Returns etcd's name of a field. Only a few messages don't use snake case.
 fn etcd_name(field: &FieldDescriptor) -> &str {
     match field.parent_message().name() {
-        "Member" | "StatusResponse" => field.json_name(),
+        "AlarmMember" | "Member" | "StatusResponse" => field.json_name(),
         name if name.starts_with("Lease") => field.json_name(),
         _ => field.name(),
     }

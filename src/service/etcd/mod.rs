@@ -36,14 +36,15 @@ use super::{
 };
 use crate::{
     model::{Instance, Revision, Role, Selector, limits::MESSAGE_MAX_BYTES},
-    node::{Node, NodeError},
+    node::{Node, NodeError, Shortage},
     registry::{Outcome, State},
     wire::{
         ApiError,
         command::WriteRequest,
         etcd::{
-            AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse, HashRequest, HashResponse, Member,
-            MemberListRequest, MemberListResponse, ResponseHeader, StatusRequest, StatusResponse,
+            AlarmMember, AlarmRequest, AlarmResponse, AlarmType, AuthenticateRequest, AuthenticateResponse,
+            HashRequest, HashResponse, Member, MemberListRequest, MemberListResponse, ResponseHeader, StatusRequest,
+            StatusResponse,
             auth_server::{Auth, AuthServer},
             cluster_server::{Cluster, ClusterServer},
             kv_server::KvServer,
@@ -151,6 +152,15 @@ impl AuthorizedCall {
         })
     }
 
+    async fn no_space_alarm(&self) -> Option<AlarmMember> {
+        let shortage = self.node.shortage().await?;
+        Some(AlarmMember {
+            member_id: self.node.node_id().0,
+            alarm: AlarmType::Nospace.into(),
+            disks_full: shortage == Shortage::Disks,
+        })
+    }
+
     async fn linearizable_state(&self, deadline: Instant) -> Result<State, Status> {
         let result = self.node.read(ReadOptions::default(), deadline).await;
         result.map(|(state, _)| state).map_err(error::from_node)
@@ -222,7 +232,7 @@ impl Cluster for EtcdApi {
 
 #[tonic::async_trait]
 impl Maintenance for EtcdApi {
-    /// Returns an empty list, because Roster never raises etcd's alarms. `etcdctl endpoint health` calls this method.
+    /// Lists `NOSPACE` while the cluster is full. `etcdctl endpoint health` calls this method.
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         let call = self.authorize_any(&request, Role::Read)?;
         if request.get_ref().action != 0 {
@@ -230,8 +240,10 @@ impl Maintenance for EtcdApi {
                 "alarms can only be listed: Roster's own clear by themselves; see `roster cluster status`",
             ));
         }
+        let is_wanted = matches!(request.get_ref().alarm(), AlarmType::None | AlarmType::Nospace);
+        let alarms = Vec::from_iter(call.no_space_alarm().await.filter(|_| is_wanted));
         let header = call.header(call.node.revision());
-        Ok(Response::new(AlarmResponse { header }))
+        Ok(Response::new(AlarmResponse { header, alarms }))
     }
 
     /// Returns the first four bytes of the hash of this node's state. Equal states have equal hashes.
@@ -246,8 +258,11 @@ impl Maintenance for EtcdApi {
 
     async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         let call = self.authorize_any(&request, Role::Read)?;
+        let alarm = call.no_space_alarm().await;
+        let no_space = alarm.map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
         let (status, members) = (call.node.status(), call.node.raft().members());
         let leader = status.leader.map(|leader| leader.node_id.0);
+        let no_leader = leader.is_none().then(|| error::no_leader().message().into());
         let db_size = call.node.state().keys().size_bytes().cast_signed();
         Ok(Response::new(StatusResponse {
             header: call.header(call.node.revision()),
@@ -258,7 +273,7 @@ impl Maintenance for EtcdApi {
             raft_index: status.log_index.0,
             raft_term: call.node.term().0,
             raft_applied_index: status.applied_index.0,
-            errors: Vec::from_iter(leader.is_none().then(|| error::no_leader().message().into())),
+            errors: no_leader.into_iter().chain(no_space).collect(),
             is_learner: members
                 .iter()
                 .any(|member| member.node_id == call.node.node_id() && !member.voter),

@@ -27,17 +27,21 @@ fn leader_without_disk_space_forwards_writes_to_successor() {
     });
 }
 
-/// A retry of a completed write doesn't change the state, but it still appends a log entry. It must be rejected,
-/// because the space left on a full disk is reserved for removals.
+/// A write that adds nothing still appends a log entry. It is only accepted if it is small, because the space left on a
+/// full disk is reserved for removals.
 #[test]
-fn retried_write_is_rejected_while_disks_are_full() {
+fn full_disks_only_accept_small_replacements() {
     run_test(3, HubLimits::default(), 2, async |cluster| {
         let (leader, _, follower) = cluster.leader_and_follower().await;
         let request = |id, number| register(instance(number), id);
-        let first = leader
-            .write(request("r1", 1), None, deadline_in(TIMEOUT))
-            .await
-            .unwrap();
+        let large = |id| {
+            let metadata = (0..6).map(|number| (format!("filler-{number}"), "x".repeat(4_000)));
+            let mut instance = instance(3);
+            instance.metadata.extend(metadata);
+            register(instance, id)
+        };
+        let small = leader.write(request("r1", 1), None, deadline_in(TIMEOUT)).await;
+        let first = leader.write(large("r3"), None, deadline_in(TIMEOUT)).await.unwrap();
         for node in &cluster.nodes {
             node.raft().set_disk_space(DiskSpace::Full);
         }
@@ -49,13 +53,15 @@ fn retried_write_is_rejected_while_disks_are_full() {
             let new = node.write(request("r2", 2), None, deadline_in(TIMEOUT)).await;
             assert_eq!(new, Err(NodeError::DiskFull));
             let retry = node.write(request("r1", 1), None, deadline_in(TIMEOUT)).await;
+            assert_eq!(retry, Ok(small.clone().unwrap()));
+            let retry = node.write(large("r3"), None, deadline_in(TIMEOUT)).await;
             assert_eq!(retry, Err(NodeError::DiskFull));
         }
         for node in &cluster.nodes {
             node.raft().set_disk_space(DiskSpace::Enough);
         }
         let retry = eventually("the write is accepted", async || {
-            follower.write(request("r1", 1), None, deadline_in(TIMEOUT)).await.ok()
+            follower.write(large("r3"), None, deadline_in(TIMEOUT)).await.ok()
         });
         assert_eq!(retry.await, first);
     });

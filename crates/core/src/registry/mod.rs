@@ -31,6 +31,7 @@ mod expiry_heap;
 #[cfg(any(test, feature = "test-support"))]
 #[allow(clippy::unwrap_used, reason = "tests may panic")]
 pub mod fixture;
+mod growth;
 #[cfg(any(test, feature = "test-support"))]
 pub mod invariants;
 mod keys;

@@ -234,7 +234,7 @@ impl Applier<'_> {
 
 impl Update {
     /// Returns the updated spec. Removals apply first, so a tag that is both removed and added is kept.
-    fn applied_to(&self, before: &InstanceSpec) -> InstanceSpec {
+    pub(in crate::registry) fn applied_to(&self, before: &InstanceSpec) -> InstanceSpec {
         let Self {
             key: _,
             status,
