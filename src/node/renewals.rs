@@ -89,17 +89,19 @@ impl Node {
     ///
     /// The [`RenewalBatcher`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
-        self.renew_with_permit(ids, None).await
+        self.renew_with_permit(ids, None, None).await
     }
 
     /// Like [`Self::renew`], but holds a permit for as long as the renewals are queued, even after the call times out.
+    /// A `deadline` replaces the usual timeout.
     pub(crate) async fn renew_with_permit(
         &self,
         ids: Vec<LeaseId>,
         _permit: Option<Guard>,
+        deadline: Option<Instant>,
     ) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
         let count = ids.len() as u64;
-        let deadline = Instant::now() + self.renewal_timeout(&ids);
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + self.renewal_timeout(&ids));
         let (reply, response) = oneshot::channel();
         let sent = self.0.renewals.send(ClientRenewals { ids, reply, _permit });
         sent.map_err(|failure| NodeError::from_failure(failure, "renewals", None))?;

@@ -24,12 +24,14 @@ const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(in crate::service) type RenewalOutcomes = Option<Vec<RenewalOutcome>>;
 
 /// Renews the leases in `ids`. An element that is `None` represents an invalid id and is skipped. If the authorization
-/// check finds that a lease doesn't exist, its id is also set to `None`. [`Node::renew`] applies its own timeout.
+/// check finds that a lease doesn't exist, its id is also set to `None`. [`Node::renew`] applies its own timeout,
+/// unless the caller asks to `wait_until` another time.
 ///
 /// [`Node::renew`]: crate::node::Node::renew
 pub(in crate::service) async fn renew_valid_ids(
     caller: &Caller,
     ids: &mut [Option<LeaseId>],
+    wait_until: Option<Instant>,
 ) -> Result<(Revision, RenewalOutcomes), CallError> {
     let (node, deadline) = (
         caller.authorize_any(Role::Write)?,
@@ -71,7 +73,7 @@ pub(in crate::service) async fn renew_valid_ids(
     if valid.is_empty() {
         return Ok((node.revision(), None));
     }
-    Ok(node.renew_with_permit(valid, share).await?)
+    Ok(node.renew_with_permit(valid, share, wait_until).await?)
 }
 
 /// Charges the caller's connection for a request that is in flight on a stream.

@@ -39,10 +39,16 @@ const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 const MAX_BUFFERED_BATCHES: usize = 2;
 
 /// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
-/// `UNCONFIRMED`. On an error, no lease was renewed.
-pub(super) async fn renew(caller: &Caller, renew: Renew, deadline: Instant) -> Result<raw::RenewResponse, Status> {
+/// `UNCONFIRMED`. On an error, no lease was renewed. Unless the caller `waits_for_commit`, that may happen earlier.
+pub(super) async fn renew(
+    caller: &Caller,
+    renew: Renew,
+    deadline: Instant,
+    waits_for_commit: bool,
+) -> Result<raw::RenewResponse, Status> {
     let (node, mut renew) = (caller.authorize_any(Role::Write)?, renew);
-    let result = tokio::time::timeout_at(deadline, renew_valid_ids(caller, &mut renew.lease_ids)).await;
+    let renewal = renew_valid_ids(caller, &mut renew.lease_ids, waits_for_commit.then_some(deadline));
+    let result = tokio::time::timeout_at(deadline, renewal).await;
     let result = result.unwrap_or_else(|_| Ok((node.revision(), None)));
     let (revision, outcomes) = result.map_err(|error| error.into_status(write_error))?;
     Ok(response(node, &renew, revision, outcomes, &mut None))
@@ -147,7 +153,7 @@ async fn serve(
                     ids_in_flight += count;
                     let charge = charge_renewal(caller, count);
                     in_flight.push(async move {
-                        let result = renew_valid_ids(caller, &mut renew.lease_ids).await;
+                        let result = renew_valid_ids(caller, &mut renew.lease_ids, None).await;
                         (count, (renew, result, charge))
                     });
                 }

@@ -20,7 +20,7 @@ use crate::{
     wire::{
         command::WriteRequest,
         instance::key_to_proto,
-        lease::{count_to_proto, lease_to_proto},
+        lease::{WAIT_FOR_COMMIT_KEY, count_to_proto, lease_to_proto},
         raw, request,
         server_stubs::leases_server::Leases,
         time::duration_to_proto,
@@ -141,8 +141,11 @@ impl Leases for LeasesService {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<raw::RenewResponse> {
         let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let waits_for_commit = request.metadata().contains_key(WAIT_FOR_COMMIT_KEY);
         let renew = request::renew(request.into_inner()).map_err(invalid_write_error)?;
-        keep_alive::renew(&caller, renew, deadline).await.map(Response::new)
+        keep_alive::renew(&caller, renew, deadline, waits_for_commit)
+            .await
+            .map(Response::new)
     }
 
     type KeepAliveStream = PlaceholderStream<raw::RenewResponse>;

@@ -6,6 +6,9 @@ use crate::{
     registry::RenewalOutcome,
 };
 
+/// The metadata key with which an agent asks `Renew` to wait for the commit until the call's deadline (ADR 47).
+pub const WAIT_FOR_COMMIT_KEY: &str = "roster-wait-for-commit";
+
 pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
     v1::Lease {
         lease_id: lease.lease_id.as_i64(),
