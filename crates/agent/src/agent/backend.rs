@@ -10,24 +10,21 @@ use std::{
 };
 
 use futures_util::{TryStreamExt as _, stream};
-use roster_api::time::{duration_from_proto, duration_to_proto};
+use roster_api::time::duration_to_proto;
 use roster_client::{Client, new_incarnation};
 use sha2::{Digest as _, Sha256};
 
 use super::{
     consul_model::has_annotation,
     error::{Error, Result},
+    renewal::{Renewal, renew},
     snapshot::Snapshot,
     view::View,
 };
 use crate::{
     model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Ttl},
     mount::{needs_annotations, requests},
-    wire::{
-        Reason,
-        instance::key_from_proto,
-        v1::{self, renew_result::Outcome},
-    },
+    wire::{Reason, instance::key_from_proto, v1},
 };
 
 /// The maximum number of attempts for a write that keeps conflicting with other writes.
@@ -40,13 +37,6 @@ pub(super) struct Backend {
     pub(super) view: View,
     /// True once the cluster is known to use log format 2.
     pub(super) is_upgraded: AtomicBool,
-}
-
-/// The result of renewing a lease.
-pub(super) enum RenewalResult {
-    Renewed { ttl: Duration, has_instances: bool },
-    NotFound,
-    Unconfirmed,
 }
 
 impl Backend {
@@ -185,20 +175,10 @@ impl Backend {
             .await
     }
 
-    pub(super) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> RenewalResult {
-        let response = self.client.with_timeout(timeout).renew(vec![lease_id.as_i64()]).await;
-        let response =
-            response.inspect_err(|error| tracing::debug!(target: "roster::agent::backend", %error, "renewal failed"));
-        let result = response.ok().and_then(|mut response| response.results.pop());
-        let result = result.unwrap_or_default();
-        match (result.outcome(), result.ttl.and_then(duration_from_proto)) {
-            (Outcome::Renewed, Some(ttl)) => RenewalResult::Renewed {
-                ttl,
-                has_instances: result.instances > 0,
-            },
-            (Outcome::NotFound, _) => RenewalResult::NotFound,
-            _ => RenewalResult::Unconfirmed,
-        }
+    /// Renews a lease. Returns `None` if it has ended.
+    pub(super) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> Result<Option<Renewal>> {
+        let result = renew(&self.client.with_timeout(timeout), lease_id).await;
+        result.inspect_err(|error| tracing::debug!(target: "roster::agent::backend", %error, "renewal failed"))
     }
 
     async fn wait_until_visible(&self, header: Option<v1::Header>) -> Result<()> {

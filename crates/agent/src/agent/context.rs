@@ -15,6 +15,7 @@ use super::{
     local::LocalState,
     redis::Relay,
     snapshot::Snapshot,
+    space::Space,
     zookeeper::{NodeStore, Sessions},
 };
 use crate::blocking::SerialQueue;
@@ -30,6 +31,7 @@ pub(super) struct Context {
     /// `None` unless the agent serves ZooKeeper with `--keys`.
     pub(super) nodes: Option<NodeStore>,
     pub(super) relay: Relay,
+    pub(super) space: Space,
     pub(super) counts: Counts,
     pub(super) caller_grants: CallerGrants,
     pub(super) eureka: super::eureka::State,

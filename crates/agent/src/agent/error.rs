@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, path::PathBuf};
 use tonic::Code;
 
 use super::{config::Protocol, key_watch::WatchEnded};
-use crate::wire::{Reason, WriteOutcome};
+use crate::wire::{Reason, WriteOutcome, etcd_errors};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -30,6 +30,8 @@ pub(super) enum Error {
     NotLoaded,
     #[error("the agent's copy of the registry is stale: check that the agent can reach a cluster with a quorum")]
     Outdated,
+    #[error("the agent has lost contact with the cluster: check that it can reach a cluster with a quorum")]
+    CutOff,
     #[error("timed out waiting for the agent to catch up with the cluster; a write may have been applied")]
     Behind,
     #[error("timed out waiting for earlier writes: check that the agent can reach a cluster with a quorum")]
@@ -81,6 +83,16 @@ impl Error {
     /// Returns true if the failed write was definitely not applied.
     pub(super) fn is_not_applied(&self) -> bool {
         matches!(self, Self::Call(error) if error.outcome() == Some(WriteOutcome::NotApplied))
+    }
+
+    /// Returns true if a write was rejected for lack of disk space, of key quota, or of the token's share.
+    pub(super) fn is_full(&self) -> bool {
+        match (self, self.reason()) {
+            (_, Some(Reason::DiskFull | Reason::ShareExceeded)) => self.is_not_applied(),
+            // etcd's errors have no reason.
+            (Self::Call(error), None) => error.to_string().contains(etcd_errors::NO_SPACE),
+            _ => false,
+        }
     }
 
     /// Returns true if the same request may succeed later.

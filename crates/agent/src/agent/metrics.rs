@@ -19,6 +19,11 @@ fn gauges(context: &Context) -> Vec<(&'static str, &'static str, u64)> {
             context.ensure_ready().is_ok().into(),
         ),
         (
+            "agent_cluster_full",
+            "1 while the cluster lacks the disk space or the key quota for new data",
+            context.space.is_full().into(),
+        ),
+        (
             "agent_services",
             "Services that this agent keeps registered",
             services as u64,

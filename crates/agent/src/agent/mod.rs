@@ -39,7 +39,9 @@ mod metrics;
 mod node_index;
 mod path_index;
 pub mod redis;
+mod renewal;
 mod snapshot;
+mod space;
 mod subscription;
 mod threads;
 mod view;
@@ -191,6 +193,7 @@ impl Agent {
             nodes,
             relay: Default::default(),
             counts: Counts::new(runtimes),
+            space: Default::default(),
             eureka: Default::default(),
             caller_grants: Default::default(),
             main_runtime: Handle::current(),
@@ -236,6 +239,7 @@ impl Agent {
             never = context.relay.run(&context.backend) => never,
             never = context.backend.view.run() => never,
             never = context.datacenters.run(&context.backend) => never,
+            never = context.space.run(&context.backend.client) => never,
             never = log_readiness(&context) => never,
             never = eureka::run(&context) => never,
         }

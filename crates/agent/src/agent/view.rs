@@ -24,6 +24,10 @@ use crate::{model::Text, throttle::Throttle};
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// If its view is older than this, the agent warns, and reports that it isn't ready.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
+/// If its view is older than this, the agent assumes that it is cut off. The holders of locks rely on it (ADR 47).
+const CUT_OFF_AGE: Duration = Duration::from_secs(6);
+/// The time that a call still gets then, because the view alone may be at fault.
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// While its node's mirror is stale, a view looks for a better node at this interval.
 const MIRROR_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
@@ -90,6 +94,23 @@ impl View {
     pub(super) fn ensure_recent(&self) -> Result<()> {
         let is_recent = self.snapshot()?.age().is_some_and(|age| age <= VIEW_MAX_AGE);
         if is_recent { Ok(()) } else { Err(Error::Outdated) }
+    }
+
+    /// Awaits a call to the cluster, but gives up early if the agent is cut off. Neither timeouts nor HTTP/2 pings tell
+    /// that soon enough behind a proxy, which still accepts connections and may answer the pings itself.
+    pub(super) async fn unless_cut_off<T>(&self, call: impl Future<Output = T>) -> Result<T> {
+        let time_left = || CUT_OFF_AGE.checked_sub(self.snapshot().ok()?.age()?);
+        let cut_off = async {
+            sleep(CUT_OFF_TIMEOUT).await;
+            while let Some(time) = time_left().filter(|time| !time.is_zero()) {
+                sleep(time).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = call => Ok(result),
+            () = cut_off => Err(Error::CutOff),
+        }
     }
 
     /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.

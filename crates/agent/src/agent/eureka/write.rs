@@ -10,7 +10,6 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::RenewalResult,
         context::Context,
         error::{Error, Result},
         snapshot::Snapshot,
@@ -68,9 +67,9 @@ impl Writer<'_> {
         }
         match current.lease_id().filter(|_| !is_imported(current)) {
             Some(lease_id) => match self.context.backend.renew(lease_id, RENEWAL_TIMEOUT).await {
-                RenewalResult::Renewed { .. } => {}
-                RenewalResult::NotFound => return Err(not_found()),
-                RenewalResult::Unconfirmed => {
+                Ok(Some(_)) => {}
+                Ok(None) => return Err(not_found()),
+                Err(_) => {
                     let advice = "check the agent's token, and that it can reach a cluster with a quorum";
                     return Err(Error::Failed(format!("cannot renew the lease: {advice}")));
                 }

@@ -104,9 +104,7 @@ impl ConnectionState {
             ("exec" | "discard", []) => return Err(Error::Invalid(format!("{} without MULTI", name.to_uppercase()))),
             ("client", [setting, _, ..]) if is_one_of(setting, &["setinfo", "setname"]) => Reply::OK,
             ("command", _) => Reply::Array(Vec::new()),
-            ("info", _) => {
-                format!("# Server\r\nredis_version:{VERSION}\r\nredis_mode:standalone\r\nloading:0\r\n").into()
-            }
+            ("info", _) => self.info().into(),
             ("reset", []) => {
                 *self = Self::new(Arc::clone(&self.context));
                 Reply::Status("RESET")
@@ -116,6 +114,18 @@ impl ConnectionState {
             }
             _ => self.execute(std::slice::from_ref(command), false).await?.remove(0),
         })
+    }
+
+    fn info(&self) -> String {
+        let write_status = if self.context.space.are_disks_full() {
+            "err"
+        } else {
+            "ok"
+        };
+        format!(
+            "# Server\r\nredis_version:{VERSION}\r\nredis_mode:standalone\r\n\r\n\
+             # Persistence\r\nloading:0\r\naof_last_write_status:{write_status}\r\n"
+        )
     }
 
     fn hello(&mut self, version: Option<&str>) -> Reply {

@@ -160,6 +160,7 @@ impl From<Error> for Reply {
     fn from(error: Error) -> Self {
         Self::Error(match error {
             Error::Invalid(text) if text.starts_with("WRONGTYPE ") || text.starts_with("NOSCRIPT ") => text,
+            error if error.is_full() => format!("OOM {error}"),
             error if error.is_temporary() => format!("TRYAGAIN {error}"),
             error if error.is_not_allowed() => format!("NOPERM {error}"),
             error => format!("ERR {error}"),

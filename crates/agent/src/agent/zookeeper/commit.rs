@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::{
     draft::Draft,
     fence::Fence,
+    reply::Event,
     store::NodeStore,
     stored::{CONTENTION_KEY, DATA_KEYS, EVENTS_KEY, PENDING, STATS_KEYS, Stats},
     tree::Tree,
@@ -20,11 +21,8 @@ use crate::{
         keys::{compare_mod_revision, put_operation},
     },
     model::limits::{KEY_MAX_BYTES, MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX},
-    wire::{
-        etcd::{
-            Compare, DeleteRangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
-        },
-        etcd_errors,
+    wire::etcd::{
+        Compare, DeleteRangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
     },
 };
 
@@ -50,6 +48,7 @@ impl Committer<'_> {
     pub(super) async fn commit<T>(self, contended: &str, edit: impl Fn(&mut Draft<'_>) -> T) -> Result<(T, i64)> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let (mut last_commit, mut is_retry) = (self.store.turns.take(contended).await, false);
+        let mut is_full = false;
         while Instant::now() < deadline {
             let (snapshot, stored) = (&*self.context.backend.view.snapshot()?, &*self.store.nodes());
             self.fence.map(|fence| fence.check(stored)).transpose()?;
@@ -58,13 +57,23 @@ impl Committer<'_> {
                 snapshot,
                 stored,
             };
-            let mut draft = Draft::new(tree, self.fence.map_or(0, |fence| fence.lease));
+            let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease));
             let result = edit(&mut draft);
-            let mut txn = transaction(&draft, self.fence)?;
+            if let Some(fence) = self.fence.filter(|_| !draft.events.is_empty()) {
+                fence.prepare_write(self.store).await?;
+            }
+            let mut txn = transaction(&draft, self.fence, is_full)?;
             txn.failure
-                .extend(is_retry.then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
+                .extend((is_retry && !is_full).then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
             let started_at = Instant::now();
-            let response = self.store.keys.run_once(txn).await.map_err(explain_quota)?;
+            let response = match self.store.keys.run_once(txn).await {
+                // The agent's own puts may be all that doesn't fit.
+                Err(error) if error.is_full() && !is_full && (is_retry || only_deletes(&draft)) => {
+                    is_full = true;
+                    continue;
+                }
+                result => result.map_err(explain_full)?,
+            };
             let revision = response.header.unwrap_or_default().revision;
             self.store.wait_for_revision(revision).await?;
             (*last_commit, is_retry) = (started_at.elapsed(), true);
@@ -76,15 +85,21 @@ impl Committer<'_> {
     }
 }
 
-/// Makes a full store a definite error. Closing the connection would make clients retry forever.
-fn explain_quota(error: Error) -> Error {
-    if error.to_string().contains(etcd_errors::NO_SPACE) {
-        return Error::TooLarge("the stored keys exceed total-key-bytes, or a node's disk is full".into());
+/// Makes a full cluster a definite error. Closing the connection would make clients retry forever.
+pub(super) fn explain_full(error: Error) -> Error {
+    if error.is_full() {
+        return Error::TooLarge(format!(
+            "no room within total-key-bytes, the share of the agent's token, or the nodes' disks: {error}"
+        ));
     }
     error
 }
 
-fn transaction(draft: &Draft<'_>, fence: Option<&Fence>) -> Result<TxnRequest> {
+fn only_deletes(draft: &Draft<'_>) -> bool {
+    !draft.events.is_empty() && draft.events.iter().all(|(event, _)| matches!(event, Event::Deleted))
+}
+
+fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Result<TxnRequest> {
     if draft.read.len() > NODES_MAX || draft.read.iter().any(|path| path.len() > PATH_MAX_BYTES) {
         return Err(Error::TooLarge(format!(
             "a write may involve {NODES_MAX} nodes, including parents, and a path may have {PATH_MAX_BYTES} bytes"
@@ -123,7 +138,12 @@ fn transaction(draft: &Draft<'_>, fence: Option<&Fence>) -> Result<TxnRequest> {
         };
         writes.push(put_operation(&stats_key, json!(stats).to_string(), node.lease));
     }
-    if draft.events.len() > 1 {
+    if is_full && only_deletes(draft) {
+        // Like the end of a session, this leaves the parents' stats alone. The order of the keys gives the events.
+        let keys_of = |path| [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
+        let keys = draft.events.iter().flat_map(|(_, path)| keys_of(path));
+        writes = keys.map(delete_operation).collect();
+    } else if draft.events.len() > 1 {
         writes.push(put_operation(EVENTS_KEY, json!(draft.events).to_string(), 0));
     }
     let txn = nest(compares, writes);

@@ -22,6 +22,7 @@ use crate::agent::{
 
 /// The maximum number of rejected requests to log per connection.
 const LOGGED_REJECTIONS_MAX: usize = 20;
+const PING_XID: i32 = -2;
 
 pub(super) struct Handler<'a> {
     pub(super) context: &'a Context,
@@ -53,9 +54,17 @@ impl<'a> Handler<'a> {
                 session.record_activity();
             }
             let span = tracing::debug_span!(target: "roster::agent::zookeeper", "zookeeper", xid);
-            let result = tokio::select! {
-                never = session.renew_during_request(), if !is_close => match never {},
-                result = self.respond(request).instrument(span) => result,
+            let zxid = self.position.zxid();
+            let result = {
+                let mut response = pin!(self.respond(request).instrument(span));
+                loop {
+                    tokio::select! {
+                        result = &mut response => break result,
+                        () = session.wait_for_heartbeat(), if !is_close => {
+                            connection.write(&encode_response(PING_XID, zxid, Ok(Writer::default()))).await?;
+                        }
+                    }
+                }
             };
             let result = match result {
                 Err(error) if error.is_temporary() => return Err(io::Error::other(error)),

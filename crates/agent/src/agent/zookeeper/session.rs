@@ -1,27 +1,31 @@
 //! ZooKeeper sessions. Each session is backed by a shared lease whose id is a hash of the session's random password.
 //! Any agent can therefore verify the password and resume the session, and the agents don't need a shared secret.
+//!
+//! A client trusts its locks for two thirds of the timeout after any message. So the agent only sends one while the
+//! last confirmed renewal covers that time. The lease's TTL exceeds the timeout, to allow for slow commits (ADR 47).
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     io,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{fence::Fence, reply::encode_connect_response, store::NodeStore, wire::Connect};
 use crate::{
     agent::{
-        backend::{Backend, RenewalResult, lease_id_for},
+        backend::{Backend, lease_id_for},
         error::Error,
+        renewal::Renewal,
     },
     model::{LeaseId, Ttl},
     throttle::Throttle,
@@ -29,8 +33,9 @@ use crate::{
 
 const TIMEOUT_MIN_MS: u64 = 4_000;
 const TIMEOUT_MAX_MS: u64 = 40_000;
-const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The time by which a lease outlasts its session's timeout. ZooKeeper rounds a session's end up by as much.
+const GRACE_MS: u64 = 2_000;
+const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the current connection of each session. When a client reconnects to this agent, its old connection is closed,
 /// so that a delayed request on it can't undo a newer request.
@@ -78,6 +83,8 @@ impl Drop for Claim<'_> {
 pub(super) struct Session {
     pub(super) lease_id: LeaseId,
     pub(super) timeout: Duration,
+    /// The lease's TTL. Sessions of earlier releases have no grace period.
+    ttl: Duration,
     password: Bytes,
     /// True if the session has, or may have, ephemeral nodes.
     has_ephemeral_nodes: AtomicBool,
@@ -103,30 +110,30 @@ impl Session {
             request.password
         };
         let lease_id = lease_id_for(&[b"zookeeper ", &password[..]].concat());
-        let (timeout, has_ephemeral_nodes) = if is_new {
+        let raise_fence = async {
+            let Some(store) = store else { return Ok(None) };
+            let raised = Fence::raise(backend, store, lease_id, is_new).await;
+            raised.inspect_err(log_missing_fence).map_err(io::Error::other)
+        };
+        let (ttl, has_ephemeral_nodes, fence) = if is_new {
             let timeout_ms = u64::try_from(request.timeout_ms)
                 .unwrap_or(0)
                 .clamp(TIMEOUT_MIN_MS, TIMEOUT_MAX_MS);
-            let ttl = Ttl::from_ms(timeout_ms).expect("the limits are valid TTLs");
+            let ttl = Ttl::from_ms(timeout_ms + GRACE_MS).expect("the limits are valid TTLs");
             let granted = backend.grant(lease_id, ttl).await;
             granted.inspect_err(log_if_not_allowed).map_err(io::Error::other)?;
-            (ttl.as_duration(), false)
+            (ttl.as_duration(), false, raise_fence.await?)
         } else if lease_id.as_i64() != request.session_id {
             return Ok(None);
         } else {
-            match backend.renew(lease_id, RESUME_TIMEOUT).await {
-                RenewalResult::Renewed { ttl, has_instances } => (ttl, has_instances || store.is_some()),
-                RenewalResult::NotFound => return Ok(None),
-                RenewalResult::Unconfirmed => return Err(io::Error::other("cannot renew the session")),
-            }
+            // Both wait for a commit, and the client has little time left.
+            let (Some(renewal), fence) = tokio::try_join!(renew_to_resume(backend, lease_id), raise_fence)? else {
+                return Ok(None);
+            };
+            (renewal.ttl, renewal.has_instances || store.is_some(), fence)
         };
-        let mut fence = None;
-        if let Some(store) = store {
-            let raised = Fence::raise(backend, store, lease_id, is_new).await;
-            fence = raised.inspect_err(log_missing_fence).map_err(io::Error::other)?;
-            if fence.is_none() {
-                return backend.revoke(lease_id).await.map(|()| None).map_err(io::Error::other);
-            }
+        if store.is_some() && fence.is_none() {
+            return backend.revoke(lease_id).await.map(|()| None).map_err(io::Error::other);
         }
         // The client must not see an older state than it saw through its previous agent.
         if !backend
@@ -138,7 +145,8 @@ impl Session {
         }
         Ok(Some(Self {
             lease_id,
-            timeout,
+            timeout: timeout_of(ttl),
+            ttl,
             password,
             has_ephemeral_nodes: has_ephemeral_nodes.into(),
             activity: Notify::new(),
@@ -156,18 +164,32 @@ impl Session {
         self.has_ephemeral_nodes.store(true, Ordering::Relaxed);
     }
 
-    /// Returns true if the agent may send a message. A client trusts its locks for two thirds of the timeout after any
-    /// message, so the lease must last that long.
+    fn has_ephemeral_nodes(&self) -> bool {
+        self.has_ephemeral_nodes.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the lease lasts for another two thirds of the timeout.
+    fn is_fresh(&self) -> bool {
+        self.renewed_at.borrow().elapsed() + self.timeout * 2 / 3 < self.ttl
+    }
+
+    async fn wait_until_fresh(&self) {
+        let mut renewals = self.renewed_at.subscribe();
+        while !self.is_fresh() {
+            self.record_activity();
+            renewals.changed().await.expect("`self` holds the sender");
+        }
+    }
+
+    /// Returns true if the agent may send a message.
     pub(super) fn may_send(&self) -> bool {
-        let may_hold_locks = self.fence.is_some() && self.has_ephemeral_nodes.load(Ordering::Relaxed);
-        !may_hold_locks || self.renewed_at.borrow().elapsed() < self.timeout / 3
+        let may_hold_locks = self.fence.is_some() && self.has_ephemeral_nodes();
+        !may_hold_locks || self.is_fresh()
     }
 
     pub(super) async fn wait_until_may_send(&self) {
-        let mut renewals = self.renewed_at.subscribe();
-        while !self.may_send() {
-            self.record_activity();
-            renewals.changed().await.expect("`self` holds the sender");
+        if !self.may_send() {
+            self.wait_until_fresh().await;
         }
     }
 
@@ -177,51 +199,84 @@ impl Session {
     }
 
     /// Keeps the session alive during a request, because the agent doesn't read the client's pings until it has
-    /// responded.
-    pub(super) async fn renew_during_request(&self) -> Infallible {
-        loop {
-            sleep(self.timeout / 4).await;
-            self.record_activity();
-        }
+    /// responded. Returns when the client should get the response to a ping instead.
+    pub(super) async fn wait_for_heartbeat(&self) {
+        sleep(self.timeout / 4).await;
+        self.record_activity();
+        self.wait_until_fresh().await;
     }
 
     /// Renews the lease whenever there is activity on the session. Returns an error once the connection must be closed.
+    ///
+    /// Renewals overlap, because one may take longer than the interval between two pings.
     pub(super) async fn keep_alive(&self, backend: &Backend) -> io::Error {
+        let mut renewals = FuturesUnordered::new();
+        let mut next_renewal_at = Instant::now();
+        let mut unconfirmed_since = None;
         loop {
-            self.activity.notified().await;
-            // Only the client can create its ephemeral nodes again, and it only does so in a new session.
-            if backend.view.snapshot().is_ok_and(|view| match &self.fence {
-                Some(fence) => !fence.is_of_cluster(&view.cluster_id),
-                None => view.rolled_back_leases.contains(&self.lease_id),
-            }) {
-                return match backend.revoke(self.lease_id).await {
-                    Ok(()) => io::Error::other("a restore has changed the session's nodes"),
-                    Err(error) => io::Error::other(error),
-                };
-            }
-            let deadline = Instant::now() + self.timeout / 3;
-            loop {
-                let sent_at = Instant::now();
-                match backend.renew(self.lease_id, self.timeout / 6).await {
-                    RenewalResult::Renewed { .. } => {
-                        self.renewed_at.send_replace(sent_at);
-                        break;
+            let activity = async {
+                sleep_until(next_renewal_at).await;
+                self.activity.notified().await;
+            };
+            // A session without ephemeral nodes has none to lose, so its client can keep reading the last known state.
+            let close_at = unconfirmed_since
+                .filter(|_| self.has_ephemeral_nodes())
+                .map(|since| self.close_at(since));
+            tokio::select! {
+                () = activity => {
+                    if self.is_rolled_back(backend) {
+                        return match backend.revoke(self.lease_id).await {
+                            Ok(()) => io::Error::other("a restore has changed the session's nodes"),
+                            Err(error) => io::Error::other(error),
+                        };
                     }
-                    RenewalResult::NotFound => return io::Error::other("the session has expired"),
-                    RenewalResult::Unconfirmed if Instant::now() < deadline => sleep(RETRY_DELAY).await,
-                    // Disconnect while the client still has time to resume the session on another agent and keep its
-                    // ephemeral nodes.
-                    RenewalResult::Unconfirmed if self.has_ephemeral_nodes.load(Ordering::Relaxed) => {
-                        return io::Error::other("cannot renew the session");
+                    unconfirmed_since.get_or_insert_with(Instant::now);
+                    next_renewal_at = Instant::now() + self.timeout / 8;
+                    renewals.push(backend.renew(self.lease_id, self.timeout * 2 / 3));
+                }
+                Some(result) = renewals.next() => match result {
+                    Ok(Some(renewal)) => {
+                        self.renewed_at.send_modify(|at| *at = renewal.sent_at.max(*at));
+                        unconfirmed_since = None;
                     }
-                    // The session has no ephemeral nodes to lose, so the client can stay connected and read the last
-                    // known state.
-                    RenewalResult::Unconfirmed => break,
+                    Ok(None) => return io::Error::other("the session has expired"),
+                    Err(_) if self.has_ephemeral_nodes() => self.record_activity(),
+                    Err(_) => unconfirmed_since = None,
+                },
+                () = sleep_until(close_at.unwrap_or(next_renewal_at)), if close_at.is_some() => {
+                    return io::Error::other("cannot renew the session");
                 }
             }
-            sleep(self.timeout / 8).await;
         }
     }
+
+    /// Returns the time at which the agent gives up, so that the client has a third of the timeout left to resume the
+    /// session on another agent. If the client was late itself, the renewal still gets a third.
+    fn close_at(&self, unconfirmed_since: Instant) -> Instant {
+        let third = self.timeout / 3;
+        let valid_until = *self.renewed_at.borrow() + self.ttl;
+        (unconfirmed_since + third).clamp(valid_until - third, valid_until)
+    }
+
+    /// Only the client can create its ephemeral nodes again after a restore, and it only does so in a new session.
+    fn is_rolled_back(&self, backend: &Backend) -> bool {
+        backend.view.snapshot().is_ok_and(|view| match &self.fence {
+            Some(fence) => !fence.is_of_cluster(&view.cluster_id),
+            None => view.rolled_back_leases.contains(&self.lease_id),
+        })
+    }
+}
+
+fn timeout_of(ttl: Duration) -> Duration {
+    let timeout = ttl.saturating_sub(Duration::from_millis(GRACE_MS));
+    timeout.max(Duration::from_millis(TIMEOUT_MIN_MS)).min(ttl)
+}
+
+/// Fails early if the agent is cut off, so that the client tries another one.
+async fn renew_to_resume(backend: &Backend, lease_id: LeaseId) -> io::Result<Option<Renewal>> {
+    let renewal = backend.renew(lease_id, RESUME_TIMEOUT);
+    let result = backend.view.unless_cut_off(renewal).await;
+    result.and_then(|renewal| renewal).map_err(io::Error::other)
 }
 
 /// Logs why a session can't be created, because the client only sees its connection close.

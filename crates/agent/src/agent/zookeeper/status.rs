@@ -12,6 +12,8 @@ pub(super) fn answer(context: &Context, command: &str) -> String {
             context.config.name
         ),
         ("srvr" | "stat" | "isro", Err(_)) => "This ZooKeeper instance is not currently serving requests\n".into(),
+        ("isro", Ok(_)) if context.space.are_disks_full() => "ro".into(),
+        ("isro", Ok(_)) if context.space.is_full() && context.nodes.is_some() => "ro".into(),
         ("isro", Ok(_)) => "rw".into(),
         ("srvr" | "stat", Ok(snapshot)) => {
             format!(

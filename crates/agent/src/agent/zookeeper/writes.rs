@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, slice, time::Duration};
 
 use super::{
-    commit::Committer,
+    commit::{Committer, explain_full},
     draft::Draft,
     instances::MountedNode,
     path,
@@ -81,7 +81,9 @@ impl<'a> Writes<'a> {
                 self.create_instance(node, &node.parse(data.as_deref())?, mode.is_ephemeral)
                     .await
             }
-            (Action::SetData { data, version }, Some(node)) => node.set_data(data.as_deref(), *version).await,
+            (Action::SetData { data, version }, Some(node)) => {
+                node.set_data(data.as_deref(), *version).await.map_err(explain_full)
+            }
             (Action::Delete { version }, Some(node)) => node.delete(*version).await,
             (Action::Delete { .. }, None) => Ok(Err(ErrorCode::NoNode)),
             (Action::Check { .. } | Action::SetOpenAcl { .. }, _) => Ok(Err(ErrorCode::Unimplemented)),
@@ -116,7 +118,8 @@ impl<'a> Writes<'a> {
                 return Ok(Err(ErrorCode::NodeExists));
             }
         }
-        let result = node.create(spec, is_ephemeral.then_some(self.session.lease_id)).await?;
+        let lease_id = is_ephemeral.then_some(self.session.lease_id);
+        let result = node.create(spec, lease_id).await.map_err(explain_full)?;
         // A node that has been stored at this path in the meantime takes precedence.
         if let (Ok(_), Some(store)) = (&result, &self.context.nodes)
             && store.sync().await?.get(node.path).is_some()

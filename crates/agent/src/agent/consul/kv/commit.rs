@@ -201,7 +201,7 @@ fn writes(operations: &[Operation], before: &Draft, after: &Draft) -> Vec<Reques
     for key in keys_of(operations, |verb| !verb.takes_prefix()) {
         match (before.entries.get(key), after.entries.get(key)) {
             (old, Some(entry)) if old != Some(entry) => {
-                writes.push(put(key, entry, old.is_some() && entry.create_index == UNCOMMITTED));
+                writes.push(put(key, old, entry));
                 put_keys.push(key.as_bytes());
             }
             (Some(_), None) => writes.push(delete(KeyRange::new(key.as_bytes(), b""))),
@@ -222,10 +222,14 @@ fn writes(operations: &[Operation], before: &Draft, after: &Draft) -> Vec<Reques
     writes
 }
 
-fn put(key: &str, entry: &Entry, is_recreated: bool) -> RequestOp {
+fn put(key: &str, old: Option<&Entry>, entry: &Entry) -> RequestOp {
+    let is_recreated = old.is_some() && entry.create_index == UNCOMMITTED;
+    // Without its value, a release is small enough for a cluster whose disks are full.
+    let is_release = old.is_some_and(|old| old.lock.is_some() && entry.lock.is_none() && old.value == entry.value);
     operation(Request::RequestPut(PutRequest {
         key: key.into(),
-        value: entry.value.to_vec(),
+        value: if is_release { Vec::new() } else { entry.value.to_vec() },
+        ignore_value: is_release,
         lease: entry.lease,
         attributes: Some(KeyAttributes {
             flags: entry.flags,

@@ -16,10 +16,11 @@ use crate::{
         error::{Error, Result},
         keys::{KeyStore, range_request},
         local::LocalState,
+        renewal,
     },
     budget::Share,
     throttle::Throttle,
-    wire::{Reason, text::truncate, v1::renew_result::Outcome},
+    wire::{Reason, text::truncate},
 };
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
@@ -153,14 +154,7 @@ impl Kept {
 
 /// Renews a session's lease. Returns false if it has ended.
 pub(super) async fn renew(store: &KeyStore, session: &Session) -> Result<bool> {
-    let mut response = store.client.renew(vec![session.lease.as_i64()]).await?;
-    match response.results.pop().unwrap_or_default().outcome() {
-        Outcome::Renewed => Ok(true),
-        Outcome::NotFound => Ok(false),
-        _ => Err(Error::Failed(
-            "no quorum has confirmed the renewal of the session".into(),
-        )),
-    }
+    Ok(renewal::renew(&store.client, session.lease).await?.is_some())
 }
 
 /// Describes a check of the session that is missing or critical.

@@ -38,7 +38,7 @@ impl Verb {
     pub(super) fn needs_value(self) -> bool {
         matches!(
             self,
-            Self::Set | Self::Cas | Self::Lock | Self::Get | Self::GetOrEmpty | Self::GetTree
+            Self::Set | Self::Cas | Self::Lock | Self::Unlock | Self::Get | Self::GetOrEmpty | Self::GetTree
         )
     }
 

@@ -2,6 +2,9 @@
 //!
 //! The index of a key that exists is its `ModifyIndex`. Other reads have no such number that a deletion would raise, so
 //! their index is the cluster's revision. A blocking query asks a node whether the keys have changed since then.
+//!
+//! The holder of a lock keeps such a query open, and stops once it has failed a few times. So an agent that is cut off
+//! fails its reads early, including those that are waiting (ADR 47).
 
 use std::time::Duration;
 
@@ -67,9 +70,10 @@ impl Call<'_> {
             let unchanged_at = if index <= known { answer.listing.revision } else { known };
             let count = answer.listing.kvs.len();
             drop(answer);
-            match timeout_at(deadline, self.store.wait_for_change(ranges, unchanged_at)).await {
-                Ok(Some(())) => {}
-                Ok(None) => sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await,
+            let change = self.store.wait_for_change(ranges, unchanged_at);
+            match timeout_at(deadline, self.context.backend.view.unless_cut_off(change)).await {
+                Ok(Ok(Some(())) | Err(_)) => {}
+                Ok(Ok(None)) => sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await,
                 Err(_) => {
                     let mut answer = self.read(ranges, keys_only).await?;
                     let kvs = &answer.listing.kvs;
@@ -94,7 +98,8 @@ impl Call<'_> {
         let (listing, age) = if self.params.has("stale") {
             self.read_preferring_quorum(requests(false), requests(true)).await?
         } else {
-            (self.store.list(requests(false)).await?, None)
+            let read = self.store.list(requests(false));
+            (self.context.backend.view.unless_cut_off(read).await??, None)
         };
         let index = match (ranges, listing.kvs.as_slice()) {
             ([range], [kv]) if range.is_single_key() => kv.mod_revision,

@@ -87,12 +87,9 @@ impl Call<'_> {
     }
 
     async fn find_session(&self, id: &str) -> Result<Option<Session>> {
-        Ok(self
-            .store
-            .get(&key_of(id)?)
-            .await?
-            .as_ref()
-            .and_then(Session::from_stored))
+        let key = key_of(id)?;
+        let stored = self.context.backend.view.unless_cut_off(self.store.get(&key)).await??;
+        Ok(stored.as_ref().and_then(Session::from_stored))
     }
 }
 
