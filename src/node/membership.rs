@@ -227,6 +227,10 @@ impl Node {
         let (name, address) = (self.name(), &caller.peer_address);
         match self.peers().hello(address).await {
             Ok(hello) if hello.nonce == request.nonce && hello.node_id == caller.node_id.0 => Ok(hello),
+            Ok(hello) if crate::peer::host_name(address).is_some() => Err(JoinError::Unavailable(format!(
+                "{name} found a different node ({}) at {address}: check DNS and --peer-advertise-addr",
+                hello.name
+            ))),
             Ok(hello) => Err(JoinError::Rejected(format!(
                 "{name} found a different node ({}) at {address}: check --peer-advertise-addr",
                 hello.name

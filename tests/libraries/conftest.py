@@ -10,6 +10,7 @@ from prove.runner import REPO_ROOT, Harness
 from prove.stubs import generate_stubs, pb
 
 from .drivers import COMMANDS, Driver
+from .names import network, resolver  # noqa: F401 - fixtures
 from .programs import Programs
 from .support import Service
 

@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from libraries.conftest import harness, network, resolver  # noqa: F401 - fixtures
 from operating import slow_down_syncs
 from prove.runner import REPO_ROOT, Harness
 from prove.stubs import generate_stubs, pb
@@ -23,7 +24,7 @@ def new_cluster(tmp_path, slow_sync_library):
     """Returns a function that starts a cluster. As in the manual, both lists of each node name all initial nodes."""
     if not pb.files:
         generate_stubs(REPO_ROOT / "proto", tmp_path / "stubs")
-    with closing(Harness(os.environ["ROSTER_BIN"], tmp_path, seed=1)) as harness:
+    with closing(Harness(os.environ["ROSTER_BIN"], tmp_path, seed=1)) as harness:  # noqa: F811
 
         def start(flags=(), sync_ms=0, **options):
             cluster = harness.new_cluster("cluster", **options)

@@ -2,12 +2,16 @@
 
 #![deny(missing_docs)]
 
+#[doc(hidden)]
+pub mod address_check;
 pub mod datacenter;
 pub mod error;
 pub mod input;
 pub mod limits;
 pub mod raw;
 mod renamed;
+#[doc(hidden)]
+pub mod resolver;
 pub mod time;
 #[cfg(feature = "tls")]
 pub mod tls;

@@ -111,15 +111,16 @@ impl Connector {
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = vec![ALPN_HTTP2.into()];
         let config = Arc::new(config);
-        Self::new(move |uri| {
+        Self::over_tcp(move |uri| {
             let config = Arc::clone(&config);
             async move {
                 let stream = connect_tcp(&uri).await?;
+                let address = stream.peer_addr()?;
                 let stream: Box<dyn ByteStream> = match uri.scheme_str() {
                     Some("https") => Box::new(handshake(config, &uri, stream).await?),
                     _ => Box::new(stream),
                 };
-                Ok(stream)
+                Ok((stream, address))
             }
         })
     }

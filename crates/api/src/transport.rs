@@ -1,13 +1,15 @@
 //! A pluggable transport for client and peer connections. The default is TCP, with TLS for `https://` endpoints.
 //!
 //! Clients and nodes speak HTTP/2 over any byte stream. A custom [`Connector`] can route connections through a proxy, a
-//! tunnel or a simulated network. This module doesn't choose addresses and never retries.
+//! tunnel or a simulated network. This module doesn't choose nodes and never retries.
 
 use std::{
     fs::File,
     io,
+    net::SocketAddr,
     os::fd::AsRawFd as _,
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use http::Uri;
@@ -19,13 +21,16 @@ use tokio::{
 use tonic::transport::{self, Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
+use crate::{address_check::AddressCheck, resolver};
+
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
-type BoxedStream = TokioIo<Box<dyn ByteStream>>;
-type ConnectService = BoxCloneSyncService<Uri, BoxedStream, io::Error>;
+/// A stream, and its remote address if it comes from [`connect_tcp`].
+type Connection = (Box<dyn ByteStream>, Option<SocketAddr>);
+type ConnectService = BoxCloneSyncService<Uri, Connection, io::Error>;
 
 /// The prefix of the error message for a TLS protocol error during a handshake.
 pub const HANDSHAKE_FAILED: &str = "TLS handshake failed";
@@ -35,7 +40,11 @@ const SOCKET_PATH_MAX_BYTES: usize = 107;
 /// Opens connections to nodes. Cheap to clone. The default connector opens TCP connections with `TCP_NODELAY`, and
 /// verifies `https://` endpoints with the system's root certificates.
 #[derive(Clone, Debug, Default)]
-pub struct Connector(Option<ConnectService>);
+pub struct Connector {
+    open: Option<ConnectService>,
+    /// True if host names mean whatever `open` makes of them.
+    is_custom: bool,
+}
 
 impl Connector {
     /// Creates a connector that calls `open` with the URI `http://HOST:PORT` or `https://HOST:PORT` for each new
@@ -46,13 +55,32 @@ impl Connector {
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: ByteStream,
     {
-        Self(Some(BoxCloneSyncService::new(service_fn(move |uri| {
-            let connect = open(uri);
-            async move {
-                let stream: Box<dyn ByteStream> = Box::new(connect.await?);
-                Ok(TokioIo::new(stream))
-            }
-        }))))
+        let open = service_fn(open).map_response(|stream| -> Connection { (Box::new(stream), None) });
+        Self {
+            open: Some(BoxCloneSyncService::new(open)),
+            is_custom: true,
+        }
+    }
+
+    /// Like [`Connector::new`], for a function that uses [`connect_tcp`], and also returns the remote address.
+    #[doc(hidden)]
+    pub fn over_tcp<O, F>(open: O) -> Self
+    where
+        O: Fn(Uri) -> F + Clone + Send + Sync + 'static,
+        F: Future<Output = io::Result<(Box<dyn ByteStream>, SocketAddr)>> + Send + 'static,
+    {
+        let open = service_fn(open).map_response(|(stream, address)| (stream, Some(address)));
+        Self {
+            open: Some(BoxCloneSyncService::new(open)),
+            is_custom: false,
+        }
+    }
+
+    /// Returns true if the connector looks up host names in DNS.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uses_dns(&self) -> bool {
+        !self.is_custom
     }
 
     /// Creates a connector that connects to a Unix socket, whatever the endpoint.
@@ -71,46 +99,69 @@ impl Connector {
     /// connections run on the current tokio runtime.
     #[must_use]
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
-        match self.service_for(endpoint) {
-            Some(open) => endpoint.connect_with_connector_lazy(open),
+        match self.service_for(endpoint.uri()) {
+            Some(open) => endpoint.connect_with_connector_lazy(open.map_response(into_io)),
             None => endpoint.connect_lazy(),
         }
     }
 
     /// Like [`Connector::channel`], but connects immediately.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, transport::Error> {
-        match self.service_for(endpoint) {
-            Some(open) => endpoint.connect_with_connector(open).await,
+        match self.service_for(endpoint.uri()) {
+            Some(open) => endpoint.connect_with_connector(open.map_response(into_io)).await,
             None => endpoint.connect().await,
         }
     }
 
     /// Opens the byte stream for an `http://` URI, so that another connector can wrap it.
     pub async fn open(&self, uri: Uri) -> io::Result<Box<dyn ByteStream>> {
-        if let Some(open) = self.0.clone() {
-            return Ok(open.oneshot(uri).await?.into_inner());
+        if let Some(open) = self.open.clone() {
+            return Ok(open.oneshot(uri).await?.0);
         }
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         Ok(Box::new(tcp.oneshot(uri).await.map_err(io::Error::other)?.into_inner()))
     }
 
-    /// Returns the service that opens connections to `endpoint`, or `None` for plain TCP.
-    fn service_for(&self, endpoint: &Endpoint) -> Option<ConnectService> {
-        if self.0.is_some() || endpoint.uri().scheme_str() != Some("https") {
-            return self.0.clone();
+    /// Opens the byte stream for `uri`. If its address comes from DNS, `check` can close it.
+    #[doc(hidden)]
+    pub async fn open_checked(&self, uri: Uri, check: &AddressCheck) -> io::Result<Box<dyn ByteStream>> {
+        let (host, opened_at) = (host(&uri).to_owned(), Instant::now());
+        let (stream, address): Connection = match self.service_for(&uri) {
+            Some(open) => open.oneshot(uri).await?,
+            None => {
+                let stream = connect_tcp(&uri).await?;
+                let address = stream.peer_addr()?;
+                (Box::new(stream), Some(address))
+            }
+        };
+        Ok(match address.filter(|_| resolver::is_name(&host)) {
+            Some(address) => Box::new(check.attach(stream, host, address.ip(), opened_at)),
+            None => stream,
+        })
+    }
+
+    /// Returns the service that opens connections to `uri`, or `None` for plain TCP.
+    fn service_for(&self, uri: &Uri) -> Option<ConnectService> {
+        if self.open.is_some() || uri.scheme_str() != Some("https") {
+            return self.open.clone();
         }
         #[cfg(feature = "tls")]
-        return Self::with_system_roots().0.clone();
+        return Self::with_system_roots().open.clone();
         #[cfg(not(feature = "tls"))]
-        return Self::new(async |_| Err::<TcpStream, _>(io::Error::other("https needs the `tls` feature"))).0;
+        return Self::new(async |_| Err::<TcpStream, _>(io::Error::other("https needs the `tls` feature"))).open;
     }
 }
 
-/// Opens a TCP connection with `TCP_NODELAY` to the host and port of `uri`.
+fn into_io((stream, _): Connection) -> TokioIo<Box<dyn ByteStream>> {
+    TokioIo::new(stream)
+}
+
+/// Opens a TCP connection with `TCP_NODELAY` to the host and port of `uri`. If the lookup of a host name is slow or
+/// fails, uses the addresses that the name had before.
 pub async fn connect_tcp(uri: &Uri) -> io::Result<TcpStream> {
     let port = uri.port_u16().ok_or(io::ErrorKind::InvalidInput)?;
-    let stream = TcpStream::connect((host(uri), port)).await?;
+    let stream = resolver::connect(host(uri), port).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

@@ -4,9 +4,10 @@ use futures_util::future::join_all;
 
 use crate::{
     model::{ClusterId, Member, NodeName},
-    peer::Peers,
+    peer::{Peers, host_name},
     server::error::ServerError,
     storage::Identity,
+    throttle::Throttle,
     wire::internal::HelloResponse,
 };
 
@@ -72,9 +73,22 @@ pub(in crate::server) async fn check_peer_cluster_ids(
     result
 }
 
-pub(super) fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Result<(), ServerError> {
+/// Returns false if a host name has led to another node, because DNS may only be outdated. An IP address is an error.
+pub(super) fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Result<bool, ServerError> {
+    static LOG: Throttle = Throttle::new(super::WAITING_LOG_INTERVAL);
     if hello.name == expected.as_str() {
-        return Ok(());
+        return Ok(true);
+    }
+    if host_name(address).is_some() {
+        if LOG.allow() {
+            tracing::warn!(
+                address,
+                %expected,
+                found = hello.name,
+                "a host name leads to the wrong node: check DNS and --initial-cluster"
+            );
+        }
+        return Ok(false);
     }
     bootstrap_error(format!(
         "the node at {address} is named {:?}, but --initial-cluster lists it as {expected}: check the names and \

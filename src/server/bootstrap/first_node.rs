@@ -101,8 +101,9 @@ impl Bootstrap {
                         "waiting for a node to store the cluster's identity"
                     );
                 }
-                if let Ok(hello) = peers.hello(&member.peer_address).await {
-                    check_name(&hello, &member.name, &member.peer_address)?;
+                if let Ok(hello) = peers.hello(&member.peer_address).await
+                    && check_name(&hello, &member.name, &member.peer_address)?
+                {
                     check_cluster_id(&hello, &member.peer_address, cluster_id)?;
                     check_node_id(&hello, member.node_id.0)?;
                 }

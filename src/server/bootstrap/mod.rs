@@ -167,7 +167,7 @@ impl Bootstrap {
         Ok((self.create_cluster(cluster_id, &members, peers).await?, Some(members)))
     }
 
-    /// Sends Hello to a node and validates the response. Returns `None` if the node doesn't respond.
+    /// Sends Hello to a node and validates the response. Returns `None` if the node can't be reached.
     async fn probe(
         &self,
         name: &NodeName,
@@ -182,7 +182,9 @@ impl Bootstrap {
         } else {
             return Ok(None);
         };
-        check_name(&hello, name, address)?;
+        if !check_name(&hello, name, address)? {
+            return Ok(None);
+        }
         if hello.bootstrapped && hello.empty && self.ancestor.is_some() {
             let caller = self.other_clusters.recent_contact().and_then(|contact| contact.address);
             return bootstrap_error(format!(

@@ -9,18 +9,16 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use roster_api::transport::Connector;
+use roster_api::{address_check::AddressCheck, resolver, transport::Connector};
 use tokio::runtime::Handle;
-use tonic::{
-    Code, ConnectError, Request, Response, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, ConnectError, Request, Response, Status, transport::Endpoint};
 
 use super::{
-    ForwardReply, OtherClusters,
+    ForwardReply, OtherClusters, PeerChannel,
     forward::ForwardConnection,
     idle_timeout::{IdleTimeout, PING_TIMEOUT},
     metadata,
+    names::{host_name, keep_resolved},
 };
 use crate::{
     model::{ClusterId, Member, MemberRole, NodeId, NodeName, Term},
@@ -89,7 +87,7 @@ struct Peer {
     /// The address in use. It differs from `configured_address` if the node has moved and the configuration hasn't been
     /// updated yet.
     address: String,
-    clients: BTreeMap<ConnectionClass, PeerClient<Channel>>,
+    clients: BTreeMap<ConnectionClass, PeerClient<PeerChannel>>,
     forward_connections: BTreeMap<ConnectionClass, ForwardConnection>,
     /// The round trip of the last heartbeat that this node sent to the peer.
     round_trip: Duration,
@@ -132,11 +130,7 @@ impl Peers {
     }
 
     fn build(name: NodeName, runtime: Handle, connector: Connector, uses_tls: bool) -> Arc<Self> {
-        let connector = Connector::new(move |uri| {
-            let connector = connector.clone();
-            async move { Ok(IdleTimeout::new(connector.open(uri).await?, IDLE_TIMEOUT)) }
-        });
-        Arc::new(Self {
+        let peers = Arc::new(Self {
             name,
             nonce: rand::random(),
             runtime,
@@ -146,7 +140,11 @@ impl Peers {
             identity: OnceLock::new(),
             peers: Mutex::default(),
             other_clusters: OtherClusters::default(),
-        })
+        });
+        if peers.connector.uses_dns() {
+            peers.runtime.spawn(keep_resolved(Arc::downgrade(&peers)));
+        }
+        peers
     }
 
     #[doc(hidden)]
@@ -195,7 +193,15 @@ impl Peers {
         };
         peer.address = address.to_owned();
         peer.reconnect();
+        if let Some(host) = host_name(address).filter(|_| self.connector.uses_dns()) {
+            resolver::prefetch(&host);
+        }
         true
+    }
+
+    /// Returns the addresses in use for all members.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.peers.lock().values().map(|peer| peer.address.clone()).collect()
     }
 
     /// Returns the address in use for a member.
@@ -238,7 +244,7 @@ impl Peers {
     }
 
     /// Returns a client for a member. All calls with the same `class` share a connection.
-    pub(crate) fn client(&self, to: NodeId, class: ConnectionClass) -> Result<PeerClient<Channel>, PeerError> {
+    pub(crate) fn client(&self, to: NodeId, class: ConnectionClass) -> Result<PeerClient<PeerChannel>, PeerError> {
         self.with_peer(to, |peer| self.cached_client(peer, class))
     }
 
@@ -379,7 +385,7 @@ impl Peers {
         }
     }
 
-    fn cached_client(&self, peer: &mut Peer, class: ConnectionClass) -> Result<PeerClient<Channel>, PeerError> {
+    fn cached_client(&self, peer: &mut Peer, class: ConnectionClass) -> Result<PeerClient<PeerChannel>, PeerError> {
         match peer.clients.entry(class) {
             Entry::Occupied(entry) => Ok(entry.get().clone()),
             Entry::Vacant(entry) => Ok(entry.insert(self.dial(&peer.address)?).clone()),
@@ -387,14 +393,14 @@ impl Peers {
     }
 
     /// Returns a client for the node at `address`. If the address belongs to a member, reuses that member's connection.
-    pub(super) fn client_at(&self, address: &str) -> Result<PeerClient<Channel>, PeerError> {
+    pub(super) fn client_at(&self, address: &str) -> Result<PeerClient<PeerChannel>, PeerError> {
         match self.peers.lock().values_mut().find(|peer| peer.address == address) {
             Some(peer) => self.cached_client(peer, ConnectionClass::Forward),
             None => self.dial(address),
         }
     }
 
-    fn dial(&self, address: &str) -> Result<PeerClient<Channel>, PeerError> {
+    fn dial(&self, address: &str) -> Result<PeerClient<PeerChannel>, PeerError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let endpoint = endpoint.map_err(|error| PeerError::NotSent(format!("invalid address {address}: {error}")))?;
         let endpoint = endpoint
@@ -406,10 +412,25 @@ impl Peers {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let _guard = self.runtime.enter();
-        let client = PeerClient::new(self.connector.channel(&endpoint));
+        let client = PeerClient::new(self.channel(&endpoint));
         Ok(client
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
             .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES))
+    }
+
+    fn channel(&self, endpoint: &Endpoint) -> PeerChannel {
+        let check = AddressCheck::default();
+        let shared = (self.connector.clone(), check.clone());
+        let connector = Connector::new(move |uri| {
+            let (connector, check) = shared.clone();
+            async move {
+                Ok(IdleTimeout::new(
+                    connector.open_checked(uri, &check).await?,
+                    IDLE_TIMEOUT,
+                ))
+            }
+        });
+        PeerChannel::new(connector.channel(endpoint), check)
     }
 }
 

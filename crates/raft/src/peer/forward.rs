@@ -33,9 +33,9 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Extensions, Request, Streaming, metadata::MetadataMap, transport::Channel};
+use tonic::{Extensions, Request, Streaming, metadata::MetadataMap};
 
-use super::PeerError;
+use super::{PeerChannel, PeerError};
 use crate::{
     model::Term,
     wire::internal::{ForwardRequest, ForwardResponse, forward_request, forward_response, peer_client::PeerClient},
@@ -81,7 +81,7 @@ pub(super) struct ForwardConnection {
 
 impl ForwardConnection {
     /// Creates a connection that opens its stream lazily. `metadata` is sent when the stream opens.
-    pub(super) fn new(client: PeerClient<Channel>, metadata: MetadataMap, runtime: &Handle) -> Self {
+    pub(super) fn new(client: PeerClient<PeerChannel>, metadata: MetadataMap, runtime: &Handle) -> Self {
         let (jobs, jobs_rx) = mpsc::channel(QUEUE_CAPACITY);
         let task = runtime.spawn(run(client, metadata, jobs_rx));
         Self {
@@ -138,7 +138,7 @@ fn connection_closed() -> PeerError {
     PeerError::NotSent("the connection is closed".to_owned())
 }
 
-async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Receiver<QueuedRequest>) {
+async fn run(client: PeerClient<PeerChannel>, metadata: MetadataMap, jobs: mpsc::Receiver<QueuedRequest>) {
     let mut jobs = ReceiverStream::new(jobs).peekable();
     while Pin::new(&mut jobs).peek().await.is_some() {
         match open(client.clone(), &metadata).await {
@@ -156,7 +156,7 @@ async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Rec
 type ForwardStream = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
 
 /// Opens a stream and waits for the peer to accept it. On failure, no request has been sent.
-async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result<ForwardStream, PeerError> {
+async fn open(mut client: PeerClient<PeerChannel>, metadata: &MetadataMap) -> Result<ForwardStream, PeerError> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_BUFFER_CAPACITY);
     let request = Request::from_parts(metadata.clone(), Extensions::default(), ReceiverStream::new(requests));
     match tokio::time::timeout(OPEN_TIMEOUT, client.forward(request)).await {

@@ -9,21 +9,25 @@
 //! If no bytes arrive on a connection, the dialing node closes it within 2.5 s, and the accepting node within 5 s.
 //! Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
 
+mod channel;
 mod deprecated;
 mod dial;
 mod forward;
 mod idle_timeout;
 mod join;
 mod metadata;
+mod names;
 mod other_clusters;
 mod presence;
 mod serve;
 
+pub(crate) use channel::PeerChannel;
 pub use deprecated::*;
 pub(crate) use dial::ConnectionClass;
 pub use dial::{PEER_MESSAGE_MAX_BYTES, PeerError, Peers};
 pub use forward::ForwardReply;
 pub use join::{Addresses, JoinError};
+pub use names::host_name;
 pub use other_clusters::OtherClusters;
 pub use presence::LogReport;
 pub use serve::{

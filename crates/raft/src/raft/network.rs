@@ -23,7 +23,7 @@ use openraft::{
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Request, Response, Status, transport::Channel};
+use tonic::{Code, Request, Response, Status};
 
 use super::{
     Timings,
@@ -42,7 +42,7 @@ use super::{
 use crate::{
     blocking,
     model::NodeId,
-    peer::{ConnectionClass, PeerError, Peers},
+    peer::{ConnectionClass, PeerChannel, PeerError, Peers},
     wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
 
@@ -162,7 +162,7 @@ impl RaftConnection {
     }
 
     /// Returns a client for the node, and a request that carries this node's identity.
-    fn prepare<T>(&self, class: ConnectionClass, message: T) -> RpcResult<(PeerClient<Channel>, Request<T>)> {
+    fn prepare<T>(&self, class: ConnectionClass, message: T) -> RpcResult<(PeerClient<PeerChannel>, Request<T>)> {
         let unreachable = |error: PeerError| Unreachable::new(&error);
         let client = self.network.peers.client(self.target, class).map_err(unreachable)?;
         let request = self

@@ -186,20 +186,23 @@ async fn refuse(mut stream: TcpStream, response: &[u8], reason: &str) -> io::Err
 /// Returns the connector for calls to other nodes. `tcp_timeout` covers the TCP connect, but not the TLS handshake.
 pub(crate) fn peer_connector(tls: Tls, tcp_timeout: Duration) -> Connector {
     static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
-    Connector::new(move |uri| {
+    Connector::over_tcp(move |uri| {
         let tls = tls.clone();
         async move {
             let stream = timeout(tcp_timeout, connect_tcp(&uri)).await??;
+            let remote = stream.peer_addr()?;
             match start_tls(stream, &uri, tls.clone()).await {
                 Err(error) if error.kind() == io::ErrorKind::Unsupported && tls.is_optional() => {
-                    Ok(Box::new(connect_tcp(&uri).await?) as Box<dyn ByteStream>)
+                    let stream = connect_tcp(&uri).await?;
+                    let remote = stream.peer_addr()?;
+                    Ok((Box::new(stream) as Box<dyn ByteStream>, remote))
                 }
                 Err(error) if is_tls_error(&error) && FAILURE_LOG.allow() => {
                     let address = uri.authority().map(http::uri::Authority::as_str);
                     tracing::warn!(target: "roster::transport::handshake", address, %error, "cannot connect to a peer");
                     Err(error)
                 }
-                result => result,
+                result => Ok((result?, remote)),
             }
         }
     })
