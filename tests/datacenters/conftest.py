@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from libraries.conftest import environment, harness, start_driver  # noqa: F401 - fixtures
+from libraries.conftest import environment, harness, network, resolver, start_driver  # noqa: F401 - fixtures
 from prove.runner import Harness
 
 from .sites import Sites

@@ -6,8 +6,8 @@ use std::{
     path::Path,
 };
 
-use roster_api::{transport::Connector, v1};
-use tokio::net::{UdpSocket, lookup_host};
+use roster_api::{resolver, transport::Connector, v1};
+use tokio::net::UdpSocket;
 
 use crate::{Client, DEFAULT_ENDPOINTS, Endpoint, Endpoints, Error, ErrorKind, Options, Registration, Token};
 
@@ -112,7 +112,7 @@ async fn local_address_for(endpoint: &Endpoint) -> Result<IpAddr, Error> {
 
 async fn source_address(endpoint: &Endpoint) -> io::Result<IpAddr> {
     let mut last_error = io::Error::other("the host name did not resolve to any address");
-    for remote in lookup_host((endpoint.host(), endpoint.port())).await? {
+    for remote in resolver::resolve(endpoint.host(), endpoint.port()).await? {
         let wildcard: IpAddr = if remote.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {

@@ -83,6 +83,9 @@ impl LeaseRenewer {
     /// node permanently rejects a renewal. Emits only `Renewed` and `NodeFailed` events.
     pub(crate) async fn run(&mut self, mut emit: impl FnMut(KeepAliveEvent)) -> StopReason {
         let client = self.client.clone();
+        if let Some(cluster_id) = &self.cluster_id {
+            client.nodes.known_cluster.assume(cluster_id);
+        }
         let max_delay = BACKOFF_MAX.min(self.ttl / 10);
         let mut backoff = client.backoff(max_delay);
         let mut delay = self.time_until_next_renewal();
@@ -160,6 +163,9 @@ impl LeaseRenewer {
 
     /// Records the response to a renewal. Returns true if the lease and its instances still exist.
     fn on_response(&mut self, response: &v1::RenewResponse, sent_at: ClockInstant) -> Result<bool, ErrorKind> {
+        if let Some(header) = &response.header {
+            self.client.nodes.observe_cluster(&header.cluster_id);
+        }
         if let Some(header) = &response.header
             && !is_same_lineage(
                 self.cluster_id.get_or_insert_with(|| header.cluster_id.clone()),

@@ -19,7 +19,11 @@ impl Client {
     /// Starts member discovery in the background, if it is due. `node` must be a node that has just responded to a
     /// call.
     pub(crate) fn discover_members(&self, node: &Arc<Node>) {
-        if !self.options.discover_members || node.endpoint.is_unix() || !self.nodes.claim_discovery() {
+        if node.endpoint.is_unix() || !self.nodes.claim_discovery() {
+            return;
+        }
+        self.nodes.prefetch_names();
+        if !self.options.discover_members {
             return;
         }
         let (client, node) = (self.clone(), Arc::clone(node));
@@ -32,6 +36,7 @@ impl Client {
 
     async fn update_nodes(&self, node: &Node) -> Result<(), Error> {
         let (cluster_id, members) = self.local_members(node).await?;
+        self.nodes.observe_cluster(&cluster_id);
         let addresses = members
             .iter()
             .take(DISCOVERED_NODES_MAX)
@@ -46,7 +51,8 @@ impl Client {
         };
         self.nodes.retain(&cluster_id, &endpoints);
         for endpoint in endpoints.into_iter().filter(|endpoint| !self.nodes.contains(endpoint)) {
-            let node = Node::new(endpoint, Some(cluster_id.clone()), &self.options);
+            let known_cluster = Arc::clone(&self.nodes.known_cluster);
+            let node = Node::new(endpoint, Some(cluster_id.clone()), known_cluster, &self.options);
             match self.local_members(&node).await {
                 Ok(_) => self.nodes.add(node),
                 Err(error) => tracing::debug!(%error, "ignoring a member: cannot verify its advertised address"),

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use roster_api::{CLUSTER_ID_KEY, error::Reason};
+use roster_api::{CLUSTER_ID_KEY, address_check::AddressCheck, error::Reason, resolver};
 use tokio::{
     runtime::{self, Handle},
     time::Instant,
@@ -13,8 +13,8 @@ use tokio::{
 use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
-    Endpoint, Endpoints, Error, ErrorKind, Options, Token, lock, random::random_u64, renewal_stream::RenewalStream,
-    retry::CommitSpeed,
+    Endpoint, Endpoints, Error, ErrorKind, Options, Token, known_cluster::KnownCluster, lock, names,
+    random::random_u64, renewal_stream::RenewalStream, retry::CommitSpeed,
 };
 
 /// The interval at which a client looks for new members.
@@ -30,6 +30,9 @@ pub(crate) struct Node {
     /// For a discovered node, the id of the cluster that it was discovered in.
     cluster_id: Option<AsciiMetadataValue>,
     token: Option<Token>,
+    /// Set if the node's address comes from DNS.
+    address_check: Option<AddressCheck>,
+    known_cluster: Arc<KnownCluster>,
     /// One channel for each value of [`Options::runtime`].
     channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
     /// The shared renewal stream of each channel, which is open while a lease uses it.
@@ -37,8 +40,16 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(endpoint: Endpoint, cluster_id: Option<AsciiMetadataValue>, options: &Options) -> Arc<Self> {
+    pub(crate) fn new(
+        endpoint: Endpoint,
+        cluster_id: Option<AsciiMetadataValue>,
+        known_cluster: Arc<KnownCluster>,
+        options: &Options,
+    ) -> Arc<Self> {
+        let uses_dns = endpoint.connector(&options.connector).uses_dns() && resolver::is_name(endpoint.host());
         Arc::new(Self {
+            address_check: uses_dns.then(AddressCheck::default),
+            known_cluster,
             endpoint,
             cluster_id,
             token: options.token.clone(),
@@ -58,7 +69,10 @@ impl Node {
         let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
         let connector = self.endpoint.connector(&options.connector);
         let _entered = options.runtime.as_ref().map(Handle::enter);
-        let channel = connector.channel(&transport);
+        let channel = match self.address_check.clone() {
+            Some(check) => names::channel(connector, transport, options.connect_timeout, check),
+            None => connector.channel(&transport),
+        };
         channels.push((runtime_id, channel.clone()));
         Ok(channel)
     }
@@ -89,13 +103,20 @@ impl Node {
     /// the address now belongs to an unrelated cluster.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(cluster_id) = &self.cluster_id {
-            request.metadata_mut().insert(CLUSTER_ID_KEY, cluster_id.clone());
+        if let Some(cluster_id) = self.expected_cluster() {
+            request.metadata_mut().insert(CLUSTER_ID_KEY, cluster_id);
         }
         if let Some(token) = &self.token {
             token.add_to(request.metadata_mut());
         }
         request
+    }
+
+    fn expected_cluster(&self) -> Option<AsciiMetadataValue> {
+        if self.cluster_id.is_none() && self.address_check.is_some() {
+            return self.known_cluster.expected_at(self.endpoint.host());
+        }
+        self.cluster_id.clone()
     }
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
@@ -107,7 +128,19 @@ impl Node {
         {
             error.token_replacement = token.on_rejection();
         }
+        if error.reason() == Some(Reason::NotReady) {
+            self.known_cluster.on_refusal();
+        }
+        if names::suggests_wrong_host(&error) {
+            self.check_address(names::CHECK_AFTER_ERROR);
+        }
         error
+    }
+
+    fn check_address(&self, duration: Duration) {
+        if let Some(check) = &self.address_check {
+            check.run_for(duration);
+        }
     }
 
     /// Awaits a call to this node, with a timeout.
@@ -129,6 +162,7 @@ impl Node {
 pub(crate) struct Nodes {
     pub(crate) endpoints: Endpoints,
     pub(crate) commit_speed: CommitSpeed,
+    pub(crate) known_cluster: Arc<KnownCluster>,
     state: Mutex<State>,
 }
 
@@ -143,7 +177,8 @@ struct State {
 impl Nodes {
     /// Creates the node list. The initial node is the first endpoint, or a random one if `random_start` is true.
     pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Self {
-        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None, options);
+        let known_cluster = Arc::default();
+        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None, Arc::clone(&known_cluster), options);
         let nodes: Vec<_> = endpoints.as_slice().iter().map(node).collect();
         let first = if options.random_start {
             random_u64() % nodes.len() as u64
@@ -155,10 +190,35 @@ impl Nodes {
             current: usize::try_from(first).unwrap_or(0),
             discover_at: Instant::now() + DISCOVERY_DELAY,
         });
-        Self {
+        let nodes = Self {
             endpoints,
             commit_speed: CommitSpeed::default(),
+            known_cluster,
             state,
+        };
+        nodes.prefetch_names();
+        nodes
+    }
+
+    /// Looks up all host names in the background, so that a failover doesn't depend on DNS.
+    pub(crate) fn prefetch_names(&self) {
+        for node in self.state().nodes.iter().filter(|node| node.address_check.is_some()) {
+            resolver::prefetch(node.endpoint.host());
+        }
+    }
+
+    /// Makes the connections to all nodes follow their host names for `duration`.
+    pub(crate) fn check_addresses(&self, duration: Duration) {
+        for node in &self.state().nodes {
+            node.check_address(duration);
+        }
+    }
+
+    /// Notes the cluster of a response. An unrelated one has either replaced the client's cluster, or taken over an
+    /// address that DNS still returns.
+    pub(crate) fn observe_cluster(&self, cluster_id: &str) {
+        if self.known_cluster.on_response(cluster_id) {
+            self.check_addresses(names::CHECK_AFTER_OTHER_CLUSTER);
         }
     }
 

@@ -254,6 +254,10 @@ impl Watcher {
         if let Some(tracker) = &mut self.age_tracker {
             tracker.follow_datacenter(&message.datacenter, &self.client, &self.node);
         }
+        // With a datacenter, the header may name a remote cluster.
+        if let Some(header) = message.header.as_ref().filter(|_| message.datacenter.is_empty()) {
+            self.client.nodes.observe_cluster(&header.cluster_id);
+        }
         self.client.discover_members(&self.node);
         Ok(message)
     }
@@ -266,6 +270,11 @@ impl Watcher {
         let mut request = self.request.clone();
         if let Some(position) = self.position() {
             request.start = Some(Start::After(position.clone()));
+        }
+        if let (Some(Start::After(position)), Some(selector)) = (&request.start, &request.selector)
+            && selector.datacenter().is_none()
+        {
+            self.client.nodes.known_cluster.assume(&position.cluster_id);
         }
         let mut request = self.node.request(request);
         if let Some(age_ms) = self

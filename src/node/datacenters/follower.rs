@@ -83,6 +83,7 @@ async fn follow(remote: &Arc<Remote>, local_cluster: ClusterId) -> Result<(), St
             drop((watcher, changes));
             // Only ask for the name from now on, because each new watch would download everything again.
             while let Some(name) = other_name(&client, &remote.config).await? {
+                client.check_addresses();
                 report(remote, Some(format!("its endpoints lead to the datacenter {name:?}")));
                 sleep(RETRY_DELAY).await;
             }

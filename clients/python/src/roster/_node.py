@@ -1,7 +1,8 @@
-"""Calls one node. This is the only module that speaks gRPC."""
+"""Calls one node. Only this module and `_named_channel` speak gRPC."""
 
 import asyncio
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,6 +19,9 @@ from . import _api as pb
 from ._credentials import Token
 from ._endpoints import Endpoint
 from ._errors import Error, RejectedError, SlowNodeError, UnavailableError, UnreachableError
+from ._known_cluster import KnownCluster
+from ._named_channel import NamedChannel
+from ._resolver import find_name
 from ._tasks import ignore_result, spawn
 
 Request = TypeVar("Request", bound=Message)
@@ -25,6 +29,8 @@ Response = TypeVar("Response", bound=Message)
 
 _DENIED = {Status.UNIMPLEMENTED, Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
 _TEMPORARY = {Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED, Status.RESOURCE_EXHAUSTED, Status.INTERNAL}
+# The time for which a connection follows its host name after an error. It exceeds every backoff.
+_CHECK_AFTER_ERROR_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -65,8 +71,18 @@ class _ReasonCodec(StatusDetailsCodecBase):
 class Node:
     """A node and the connection to it. Connects on demand, so only the caller's backoff delays a reconnection."""
 
-    def __init__(self, endpoint: Endpoint, tls: ssl.SSLContext | None, token: Token, cluster_id: str = "") -> None:
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        tls: ssl.SSLContext | None,
+        token: Token,
+        known_cluster: KnownCluster,
+        cluster_id: str = "",
+    ) -> None:
         self.endpoint = endpoint
+        self.name = None if endpoint.scheme == "unix" else find_name(endpoint.host)
+        self._known_cluster = known_cluster
+        self._check_until = 0.0
         # Set for a learned member, whose address may later belong to an unrelated cluster.
         self.cluster_id = cluster_id
         self._tls = tls if endpoint.scheme == "https" else None
@@ -123,8 +139,8 @@ class Node:
         secret = self._token.secret()
         if secret:
             metadata["authorization"] = f"Bearer {secret}"
-        if self.cluster_id:
-            metadata["roster-cluster-id"] = self.cluster_id
+        if cluster_id := self.cluster_id or self._known_cluster.expected_at(self.name):
+            metadata["roster-cluster-id"] = cluster_id
         path = f"/roster.v1.{method.name}"
         stream = channel.request(path, method.cardinality, method.request, method.response, metadata=metadata)
         self._calls[channel] += 1
@@ -132,11 +148,15 @@ class Node:
             async with asyncio.timeout(timeout_s) as timeout, stream:
                 await stream.send_message(request, end=True)
                 async for response in stream:
+                    self._report_cluster(response)
                     timeout_s = receive(response)
                     timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
         except Error:
             raise
         except GRPCError as error:
+            self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
+            if error.details == "NOT_READY":
+                self._known_cluster.on_refusal()
             raise self._classify(error, secret) from None
         except TimeoutError:
             # The connection may be dead without a reset, and TCP would take minutes to notice.
@@ -153,10 +173,20 @@ class Node:
             self._calls[channel] -= 1
             self._close_if_unused(channel)
 
+    def _report_cluster(self, response: Any) -> None:
+        # The header of a remote datacenter's instances names that cluster.
+        if response.header.cluster_id and not getattr(response, "datacenter", ""):
+            self._known_cluster.on_response(response.header.cluster_id)
+
+    def _is_in_doubt(self) -> bool:
+        return time.monotonic() < self._check_until or self._known_cluster.is_in_doubt
+
     def _new_channel(self) -> Channel:
         codecs: dict[str, Any] = {"codec": ProtoCodec(), "status_details_codec": _ReasonCodec()}
         if self.endpoint.scheme == "unix":
             return Channel(path=self.endpoint.host, **codecs)
+        if self.name is not None:
+            return NamedChannel(self.name, self.endpoint.port, self._is_in_doubt, ssl=self._tls, **codecs)
         return Channel(self.endpoint.host, self.endpoint.port, ssl=self._tls, **codecs)
 
     def _close_if_unused(self, channel: Channel) -> None:

@@ -11,6 +11,7 @@ from ._config import Config
 from ._credentials import Token, tls_context
 from ._endpoints import ENDPOINTS_MAX, Endpoint, parse_endpoint
 from ._errors import Error, SlowNodeError, UnavailableError
+from ._known_cluster import KnownCluster
 from ._node import LIST_MEMBERS, Method, Node, Request, Response
 from ._tasks import log, wait_for
 
@@ -26,9 +27,11 @@ class Nodes:
     def __init__(self, config: Config) -> None:
         self._token = Token(config.token, config.token_file)
         self._tls = tls_context(config.ca) if any(it.scheme == "https" for it in config.endpoints) else None
-        self._nodes = [Node(endpoint, self._tls, self._token) for endpoint in config.endpoints]
+        self._known_cluster = KnownCluster()
+        self._nodes = [Node(endpoint, self._tls, self._token, self._known_cluster) for endpoint in config.endpoints]
         self._failed_over = asyncio.Event()
         self.current = jitter.choice(self._nodes)
+        self._prefetch_names()
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -70,20 +73,19 @@ class Nodes:
     async def local_address(self) -> str:
         """Returns the local IP address that is used to reach the first routable node."""
         problem = "no node has an IP address"
-        for endpoint in [node.endpoint for node in self._nodes if node.endpoint.scheme != "unix"]:
-            routes = []
+        for node in [node for node in self._nodes if node.endpoint.scheme != "unix"]:
+            endpoint, addresses = node.endpoint, []
             try:
-                routes = await asyncio.get_running_loop().getaddrinfo(
-                    endpoint.host, endpoint.port, type=socket.SOCK_DGRAM
-                )
+                addresses = await node.name.resolve() if node.name else [endpoint.host]
             except OSError as error:
                 problem = f"cannot resolve {endpoint}: {error}"
             # Services more often listen on IPv4 only than on IPv6 only.
-            for family, kind, _, _, remote in sorted(routes, key=lambda route: route[0] != socket.AF_INET):
+            for address in sorted(addresses, key=lambda address: ":" in address):
+                family = socket.AF_INET6 if ":" in address else socket.AF_INET
                 try:
                     # Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
-                    with socket.socket(family, kind) as probe:
-                        probe.connect(remote)
+                    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                        probe.connect((address, endpoint.port))
                         return str(probe.getsockname()[0])
                 except OSError as error:
                     problem = f"no route to {endpoint}: {error}"
@@ -94,12 +96,19 @@ class Nodes:
         while True:
             await asyncio.sleep(_MEMBERS_DELAY_S)
             self._failed_over.clear()
+            self._prefetch_names()
             if self.current.endpoint.scheme != "unix":
                 try:
                     await self._update_members(self.current)
                 except Error as error:
                     log.debug("cannot list the members: %s", error)
             await wait_for(self._failed_over, _MEMBERS_INTERVAL_S)
+
+    def _prefetch_names(self) -> None:
+        """Looks up all host names in the background, so that a failover doesn't depend on DNS."""
+        for node in self._nodes:
+            if node.name is not None:
+                node.name.refresh()
 
     async def _update_members(self, source: Node) -> None:
         request = pb.ListMembersRequest(local=True)
@@ -119,7 +128,7 @@ class Nodes:
             # An advertised address must not turn TLS off, or point to a local socket.
             if endpoint.scheme != source.endpoint.scheme or any(node.endpoint == endpoint for node in self._nodes):
                 continue
-            node = Node(endpoint, self._tls, self._token, cluster_id)
+            node = Node(endpoint, self._tls, self._token, self._known_cluster, cluster_id)
             try:
                 # The name may not resolve on this host, or may point to another cluster.
                 await node.call(LIST_MEMBERS, request, _MEMBERS_TIMEOUT_S)

@@ -37,9 +37,19 @@ def _new_selector() -> selectors.BaseSelector:
     return selector
 
 
+def start_daemon(work: Callable[[], None]) -> bool:
+    """Runs `work` on a new thread. Returns False if it can't, as in Python 3.12 and later during the exit."""
+    try:
+        with _hidden_loop():
+            threading.Thread(target=work, name="roster-io", daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
+
+
 class _DaemonExecutor(ThreadPoolExecutor):
-    """Resolves names and writes cache files. The standard executor refuses work once the main thread has ended, which
-    is before other threads have finished and before the instances are deregistered."""
+    """Writes cache files. The standard executor refuses work once the main thread has ended, which is before other
+    threads have finished and before the instances are deregistered."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -51,11 +61,7 @@ class _DaemonExecutor(ThreadPoolExecutor):
             except Exception as error:
                 future.set_exception(error)
 
-        try:
-            with _hidden_loop():
-                threading.Thread(target=work, name="roster-io", daemon=True).start()
-        except RuntimeError:
-            # Python 3.12 and later start no threads while the interpreter exits.
+        if not start_daemon(work):
             work()
         return future
 

@@ -37,6 +37,8 @@ pub(super) struct Subscription {
     pub(super) import: Import,
     /// `None` for the local datacenter.
     pub(super) remote: Option<Text>,
+    /// The age at which the agent stops serving a remote datacenter.
+    pub(super) remote_max_age: Duration,
 }
 
 impl Subscription {
@@ -85,14 +87,22 @@ impl Subscription {
             .header
             .as_ref()
             .and_then(|header| duration_from_proto(header.age?));
-        self.remote.is_some() && age > Some(CURRENT_MAX_AGE)
+        self.remote.is_some() && age > Some(self.stale_mirror_age())
+    }
+
+    /// Returns the age of a mirror at which the view looks for another node. That must leave time to move before the
+    /// view expires.
+    pub(super) fn stale_mirror_age(&self) -> Duration {
+        CURRENT_MAX_AGE.min(self.remote_max_age / 2)
     }
 
     /// Moves `client` to a node whose mirror is current. Returns false if there is none.
     pub(super) async fn find_current_mirror(&self, client: &Client) -> bool {
         let mut request = self.empty_list();
-        request.read.get_or_insert_default().max_age = Some(duration_to_proto(NODE_MAX_AGE));
-        client.with_timeout(MIRROR_SEARCH_TIMEOUT).list(request).await.is_ok()
+        request.read.get_or_insert_default().max_age =
+            Some(duration_to_proto(NODE_MAX_AGE.min(self.stale_mirror_age())));
+        let timeout = MIRROR_SEARCH_TIMEOUT.min(self.stale_mirror_age() / 2);
+        client.with_timeout(timeout).list(request).await.is_ok()
     }
 
     /// Returns a list that needs no grant beyond the import, is cheap to scan, and has no results.

@@ -54,18 +54,20 @@ impl View {
                 client,
                 import,
                 remote: None,
+                remote_max_age: Duration::MAX,
             },
             empty,
         )
     }
 
     /// Returns a view of a remote datacenter, for Consul's API and DNS.
-    pub(super) fn of_mirror(client: Client, import: Import, name: Text) -> Self {
+    pub(super) fn of_mirror(client: Client, import: Import, name: Text, max_age: Duration) -> Self {
         Self::of(
             Subscription {
                 client,
                 import,
                 remote: Some(name),
+                remote_max_age: max_age,
             },
             Snapshot::default(),
         )
@@ -164,7 +166,7 @@ impl View {
     async fn follow_with(&self, client: &Client) -> Result<(), roster_client::Error> {
         let mut watcher = self.subscription.watch(client, self.snapshot().ok().as_deref());
         let mut next = self.snapshot().as_deref().unwrap_or(&self.empty).clone();
-        let mut search_at = Instant::now() + MIRROR_SEARCH_INTERVAL;
+        let mut search_at = Instant::now() + self.subscription.stale_mirror_age();
         let mut changes = Vec::new();
         loop {
             let event = watcher.next_with(|index, received| {

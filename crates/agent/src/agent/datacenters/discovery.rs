@@ -20,6 +20,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval while the nodes are in another datacenter, to which outdated DNS records may have led.
+const DISPUTED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -68,15 +70,18 @@ impl Datacenters {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
-            if let Err(error) = topology.ensure_agreed()
-                && warnings.allow()
-            {
-                tracing::error!(target: "roster::agent", %error, "the nodes are in another datacenter");
+            let mut interval = POLL_INTERVAL;
+            if let Err(error) = topology.ensure_agreed() {
+                backend.client.check_addresses();
+                interval = DISPUTED_POLL_INTERVAL;
+                if warnings.allow() {
+                    tracing::error!(target: "roster::agent", %error, "the nodes are in another datacenter");
+                }
             }
             // Otherwise `any` would fail over just because a remote datacenter has loaded first.
             backend.view.wait_until_loaded().await;
             running = run_views(&topology, running);
-            sleep(POLL_INTERVAL).await;
+            sleep(interval).await;
         }
     }
 
@@ -117,7 +122,7 @@ fn adopt(message: &v1::RemoteDatacenter, rank: u64, old: &Topology, client: &Cli
         Some(known) => (known.view.clone(), known.known_since),
         None => {
             let needed = old.import.intersection(&import).filter(|_| old.follows_remotes);
-            let view = needed.map(|needed| View::of_mirror(client.clone(), needed, name.clone()));
+            let view = needed.map(|needed| View::of_mirror(client.clone(), needed, name.clone(), max_age));
             (view.map(Arc::new), Instant::now())
         }
     };
