@@ -212,7 +212,10 @@ impl Api {
 
     /// Returns the time to wait before serving a new connection, if an xDS client at `address` should use another node.
     pub(crate) fn connection_delay(&self, address: IpAddr) -> Option<Duration> {
-        let age = self.shared.services.get().and_then(|services| services.node.age());
+        let node = self.shared.services.get().map(|services| &services.node);
+        let age = node
+            .filter(|node| !node.datacenters().has_better_mirror_elsewhere())
+            .and_then(Node::age);
         self.shared.xds_failover.connection_delay(address, age)
     }
 

@@ -2122,7 +2122,9 @@ pub struct Match {
     ///
     /// "datacenter", with IN and one value, chooses the cluster to read. "any" needs a single service, and fails over to a
     /// remote datacenter while no selected instance serves locally. A list must then ask for STALE, and the `max_age` of a
-    /// watch has no default. An unusable mirror gives NOT_READY or TOO_STALE.
+    /// watch has no default. An unusable mirror gives NOT_READY or TOO_STALE. To make clients try another node, "any"
+    /// gives TOO_STALE instead of an empty result if that node has a better mirror, and a node without a quorum ends
+    /// its watches with NO_QUORUM every 5 s.
     #[prost(string, tag = "1")]
     pub field: ::prost::alloc::string::String,
     /// The operator of the condition.

@@ -1,6 +1,6 @@
 //! A node's copy of one remote datacenter.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     config::RemoteConfig,
     model::{
-        ClusterId, LogIndex, Position, Revision,
+        ClusterId, LogIndex, NodeId, Position, Revision,
         datacenter::{DatacenterName, Usability},
     },
     node::pins::Pins,
@@ -28,6 +28,8 @@ pub(crate) struct Remote {
     pub(crate) config: RemoteConfig,
     pub(super) mirror: ArcSwapOption<Mirror>,
     pub(super) error: Mutex<Option<String>>,
+    /// The ages of the other members' mirrors. Only known while this node's mirror is old or missing.
+    pub(super) ages_elsewhere: Mutex<BTreeMap<NodeId, Duration>>,
     started_at: Instant,
 }
 
@@ -66,6 +68,7 @@ impl Remote {
             config,
             mirror: ArcSwapOption::empty(),
             error: Mutex::default(),
+            ages_elsewhere: Mutex::default(),
             started_at: Instant::now(),
         }
     }
@@ -82,6 +85,13 @@ impl Remote {
         // A reader's limit says nothing about how long a first copy may take.
         let max_age = self.max_age(age.and(max_age));
         (Usability::of(age, max_age, self.started_at.elapsed()), mirror)
+    }
+
+    /// Returns true if another member's mirror is current for a reader that accepts `max_age`, and this node's isn't.
+    pub(crate) fn is_better_elsewhere(&self, max_age: Option<Duration>) -> bool {
+        let best_age = self.ages_elsewhere.lock().values().min().copied();
+        let is_current = |age| Usability::of(Some(age), self.max_age(max_age), Duration::ZERO) == Usability::Current;
+        best_age.is_some_and(is_current) && self.assess(max_age).0 != Usability::Current
     }
 
     pub(super) fn max_age(&self, of_reader: Option<Duration>) -> Duration {

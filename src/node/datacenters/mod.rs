@@ -3,6 +3,7 @@
 mod follower;
 mod mirror;
 mod source;
+mod survey;
 
 use std::sync::Arc;
 
@@ -33,6 +34,8 @@ impl Node {
         for remote in &datacenters.remotes {
             let follow = follower::run(Arc::clone(remote), self.cluster_id());
             self.0.tasks.spawn(self.stopping().run_until_cancelled_owned(follow));
+            let survey = survey::run(self.clone(), Arc::clone(remote));
+            self.0.tasks.spawn(self.stopping().run_until_cancelled_owned(survey));
         }
     }
 
@@ -44,5 +47,10 @@ impl Node {
 impl Datacenters {
     pub(crate) fn mirrors(&self) -> impl Iterator<Item = Arc<Mirror>> {
         self.remotes.iter().filter_map(|remote| remote.mirror())
+    }
+
+    /// Returns true if another member has a better mirror of any remote.
+    pub(crate) fn has_better_mirror_elsewhere(&self) -> bool {
+        self.remotes.iter().any(|remote| remote.is_better_elsewhere(None))
     }
 }

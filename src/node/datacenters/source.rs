@@ -34,6 +34,8 @@ pub(crate) enum SourceError {
         age: Duration,
         max_age: Duration,
     },
+    #[error("this node has lost contact with the datacenter {0}, but another node hasn't: use that one")]
+    BetterElsewhere(DatacenterName),
 }
 
 impl Source {
@@ -117,18 +119,24 @@ impl Node {
         if is_recent && serves(&self.hub().view().state) {
             return Ok(Source::Local);
         }
-        let importing = self
+        let mut importing = self
             .datacenters()
             .remotes
             .iter()
             .filter(|remote| remote.config.import.covers_selector(selector));
-        let candidates = importing.map(|remote| {
+        let candidates = importing.clone().map(|remote| {
             let (usability, mirror) = remote.assess(max_age);
             (usability, (&remote.config.name, mirror))
         });
-        match fail_over(candidates, |(_, mirror)| {
+        let failover = fail_over(candidates, |(_, mirror)| {
             mirror.as_ref().is_some_and(|it| serves(&it.hub.view().state))
-        }) {
+        });
+        if !matches!(failover, Failover::To(_))
+            && let Some(remote) = importing.find(|remote| remote.is_better_elsewhere(max_age))
+        {
+            return Err(SourceError::BetterElsewhere(remote.config.name.clone()));
+        }
+        match failover {
             Failover::To((_, Some(mirror))) => Ok(Source::Mirror(mirror)),
             Failover::To((name, None)) | Failover::Awaiting((name, _)) => Err(SourceError::NotLoaded(name.clone())),
             Failover::Nowhere => Ok(Source::Local),

@@ -28,6 +28,7 @@ impl From<SourceError> for ApiError {
         match error {
             SourceError::Invalid(reason) => invalid(&reason).into(),
             SourceError::NotLoaded(_) => Self::new(Reason::NotReady, message),
+            SourceError::BetterElsewhere(_) => Self::new(Reason::TooStale, message),
             SourceError::TooStale { age, max_age, .. } => Self {
                 message,
                 ..NodeError::TooStale {
@@ -72,7 +73,7 @@ impl Wanted {
     }
 
     /// Chooses for a running watch. With `any`, it doesn't wait for a remote, because its client would keep instances
-    /// that are known to be gone.
+    /// that are known to be gone. It only fails if the client can get an answer from another node.
     pub(in crate::service) async fn choose_again(&self, node: &Node, max_age: Option<Duration>) -> Result<Source> {
         match self.choose(node, max_age).await {
             Err(error) if self.datacenter == Datacenter::Any && error.reason == Reason::NotReady => Ok(Source::Local),

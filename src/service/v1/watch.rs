@@ -64,6 +64,9 @@ const REPLACED_MAX_BYTES: u64 = 512 << 20;
 const REPLACED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a watch that names a datacenter checks whether it must switch or fail.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A node whose state is older than this can't tell whether `any` should be local. It ends such a watch, so that the
+/// client tries another node, but not before the watch has run for this long, because no node may have a quorum.
+const ANY_MAX_AGE: Duration = Duration::from_secs(5);
 
 pub(super) type Sender = stream::Sender<SharedWatchResponse>;
 
@@ -100,6 +103,7 @@ pub(super) struct RunningWatch {
     _limits: (Share, Share),
     progress_interval: Duration,
     max_age: Option<Duration>,
+    opened_at: Instant,
     sent_at: Instant,
 }
 
@@ -143,6 +147,7 @@ impl RunningWatch {
             watch_id,
             progress_interval: request.progress_interval,
             max_age: request.max_age,
+            opened_at: Instant::now(),
             sent_at: Instant::now(),
         })
     }
@@ -209,7 +214,12 @@ impl RunningWatch {
     }
 
     /// Returns the time until the next check. Fails if the watch reads the local state, and that exceeds `max_age`.
+    /// A watch of `any` also depends on the local state while it reads a mirror.
     fn check_local_age(&self) -> Result<Duration> {
+        let is_any = self.wanted.as_ref().is_some_and(|it| it.datacenter == Datacenter::Any);
+        if is_any && self.opened_at.elapsed() >= ANY_MAX_AGE {
+            check_age(&self.node, self.max_age.max(Some(ANY_MAX_AGE)))?;
+        }
         let remaining = check_age(&self.node, self.max_age.filter(|_| self.feed.source.mirror().is_none()))?;
         Ok(if self.wanted.is_some() {
             remaining.min(SOURCE_CHECK_INTERVAL)

@@ -23,7 +23,7 @@ use crate::{
 const STATE_MAX_AGE: Duration = Duration::from_secs(10);
 /// The time for which a stale node serves a new stream. If no node has a quorum, new clients still get the last known
 /// state, and the others don't reconnect in a busy loop.
-const STREAM_MIN_DURATION: Duration = Duration::from_secs(5);
+pub(super) const STREAM_MIN_DURATION: Duration = Duration::from_secs(5);
 /// gRPC dials another address every 250 ms, so this delay lets it pass two stale nodes. It is below 1 s, which is a
 /// common timeout for liveness probes.
 const CONNECTION_DELAY: Duration = Duration::from_millis(750);
@@ -40,6 +40,12 @@ pub(super) async fn wait_until_stale(node: &Node) -> Status {
     }
 }
 
+/// Returns the final status of a stream that needs another member's mirror.
+pub(super) fn better_mirror_elsewhere() -> Status {
+    let message = "this node has lost contact with a remote datacenter, but another node hasn't: use that one";
+    ApiError::new(Reason::TooStale, message).into_status()
+}
+
 /// Tracks the xDS clients that this node has disconnected since it was last up to date.
 #[derive(Default)]
 pub(in crate::service) struct Failover(Mutex<Option<Disconnected>>);
@@ -53,7 +59,10 @@ impl Failover {
     /// Disconnects a client if its stream has failed because this node isn't up to date.
     pub(in crate::service) fn on_error(&self, connection: &Connection, status: &Status) {
         let reason = ApiError::from_status(status).map(|error| error.reason);
-        if matches!(reason, Some(Reason::NoLeader | Reason::NoQuorum | Reason::NotReady)) {
+        if matches!(
+            reason,
+            Some(Reason::NoLeader | Reason::NoQuorum | Reason::NotReady | Reason::TooStale)
+        ) {
             self.disconnect(connection);
         }
     }

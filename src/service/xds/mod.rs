@@ -111,6 +111,7 @@ async fn serve(
     let _share = caller.reserve_watch().map_err(|error| error.into_status())?;
     let mut session = Session::new(Arc::clone(node.datacenters()));
     let (mut watches, mut memory, mut check_at) = (Vec::new(), None, None);
+    let may_end_at = Instant::now() + failover::STREAM_MIN_DURATION;
     loop {
         let has_backlog = session.has_backlog();
         let changed = tokio::select! {
@@ -140,7 +141,11 @@ async fn serve(
             }
             () = sleep_until(check_at.unwrap_or_else(Instant::now)), if !has_backlog && check_at.is_some() => {
                 check_at = Some(Instant::now() + REMOTE_CHECK_INTERVAL);
-                if !reassess(node, &mut session) {
+                let is_changed = reassess(node, &mut session);
+                if Instant::now() >= may_end_at && session.needs_other_node(&node.state()) {
+                    return Err(failover::better_mirror_elsewhere());
+                }
+                if !is_changed {
                     continue;
                 }
                 watches = open_watches(node, &session)?;

@@ -127,6 +127,12 @@ impl Session {
         (!services.is_empty()).then(|| Selector::new(None, Scope::Services(services)))
     }
 
+    /// Returns true if a subscription needs a mirror that only another member has.
+    pub(super) fn needs_other_node(&self, state: &State) -> bool {
+        self.targets()
+            .any(|target| self.remotes.needs_other_node(target, state))
+    }
+
     /// Returns a selector that covers the subscriptions that name a datacenter, or `None` if there are none.
     pub(super) fn remote_selector(&self) -> Option<Selector> {
         let targets = self.targets().filter(|target| target.datacenter.is_some());
