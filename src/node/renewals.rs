@@ -31,12 +31,17 @@ const COMMITS_PER_RENEWAL_MAX: u32 = 4;
 const QUEUE_CAPACITY: usize = 65_536;
 /// The batching thresholds. There is no batching window while fewer than two messages are in flight, because the leader
 /// batches renewals anyway.
-const BATCH_THRESHOLDS: &[BatchThreshold] = &[
-    BatchThreshold::new(0, Duration::ZERO),
-    BatchThreshold::new(0, Duration::ZERO),
-    BatchThreshold::new(256, Duration::from_millis(100)),
-    BatchThreshold::new(256, Duration::from_millis(100)),
-];
+///
+/// The long windows only end while commits are slow. Without them, a renewal would wait for the commit of an earlier
+/// message before it is even sent, and so take twice as long.
+const BATCH_THRESHOLDS: &[BatchThreshold] = &{
+    let mut thresholds = [BatchThreshold::new(ENTRY_MAX_RENEWALS, Duration::from_millis(500)); 12];
+    thresholds[0] = BatchThreshold::new(0, Duration::ZERO);
+    thresholds[1] = thresholds[0];
+    thresholds[2] = BatchThreshold::new(256, Duration::from_millis(100));
+    thresholds[3] = thresholds[2];
+    thresholds
+};
 /// The maximum number of queued renewals whose callers have timed out. The oldest are dropped first.
 const UNCONFIRMED_RENEWALS_MAX: usize = ENTRY_MAX_RENEWALS;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -116,7 +116,8 @@ def test_kazoo_stays_connected_with_slow_syncs(harness):
     slow = SlowCluster(harness, 3)
     agent = start_agent(harness, slow.cluster.endpoints, "a")
     with ExitStack() as stack:
-        clients = [stack.enter_context(connect(agent)) for _ in range(5)]
+        clients = [stack.enter_context(connect(agent)) for _ in range(20)]
+        stack.callback(slow.slow_down, 0)
         for number, client in enumerate(clients):
             assert client.Lock(f"/locks/{number}").acquire()
         slow.slow_down(SYNC_MS)
@@ -124,9 +125,10 @@ def test_kazoo_stays_connected_with_slow_syncs(harness):
 
         # These writes wait for each other, and so take longer than a client waits for the response to a ping.
         clients.append(stack.enter_context(connect(agent)))
-        with ThreadPoolExecutor(len(clients)) as pool:
-            created = list(pool.map(lambda it: it.create("/locks/n", ephemeral=True, sequence=True), clients))
-        assert len(set(created)) == len(clients)
+        writers = clients[-4:]
+        with ThreadPoolExecutor(len(writers)) as pool:
+            created = list(pool.map(lambda it: it.create("/locks/n", ephemeral=True, sequence=True), writers))
+        assert len(set(created)) == len(writers)
         assert [client.states for client in clients] == [[]] * len(clients)
 
 
