@@ -139,8 +139,9 @@ class ShortSession(zookeeper.Session):
 def zookeeper_session(deployment, name, ending):
     kind = ShortSession if ending is Ending.TIMEOUT else zookeeper.Session
     with closing(kind(deployment.agent.address("zookeeper"))) as session:
-        record = json.dumps({"host": "10.0.0.1", "port": 80}).encode()
-        for path in (f"/{name}", f"/services/{name}/10.0.0.1:80"):
+        # The parent of an instance is persistent, so only the host is new.
+        record = json.dumps({"host": name, "port": 80}).encode()
+        for path in (f"/{name}", f"/services/zookeeper/{name}:80"):
             session.ok("create", path, record, zookeeper.OPEN_ACL, zookeeper.EPHEMERAL)
         # The first 64 watches of a connection don't count towards the agent's budget.
         session.ok("setWatches", session.zxid, [], [f"/{name}/{number}" for number in range(100)], [])

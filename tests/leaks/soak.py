@@ -22,10 +22,10 @@ from .deployment import Deployment
 GROWTH_MAX = 0.05
 # A call may fail on a busy machine, but a soak whose calls fail proves nothing.
 FAILED_SHARE_MAX = 0.01
-# Eureka's delta takes 3 minutes to fill, and the records of deleted keys a little longer.
-WARM_UP_MINUTES = 6
-# Memory rises and falls with the write buffers, so the mean of this many seconds counts.
-WINDOW_S = 120
+# The histories fill within 5 minutes. The slowest are Eureka's delta and the records of deleted keys.
+WARM_UP_MINUTES = 8
+# Memory rises and falls with write buffers and snapshots, so the median of this many seconds counts.
+WINDOW_S = 180
 CALLS_PER_SECOND = 6
 OPEN_CALLS_MAX = 64
 HOLD_S = 0.2
@@ -92,7 +92,7 @@ class Load:
 
 
 def run(load, processes, label, minutes):
-    """Returns the mean memory of each process at the end. Prints it once a minute."""
+    """Returns the median memory of each process at the end. Prints it once a minute."""
     samples = deque(maxlen=WINDOW_S)
     started_at = time.monotonic()
     for minute in itertools.count(1):
@@ -102,10 +102,10 @@ def run(load, processes, label, minutes):
                 if not process.alive:
                     sys.exit(f"FAIL: {name} has exited; see {process.log}")
             samples.append({name: private_mib(process) for name, process in processes.items()})
-        means = {name: statistics.fmean(sample[name] for sample in samples) for name in processes}
-        print(f"{label} {min(minute, minutes):4g} min:", "  ".join(f"{it} {mib:.1f} MiB" for it, mib in means.items()))
+        usage = {name: statistics.median(sample[name] for sample in samples) for name in processes}
+        print(f"{label} {min(minute, minutes):4g} min:", "  ".join(f"{it} {mib:.1f} MiB" for it, mib in usage.items()))
         if minute >= minutes:
-            return means
+            return usage
 
 
 def positive(text):
