@@ -7,7 +7,7 @@ use tokio::{runtime::Handle, time::Instant};
 use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
-    Clock, ClockInstant, Endpoint, Endpoints, Error, Token,
+    Clock, ClockInstant, Endpoint, Endpoints, Error, Token, names,
     nodes::{Node, Nodes},
     retry::{Backoff, CallKind, RetryState, WRITE_RETRY_TIMEOUT},
 };
@@ -173,6 +173,13 @@ impl Client {
     #[must_use]
     pub fn options(&self) -> &Options {
         &self.options
+    }
+
+    /// Reports that the client has reached the wrong cluster. For a few seconds, it then closes each connection whose
+    /// host name has another address.
+    #[doc(hidden)]
+    pub fn check_addresses(&self) {
+        self.nodes.check_addresses(names::CHECK_AFTER_ERROR);
     }
 
     pub(crate) fn now(&self) -> ClockInstant {

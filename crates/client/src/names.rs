@@ -7,22 +7,13 @@ use roster_api::{address_check::AddressCheck, resolver, transport::Connector};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{Client, Error, ErrorKind};
+use crate::{Error, ErrorKind};
 
 /// The time for which a connection follows its host name after an error. It exceeds every backoff.
 pub(crate) const CHECK_AFTER_ERROR: Duration = Duration::from_secs(3);
 /// The time for which connections follow their host names after an unrelated cluster has responded. No further error
 /// will show that it is the wrong one, so this must outlast the caches of DNS.
 pub(crate) const CHECK_AFTER_OTHER_CLUSTER: Duration = Duration::from_secs(600);
-
-impl Client {
-    /// Reports that the client has reached the wrong cluster. For a few seconds, it then closes each connection whose
-    /// host name has another address.
-    #[doc(hidden)]
-    pub fn check_addresses(&self) {
-        self.nodes.check_addresses(CHECK_AFTER_ERROR);
-    }
-}
 
 /// Returns a lazy channel whose connections `check` can close.
 pub(crate) fn channel(
