@@ -36,7 +36,7 @@ def start_readers(harness, request, tmp_path):
         )
         agent = RunningAgent(harness, endpoint)
         readers = {
-            "command": lambda: ports_after_json([json.loads(it) for it in re.findall(r"{.*\n", command.output())]),
+            "command": lambda: ports_in_output(command.output()),
             "agent": lambda: ports_in_consul(agent.call("GET", "health/service/web?dc=any")),
         }
         for kind in COMMANDS:
@@ -47,6 +47,10 @@ def start_readers(harness, request, tmp_path):
         return lambda: {name: read() for name, read in readers.items()}
 
     return start
+
+
+def ports_in_output(text):
+    return ports_after_json([json.loads(it) for it in re.findall(r'^{"watchId".*\n', text, re.M)])
 
 
 def ports_in_consul(response):
