@@ -2,7 +2,7 @@
 
 import pytest
 
-from libraries.names import FAULTS, RECOVERY_S
+from libraries.names import FAULTS, RECOVERY_S, holds_for
 from libraries.support import eventually
 
 from .agents import RunningAgent
@@ -69,5 +69,7 @@ def test_agent_leaves_the_wrong_datacenter(harness, named_sites, network, resolv
     resolver.publish({network.name(east.server): "127.0.0.13"})
     agent = RunningAgent(harness, network.endpoints(east.cluster), "--datacenter", "east")
     eventually(lambda: "the nodes are in north" in agent.agent.process.output())
+    # This is enough time to learn the members of the wrong cluster.
+    holds_for(3, lambda: agent.readiness().status, 500)
     resolver.publish(network.place(east.cluster, 1))
     eventually(lambda: (agent.read("web"), agent.readiness().status), (["east/e1"], 200), RECOVERY_S)

@@ -172,6 +172,8 @@ struct State {
     nodes: Vec<Arc<Node>>,
     current: usize,
     discover_at: Instant,
+    /// The end of the period in which the client may be connected to the wrong cluster.
+    in_doubt_until: Option<Instant>,
 }
 
 impl Nodes {
@@ -189,6 +191,7 @@ impl Nodes {
             nodes,
             current: usize::try_from(first).unwrap_or(0),
             discover_at: Instant::now() + DISCOVERY_DELAY,
+            in_doubt_until: None,
         });
         let nodes = Self {
             endpoints,
@@ -207,11 +210,27 @@ impl Nodes {
         }
     }
 
-    /// Makes the connections to all nodes follow their host names for `duration`.
+    /// Makes the connections follow their host names for `duration`. Until then, the client only uses its configured
+    /// nodes, because the members of the wrong cluster would keep it there.
     pub(crate) fn check_addresses(&self, duration: Duration) {
-        for node in &self.state().nodes {
+        let mut state = self.state();
+        let configured = self.endpoints.as_slice().len();
+        if state
+            .nodes
+            .iter()
+            .take(configured)
+            .all(|node| node.address_check.is_none())
+        {
+            return;
+        }
+        for node in &state.nodes {
             node.check_address(duration);
         }
+        state.nodes.truncate(configured);
+        if state.current >= configured {
+            state.current = 0;
+        }
+        state.in_doubt_until = state.in_doubt_until.max(Some(Instant::now() + duration));
     }
 
     /// Notes the cluster of a response. An unrelated one has either replaced the client's cluster, or taken over an
@@ -264,7 +283,8 @@ impl Nodes {
     /// Appends a discovered member.
     pub(crate) fn add(&self, node: Arc<Node>) {
         let mut state = self.state();
-        if state.nodes.iter().all(|other| other.endpoint != node.endpoint) {
+        let is_in_doubt = state.in_doubt_until.is_some_and(|until| Instant::now() < until);
+        if !is_in_doubt && state.nodes.iter().all(|other| other.endpoint != node.endpoint) {
             state.nodes.push(node);
         }
     }

@@ -113,6 +113,9 @@ class Nodes:
     async def _update_members(self, source: Node) -> None:
         request = pb.ListMembersRequest(local=True)
         response = await source.call(LIST_MEMBERS, request, _MEMBERS_TIMEOUT_S)
+        # The members of the wrong cluster would keep the client there after DNS has been corrected.
+        if self._known_cluster.is_in_doubt and any(node.name for node in self._nodes if not node.cluster_id):
+            return
         cluster_id = response.header.cluster_id
         members: list[Endpoint] = []
         for member in response.members[:ENDPOINTS_MAX]:
