@@ -52,10 +52,10 @@ def test_agent_reloads(harness, sites, reader, further_writes):
         eventually(lambda: api.read("web?dc=west"), [f"west/{id}" for id in ids])
 
     lose_instance(sites.west, wait_until_seen)
-    api.agent.signal(signal.SIGSTOP)
+    api.agent.process.signal(signal.SIGSTOP)
     restart_from_image(sites.west, further_writes)
     eventually(lambda: sites.east.read("web", "west"), ("west", RELOADED))
-    api.agent.signal(signal.SIGCONT)
+    api.agent.process.signal(signal.SIGCONT)
     wait_until_seen(RELOADED)
 
 
