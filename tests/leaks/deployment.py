@@ -81,8 +81,8 @@ class Deployment:
         pages = {process: read_counts(address) for process, address in addresses.items()}
         return {(process, name): value for process, page in pages.items() for name, value in page.items()}
 
-    def baseline(self):
-        """Returns the counts once three readings in a row are equal."""
+    def baseline(self, process=None):
+        """Returns the counts of one process or of all, once three readings in a row are equal."""
         readings = []
 
         def is_steady():
@@ -90,7 +90,7 @@ class Deployment:
             return readings[-3:] == 3 * readings[-1:]
 
         poll("the counts are steady", is_steady, SETTLE_TIMEOUT_S, 0.02)
-        return readings[-1]
+        return {key: count for key, count in readings[-1].items() if process in (None, key[0])}
 
     def wait_for_return(self, baseline):
         """Waits until no count is above its baseline."""

@@ -25,7 +25,7 @@ def wait_for_watches(deployment, count):
 def repeat(deployment, action, process=None):
     """Runs `action` once to open what is shared. Further runs must leave nothing behind on `process`, or on any."""
     action()
-    baseline = {key: count for key, count in deployment.baseline().items() if process in (None, key[0])}
+    baseline = deployment.baseline(process)
     for _ in range(CALLS):
         action()
     deployment.wait_for_return(baseline)
@@ -42,7 +42,8 @@ def test_library_ends_what_it_closes(deployment, start_driver):
 
     watches = deployment.baseline()[WATCHES]
     driver = start_driver(deployment.server.client_address)
-    repeat(deployment, register_and_discover)
+    # A client also connects to the other members once, in the background.
+    repeat(deployment, register_and_discover, "node")
 
 
 def test_lock_command_ends_the_watch_of_each_predecessor(deployment, harness):
@@ -55,7 +56,7 @@ def test_lock_command_ends_the_watch_of_each_predecessor(deployment, harness):
     endpoints = ["--endpoints", deployment.server.client_address]
     harness.new_process("lock").spawn([harness.binary, "lock", *endpoints, name, "--", "true"])
     wait_for_watches(deployment, watches + 1)
-    baseline = deployment.baseline()
+    baseline = deployment.baseline("node")
     for lease in reversed(leases[1:]):
         etcd.call("LeaseRevoke", id=lease)
         deployment.baseline()
