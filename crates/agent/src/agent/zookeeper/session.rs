@@ -102,7 +102,7 @@ impl Session {
         store: Option<&NodeStore>,
         request: Connect,
     ) -> io::Result<Option<Self>> {
-        let started_at = Instant::now();
+        let mut renewed_at = Instant::now();
         let is_new = request.session_id == 0;
         let password = if is_new {
             rand::random::<[u8; 16]>().to_vec().into()
@@ -122,7 +122,15 @@ impl Session {
             let ttl = Ttl::from_ms(timeout_ms + GRACE_MS).expect("the limits are valid TTLs");
             let granted = backend.grant(lease_id, ttl).await;
             granted.inspect_err(log_if_not_allowed).map_err(io::Error::other)?;
-            (ttl.as_duration(), false, raise_fence.await?)
+            // With slow commits, most of the lease would be gone by the client's first request.
+            let is_slow = store.is_some() && renewed_at.elapsed() > Duration::from_millis(timeout_ms) / 8;
+            let renewal = async {
+                if is_slow && let Ok(Some(renewal)) = backend.renew(lease_id, RESUME_TIMEOUT).await {
+                    renewed_at = renewal.sent_at;
+                }
+            };
+            let (fence, ()) = tokio::join!(raise_fence, renewal);
+            (ttl.as_duration(), false, fence?)
         } else if lease_id.as_i64() != request.session_id {
             return Ok(None);
         } else {
@@ -150,7 +158,7 @@ impl Session {
             password,
             has_ephemeral_nodes: has_ephemeral_nodes.into(),
             activity: Notify::new(),
-            renewed_at: watch::Sender::new(started_at),
+            renewed_at: watch::Sender::new(renewed_at),
             fence,
         }))
     }
