@@ -69,7 +69,9 @@ pub(super) async fn start(test: &mut TestRun) -> io::Result<[Replica; 2]> {
         ]);
     })?;
     let mirror = start_replica(test, Kind::Mirror, |command, address| {
-        command.args(["server", "--name=mirror", "--insecure", "--config"]).arg(&config);
+        command
+            .args(["server", "--name=mirror", "--insecure", "--config"])
+            .arg(&config);
         command.args([
             format!("--client-addr={address}"),
             format!("--peer-addr={}", free_address()),
