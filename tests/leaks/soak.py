@@ -22,8 +22,8 @@ from .deployment import Deployment
 GROWTH_MAX = 0.05
 # A call may fail on a busy machine, but a soak whose calls fail proves nothing.
 FAILED_SHARE_MAX = 0.01
-# The histories fill within 5 minutes. The slowest are Eureka's delta and the records of deleted keys.
-WARM_UP_MINUTES = 8
+# The histories fill within 5 minutes, but the memory of a node rises once more after about 10.
+WARM_UP_MINUTES = 12
 # Memory rises and falls with write buffers and snapshots, so the median of this many seconds counts.
 WINDOW_S = 180
 CALLS_PER_SECOND = 6
