@@ -20,6 +20,7 @@ mod detach;
 mod error;
 mod format;
 mod forward;
+mod full_disks;
 mod membership;
 mod pins;
 mod promotion;
@@ -50,9 +51,9 @@ use self::{
     batch::Sender,
     clock::LeaderClock,
     error::Failure,
+    full_disks::DiskReport,
     proposer::ProposerHandle,
     renewals::{ClientRenewals, RenewalCounts},
-    space::DiskReport,
     usage::Usage,
 };
 pub use self::{

@@ -28,7 +28,7 @@ use super::{
     Clock,
     batch::{self, BatchThreshold, Batcher, Call, NextAction, Queue, Sender},
     error::Failure,
-    space::FullDiskGate,
+    full_disks::FullDiskGate,
 };
 use crate::{
     lease_clock::{LeaseClock, TickSchedule},
