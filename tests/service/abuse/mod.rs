@@ -213,6 +213,7 @@ async fn clients_are_served_during_abuse_with_eight_threads() {
     run_scenarios(&cluster).await;
 }
 
+#[expect(clippy::print_stdout, reason = "the results are part of the test's output")]
 async fn run_scenarios(cluster: &Cluster) {
     let seconds = env::var("ROSTER_ABUSE_S").map_or(1, |text| text.parse().expect("ROSTER_ABUSE_S is a number"));
     let duration = Duration::from_secs(seconds);
