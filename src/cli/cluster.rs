@@ -81,6 +81,12 @@ impl NodeStatusResult {
         self.result.as_ref().is_ok_and(|status| status.lease_clock_running)
     }
 
+    /// Returns true if the node itself says that it is quarantined. The member list only says so if there is a leader.
+    pub(super) fn reports_quarantine(&self) -> bool {
+        let mut alarms = self.result.iter().flat_map(|status| &status.alarms);
+        alarms.any(|alarm| alarm.member == self.name && matches!(&*alarm.kind, "MEMBER_QUARANTINED" | "LOG_DIVERGED"))
+    }
+
     pub(super) fn cluster_id(&self) -> Option<&str> {
         Some(&self.result.as_ref().ok()?.header.as_ref()?.cluster_id)
     }

@@ -148,7 +148,7 @@ impl Voters {
         let members = nodes.iter().filter_map(|node| Some((node, node.member.as_ref()?)));
         let voters = members.filter(|(_, member)| member.role() == Role::Voter);
         let is_working = |(node, member): &(&NodeStatusResult, &v1::Member)| match &node.result {
-            _ if member.quarantined || node.replacement.is_some() => false,
+            _ if member.quarantined || node.reports_quarantine() || node.replacement.is_some() => false,
             Ok(_) => !has_leader || node.has_quorum(),
             // The node's client address may just be unreachable from this machine.
             Err(_) => has_leader && is_responsive(member),
