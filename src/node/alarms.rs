@@ -44,7 +44,7 @@ alarm_kinds! {
     StateMismatch = "STATE_MISMATCH":
         "Back up the data directories of the nodes whose state differs. Then replace those nodes and report a bug.",
     MemberQuarantined = "MEMBER_QUARANTINED":
-        "With --join, the node repairs itself once the others have a quorum. Do not delete any node's data before that.",
+        "With --join, the node repairs itself once the others have a quorum. Delete no data. If all voters run and elect no leader, back up every data directory before you restart one.",
     DiskFull = "DISK_FULL":
         "Expand the disks or free up space, and start the voters that are down. Keep the data directories intact.",
     MemberUnreachable = "MEMBER_UNREACHABLE":

@@ -161,6 +161,100 @@ def test_contradicted_node_serves_nothing_and_keeps_its_writes(new_cluster, tmp_
     assert "acknowledged" in cluster.cli("snapshot", "inspect", "--list", tmp_path / "rescued")
 
 
+def assert_keeps_its_data(server):
+    wait_for_alarm(server, "LOG_DIVERGED", server)
+    wait("the cause is stored", lambda: "cause diverged" in (server.data_dir / "quarantine").read_text())
+    assert_unchanged(lambda: sorted(server.data_dir.glob("old-data*")), ELECTION_S)
+    assert not any(server.data_dir.glob("old-data*"))
+
+
+@full
+def test_node_with_the_only_copy_of_a_write_does_not_repair_itself(new_cluster):
+    cluster = new_cluster()
+    leader = cluster.leader()
+    away, keeper = cluster.others(leader.name)
+    take_image(leader)
+    away.kill()
+    write(leader, "only")
+    wait("the follower has the write", lambda: stale_list(keeper) == ["only"])
+    # The commit index is only stored with the next entry.
+    write(leader, "next")
+    take_image(keeper)
+    write(leader, "last")
+    roll_back(keeper)
+    wait("the quarantine is stored", (keeper.start().data_dir / "quarantine").exists)
+    roll_back(leader)
+
+    # While it runs, the others don't elect a leader without its write.
+    assert_no_leader(leader.start(), away.start())
+    assert "not voting for a candidate that lacks an entry" in leader.output()
+    assert "2 of 3 voters are available" in cli([leader, away], "cluster status").stdout
+
+    for server in cluster:
+        server.kill()
+    away.start()
+    leader.start()
+    for number in range(20):
+        write(leader, f"after-{number}")
+    assert_keeps_its_data(keeper.start())
+
+
+def leave_one_node_in_an_old_term(cluster):
+    """Stops the leader, and takes images of the others before they elect another. Returns the stopped node."""
+    away = cluster.leader()
+    write(away, "before")
+    for server in cluster.others(away.name):
+        take_image(server)
+    away.kill()
+    return away
+
+
+@full
+def test_rolled_back_node_keeps_the_writes_that_it_has_accepted_since(new_cluster):
+    cluster = new_cluster(proxied=True)
+    away = leave_one_node_in_an_old_term(cluster)
+    names = [server.name for server in cluster.others(away.name)]
+    for _ in range(3):
+        cluster.leader(among=names).kill()
+        for server in cluster.others(away.name):
+            if not server.alive:
+                write(server.start(), "earlier")
+    leader = cluster.leader(among=names)
+    (reverted,) = (server for server in cluster.others(away.name) if server is not leader)
+    cluster.proxy.isolate(leader.name, [away.name, reverted.name])
+    roll_back(reverted)
+    away.start()
+    write(reverted.start(), "after")
+    wait("the node has the write", lambda: stale_list(reverted) == ["after", "before"])
+    # Without a leader to contradict it, the node only hears that it has lost entries.
+    away.kill()
+    cluster.proxy.heal()
+    assert_keeps_its_data(reverted)
+
+
+@full
+def test_commit_of_a_diverged_node_blocks_no_election(new_cluster):
+    cluster = new_cluster(NO_JOIN)
+    away = leave_one_node_in_an_old_term(cluster)
+    reverted = cluster.leader(among=[server.name for server in cluster.others(away.name)])
+    (diverged,) = (server for server in cluster.others(away.name) if server is not reverted)
+    for number in range(200):
+        write(diverged, f"lost-{number}")
+    diverged.kill()
+    roll_back(reverted)
+    # The other node must win the term that this one had won.
+    reverted.flags.update({"election_min": "5s", "election_max": "6s"})
+    reverted.start()
+    write(away.start(), "after")
+    wait_for_alarm(diverged.start(), "LOG_DIVERGED", diverged)
+    assert_unchanged(lambda: instances(reverted), 1)
+
+    diverged.kill()
+    away.kill()
+    write(away.start(), "last")
+    assert instances(reverted) == ["after", "before", "last"]
+
+
 @full
 @pytest.mark.parametrize("leader_position", [0, 1, 2])
 def test_disks_from_different_times_never_diverge(new_cluster, leader_position):

@@ -39,6 +39,12 @@ pub struct LogReport {
     /// The cause of the sender's own quarantine, or an empty string.
     #[prost(string, tag = "6")]
     pub(crate) quarantine: String,
+    /// The last committed entry of a quarantined receiver, unless the sender's log provably lacks it.
+    #[prost(message, optional, tag = "7")]
+    pub(crate) kept: Option<LogId>,
+    /// That entry, if the sender's log does lack it.
+    #[prost(message, optional, tag = "8")]
+    pub(crate) contradicted: Option<LogId>,
 }
 
 impl LogReport {

@@ -8,10 +8,12 @@
 //! entry at the commit index, or an earlier one of its own term, so comparing ids is enough. A snapshot is the
 //! exception: it says nothing about the entries before its last.
 
+use openraft::RaftState;
+
 use super::{
     Raft,
     shared::SharedState,
-    types::{LogId, Vote, log_id},
+    types::{LogId, TypeConfig, Vote, log_id},
 };
 use crate::{
     model::{LogIndex, NodeId, Term},
@@ -59,9 +61,18 @@ impl SharedState {
         }
     }
 
-    fn diverge(&self, evidence: String) {
+    pub(super) fn diverge(&self, evidence: String) {
         let cause = QuarantineCause::Diverged;
         self.withdraw(Quarantine { cause, evidence });
+    }
+}
+
+/// Returns true if the log in `state` provably lacks `id`. Of the purged entries, only the last is known.
+pub(super) fn lacks(state: &RaftState<TypeConfig>, id: LogId) -> bool {
+    let log = &state.log_ids;
+    match log.purged().filter(|purged| id.index() <= purged.index()) {
+        Some(purged) => are_incompatible(id, *purged),
+        None => log.get(id.index()) != Some(id),
     }
 }
 

@@ -3,10 +3,14 @@
 //! A node is only ever quarantined on the evidence of its own log at the time of the check. A late report, or one that
 //! was meant for another copy of the data directory, is therefore harmless.
 
+use std::collections::BTreeMap;
+
 use openraft::Instant as _;
+use parking_lot::Mutex;
 
 use super::{
     codec::{log_id_from_proto, log_id_to_proto},
+    divergence,
     shared::SharedState,
     types::{LogId, Metrics},
 };
@@ -16,6 +20,18 @@ use crate::{
     storage::{Quarantine, QuarantineCause},
     wire::internal,
 };
+
+/// What this node has found out about the last committed entry of each member that has lost entries.
+#[derive(Debug, Default)]
+pub(super) struct Comparisons(Mutex<BTreeMap<NodeId, Comparison>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Comparison {
+    committed: LogId,
+    is_lacking: bool,
+    /// This node's term at the time. The result holds for as long as it leads that term.
+    term: u64,
+}
 
 impl SharedState {
     pub(super) fn report_for(&self, peer: NodeId) -> LogReport {
@@ -31,7 +47,15 @@ impl SharedState {
         }
         let has_started_term = self.leadership.borrow().lead.is_some();
         let (committed, has_quorum) = self.metrics(|metrics| (metrics.local_committed, self.has_quorum(metrics)));
+        let comparison = self.comparisons.0.lock().get(&peer).copied();
+        let comparison = comparison.filter(|it| it.term == self.metrics(|metrics| metrics.current_term));
+        let compared = |is_lacking: bool| {
+            let comparison = comparison.filter(|it| it.is_lacking == is_lacking)?;
+            Some(log_id_to_proto(&comparison.committed))
+        };
         LogReport {
+            kept: compared(false),
+            contradicted: compared(true),
             committed: committed.as_ref().map(log_id_to_proto),
             acknowledged: self.acknowledgements.last_ack(peer).as_ref().map(log_id_to_proto),
             lost: self.acknowledgements.lost_entry(peer).as_ref().map(log_id_to_proto),
@@ -55,27 +79,79 @@ impl SharedState {
             .record_condition(peer, cause, LogIndex(report.last_index));
     }
 
-    /// Quarantines this node if a member's report proves that it has lost entries.
-    pub(super) async fn check_own_log(&self, reporter: NodeId, report: &LogReport) {
-        let decode = |id: Option<internal::LogId>| log_id_from_proto(&id?).ok();
-        self.standing.record_reported_commit(decode(report.committed));
-        if report.leads_quorum {
-            self.standing.quorum_reported.notify_waiters();
+    /// Acts on a member's report.
+    pub(super) async fn check_report(&self, reporter: NodeId, report: &LogReport) {
+        let cause = QuarantineCause::from_name(&report.quarantine);
+        if cause == Some(QuarantineCause::Diverged) {
+            self.standing.forget_reported_commit(reporter);
+        } else if let Some(committed) = decode(report.committed) {
+            self.standing.record_reported_commit(reporter, committed);
+            if cause.is_some() {
+                self.compare_with_own_log(reporter, committed).await;
+            }
         }
+        if self.standing.cause().is_none() {
+            self.check_own_log(reporter, report).await;
+        } else if report.leads_quorum {
+            self.check_replaceable(reporter, report);
+        }
+    }
+
+    /// If this node leads, finds out whether it has the last committed entry of a member that awaits its repair.
+    async fn compare_with_own_log(&self, member: NodeId, committed: LogId) {
+        if !self.metrics(|metrics| metrics.state.is_leader()) {
+            return;
+        }
+        let comparison = self.core_state(move |state| Comparison {
+            committed,
+            is_lacking: divergence::lacks(state, committed),
+            term: state.vote_ref().leader_id.term,
+        });
+        if let Some(comparison) = comparison.await {
+            self.comparisons.0.lock().insert(member, comparison);
+        }
+    }
+
+    /// Decides by the report of a leader with a quorum whether this quarantined node has writes that the cluster lacks.
+    fn check_replaceable(&self, leader: NodeId, report: &LogReport) {
+        let committed = self.metrics(|metrics| metrics.local_committed);
+        if decode(report.kept) == committed {
+            self.standing.replaceable.notify_waiters();
+        } else if let Some(committed) = committed.filter(|id| decode(report.contradicted) == Some(*id)) {
+            self.diverge(format!(
+                "this node has committed {committed}, which node {leader}, the leader, lacks"
+            ));
+        }
+    }
+
+    /// Quarantines this node if a member's report proves that it has lost entries.
+    async fn check_own_log(&self, reporter: NodeId, report: &LogReport) {
         let (acknowledged, lost) = (decode(report.acknowledged), decode(report.lost));
-        if acknowledged.max(lost) <= self.metrics(|metrics| metrics.local_committed) {
+        let committed = self.metrics(|metrics| metrics.local_committed);
+        if acknowledged.max(lost) <= committed {
             return;
         }
         let own = self.core_state(|state| (state.vote_ref().leader_id.term, state.log_ids.last().copied()));
         let Some((term, last)) = own.await else { return };
         if let Some(missing) = missing_entry(acknowledged, lost, term, last) {
             let last = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends at {last}"));
+            // Entries that were committed without the missing one, and by no later leader, are of another history.
+            let has_moved_on = committed.is_some_and(|id| id.index() > self.last_index_at_start.0)
+                && term <= missing.committed_leader_id().term;
+            let cause = match has_moved_on {
+                true => QuarantineCause::Diverged,
+                false => QuarantineCause::LostEntries,
+            };
             self.withdraw(Quarantine {
-                cause: QuarantineCause::LostEntries,
+                cause,
                 evidence: format!("this node has acknowledged {missing} to node {reporter}, but its log {last}"),
             });
         }
     }
+}
+
+fn decode(id: Option<internal::LogId>) -> Option<LogId> {
+    log_id_from_proto(&id?).ok()
 }
 
 /// Returns a reported entry that a node in `term`, whose log ends at `last`, must have but doesn't.

@@ -92,7 +92,7 @@ pub(super) async fn exchange_reports(
                 continue;
             }
         };
-        raft.check_own_log(from, &report).await;
+        raft.check_report(from, &report).await;
         start_check.record_answer(raft, from, &report);
     }
 }

@@ -9,42 +9,73 @@
 //!    candidate can't win with intact disks either, so the rule delays no election.
 //! 3. A node whose log is proven wrong is quarantined, and takes no further part ([`withdrawal`](super::withdrawal)).
 
-use std::sync::OnceLock;
+use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::types::LogId;
-use crate::storage::{Quarantine, QuarantineCause};
+use crate::{
+    model::NodeId,
+    storage::{Quarantine, QuarantineCause},
+    throttle::Throttle,
+};
+
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Standing {
     /// Cancelled once the other voters have been asked about this node's log.
     pub(super) checked: CancellationToken,
-    /// The last entry that any other member has reported as committed.
-    reported_commit: Mutex<Option<LogId>>,
-    quarantine: OnceLock<Quarantine>,
-    quarantined: CancellationToken,
-    /// Notifies its waiters whenever a leader reports that it has a quorum.
-    pub(super) quorum_reported: Notify,
+    /// The last entry that each other member has reported as committed.
+    reported_commits: Mutex<BTreeMap<NodeId, LogId>>,
+    quarantine: watch::Sender<Option<Quarantine>>,
+    /// Notifies its waiters whenever a leader with a quorum reports that it has what this node has committed.
+    pub(super) replaceable: Notify,
 }
 
 impl Standing {
-    pub(super) fn record_reported_commit(&self, committed: Option<LogId>) {
-        let mut highest = self.reported_commit.lock();
+    pub(super) fn record_reported_commit(&self, reporter: NodeId, committed: LogId) {
+        let mut commits = self.reported_commits.lock();
+        let highest = commits.entry(reporter).or_insert(committed);
         *highest = (*highest).max(committed);
+    }
+
+    /// Forgets the reports of a member that has diverged. They describe a history that the cluster has left.
+    pub(super) fn forget_reported_commit(&self, reporter: NodeId) {
+        self.reported_commits.lock().remove(&reporter);
+    }
+
+    fn highest_reported_commit(&self) -> Option<(LogId, NodeId)> {
+        let commits = self.reported_commits.lock();
+        commits.iter().map(|(reporter, id)| (*id, *reporter)).max()
     }
 
     /// Returns true if a candidate whose log ends at `last` may have this node's vote. That includes the node itself.
     pub(super) fn may_vote_for(&self, last: Option<LogId>) -> bool {
-        self.is_active() && last >= *self.reported_commit.lock()
+        static REFUSALS: Throttle = Throttle::new(REFUSAL_LOG_INTERVAL);
+        if !self.is_active() {
+            return false;
+        }
+        let Some((committed, reporter)) = self.highest_reported_commit().filter(|(id, _)| Some(*id) > last) else {
+            return true;
+        };
+        if REFUSALS.allow() {
+            tracing::info!(
+                target: "roster::raft::quarantine",
+                node = reporter.0,
+                %committed,
+                "not voting for a candidate that lacks an entry which another node has committed"
+            );
+        }
+        false
     }
 
     /// Returns true if the leader of `term` may count this node towards a quorum.
     pub(super) fn may_follow(&self, term: u64) -> bool {
-        let reported_commit = *self.reported_commit.lock();
-        self.is_active() && reported_commit.is_none_or(|committed| committed.committed_leader_id().term <= term)
+        let reported = self.highest_reported_commit();
+        self.is_active() && reported.is_none_or(|(committed, _)| committed.committed_leader_id().term <= term)
     }
 
     fn is_active(&self) -> bool {
@@ -53,18 +84,32 @@ impl Standing {
 
     /// Returns the cause of this node's quarantine, if it is quarantined.
     pub(super) fn cause(&self) -> Option<QuarantineCause> {
-        self.quarantine.get().map(|quarantine| quarantine.cause)
+        self.quarantine.borrow().as_ref().map(|quarantine| quarantine.cause)
     }
 
-    /// Quarantines this node. Only the first call has an effect.
+    /// Quarantines this node. A later call only has an effect if it turns a loss into a divergence.
     pub(super) fn set_quarantine(&self, quarantine: Quarantine) {
-        self.quarantine.get_or_init(|| quarantine);
-        self.quarantined.cancel();
+        self.quarantine.send_if_modified(|current| {
+            let is_new = current.as_ref().is_none_or(|current| {
+                current.cause == QuarantineCause::LostEntries && current.cause != quarantine.cause
+            });
+            if is_new {
+                *current = Some(quarantine);
+            }
+            is_new
+        });
     }
 
-    pub(super) async fn wait_for_quarantine(&self) -> &Quarantine {
-        self.quarantined.cancelled().await;
-        self.quarantine.get().expect("it is set before the token is cancelled")
+    /// Waits until this node is quarantined for another cause than `known`.
+    pub(super) async fn wait_for_quarantine(&self, known: Option<QuarantineCause>) -> Quarantine {
+        let mut receiver = self.quarantine.subscribe();
+        loop {
+            let current = receiver.borrow_and_update().clone();
+            if let Some(quarantine) = current.filter(|quarantine| Some(quarantine.cause) != known) {
+                return quarantine;
+            }
+            receiver.changed().await.expect("`self` owns the sender");
+        }
     }
 }
 
@@ -87,12 +132,25 @@ mod tests {
     }
 
     #[test]
+    fn loss_can_turn_into_divergence_but_not_back() {
+        use QuarantineCause::{Diverged, LostEntries};
+        let standing = Standing::default();
+        let causes = [LostEntries, Diverged, LostEntries].map(|cause| {
+            let evidence = String::new();
+            standing.set_quarantine(Quarantine { cause, evidence });
+            standing.cause().unwrap()
+        });
+        assert_eq!(causes, [LostEntries, Diverged, Diverged]);
+    }
+
+    #[test]
     fn reported_commit_excludes_older_logs_and_leaders() {
         let standing = Standing::default();
         standing.checked.cancel();
-        for committed in [Some(log_id(3, 7)), Some(log_id(2, 9)), None] {
-            standing.record_reported_commit(committed);
+        for (reporter, term, index) in [(1, 3, 7), (1, 2, 9), (2, 2, 9), (3, 9, 9)] {
+            standing.record_reported_commit(NodeId(reporter), log_id(term, index));
         }
+        standing.forget_reported_commit(NodeId(3));
         let logs = [(2, 9), (3, 6), (3, 7), (4, 8)];
         let votes = logs.map(|(term, index)| standing.may_vote_for(Some(log_id(term, index))));
         assert_eq!(votes, [false, false, true, true]);

@@ -22,6 +22,7 @@ use super::{
     leader_contact::{Leader, LeaderContact},
     leadership,
     log::Log,
+    log_reports::Comparisons,
     membership,
     network::Network,
     options::{self, RaftOptions, StartError},
@@ -100,6 +101,8 @@ impl Raft {
         let (incoming_reports, report_receiver) = mpsc::channel(presence::QUEUE_CAPACITY);
         let shared = Arc::new(SharedState {
             node_id,
+            last_index_at_start: log.last_index(),
+            comparisons: Comparisons::default(),
             options,
             core,
             log,

@@ -22,19 +22,21 @@ impl Raft {
 
     #[doc(hidden)]
     pub async fn wait_for_quarantine(&self) -> QuarantineCause {
-        self.shared.standing.wait_for_quarantine().await.cause
+        self.shared.standing.wait_for_quarantine(None).await.cause
     }
 
-    /// Waits until this node's data is of no use to the cluster: it has lost entries, and the other voters have a
-    /// quorum without it. Never returns for a node that has diverged, because no other node may have its writes.
+    /// Waits until this node's data is of no use to the cluster: it has lost entries, and a leader that has its
+    /// committed entries has a quorum without it. Never returns for a node that has diverged, because no other node may
+    /// have its writes.
     #[doc(hidden)]
     pub async fn wait_until_replaceable(&self) {
-        if self.wait_for_quarantine().await == QuarantineCause::Diverged {
-            return std::future::pending().await;
-        }
+        self.wait_for_quarantine().await;
         // Until then, the leader's quorum may rest on what this node acknowledged before.
         tokio::time::sleep(self.shared.options.timings.liveness_timeout()).await;
-        self.shared.standing.quorum_reported.notified().await;
+        self.shared.standing.replaceable.notified().await;
+        if self.quarantine() == Some(QuarantineCause::Diverged) {
+            std::future::pending::<()>().await;
+        }
     }
 }
 
@@ -46,11 +48,24 @@ impl SharedState {
     }
 }
 
-/// Waits until this node is quarantined. Then stops openraft, and stores the quarantine unless it `is_stored`.
+/// Waits until this node is quarantined. Then stops openraft, and stores the quarantine unless it `is_stored`. If a
+/// loss later turns out to be a divergence, stores that too.
 pub(super) async fn stop_when_quarantined(raft: Arc<SharedState>, is_stored: bool) {
-    let quarantine = raft.standing.wait_for_quarantine().await;
-    let evidence = &quarantine.evidence;
-    match quarantine.cause {
+    let quarantine = raft.standing.wait_for_quarantine(None).await;
+    log_quarantine(&quarantine);
+    let save = async {
+        if !is_stored {
+            save_eventually(&raft, &quarantine).await;
+        }
+    };
+    tokio::join!(raft.stop_core(), save);
+    let divergence = raft.standing.wait_for_quarantine(Some(quarantine.cause)).await;
+    log_quarantine(&divergence);
+    save_eventually(&raft, &divergence).await;
+}
+
+fn log_quarantine(Quarantine { cause, evidence }: &Quarantine) {
+    match cause {
         QuarantineCause::LostEntries => tracing::error!(
             target: "roster::raft::quarantine",
             evidence,
@@ -64,12 +79,6 @@ pub(super) async fn stop_when_quarantined(raft: Arc<SharedState>, is_stored: boo
              nor serves; keep its data directory, which may have the only copy of some writes"
         ),
     }
-    let save = async {
-        if !is_stored {
-            save_eventually(&raft, quarantine).await;
-        }
-    };
-    tokio::join!(raft.stop_core(), save);
 }
 
 async fn save_eventually(raft: &SharedState, quarantine: &Quarantine) {

@@ -37,7 +37,7 @@ pub(super) fn complete(directory: &Path, names: &[&str]) -> Result<(), OpenError
     tracing::warn!(
         target: "roster::storage::data_dir",
         path = %target.display(),
-        "quarantined data set aside: delete it once this node has been repaired"
+        "quarantined data set aside: keep it until this node has been repaired and no write is missing"
     );
     Ok(())
 }
