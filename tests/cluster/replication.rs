@@ -126,8 +126,8 @@ async fn peer_startup_triggers_election_if_leaderless() {
     }
     assert_eq!(cluster.node(2).raft.leadership().borrow().leader, None);
     cluster.node(2).raft.peer_started(NodeId(2)).await;
+    // Both first wait for the third voter's report on their logs, so either may win.
     let (leader, term) = cluster.leader().await;
-    assert_eq!(leader, 2);
 
     // `peer_started` must not trigger an election while there is a leader.
     cluster.start(0).await;
@@ -378,10 +378,10 @@ async fn requesting_follower_counts_towards_read_quorum() {
     assert!(raft.read_index_for(other_id, term, last).await.unwrap() >= last);
 
     cluster.start(follower).await;
-    assert!(
-        cluster.node(follower).raft.confirm_leader(term, id) >= Some(last),
-        "the vote survived the restart"
-    );
+    let confirmed = eventually("the follower has checked its log", async || {
+        cluster.node(follower).raft.confirm_leader(term, id)
+    });
+    assert!(confirmed.await >= last, "the vote survived the restart");
 }
 
 #[tokio::test]

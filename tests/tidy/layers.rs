@@ -91,7 +91,9 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "raft",
-        imports: &["blocking", "metrics", "model", "registry", "lease_clock", "wire", "storage", "watch", "peer"],
+        imports: &[
+            "blocking", "metrics", "model", "registry", "lease_clock", "throttle", "wire", "storage", "watch", "peer",
+        ],
         banned: &["rocksdb"],
     },
     // `config` imports `raft` to convert settings into Raft options.

@@ -3,15 +3,13 @@
 //! A node is only ever quarantined on the evidence of its own log at the time of the check. A late report, or one that
 //! was meant for another copy of the data directory, is therefore harmless.
 
-use std::collections::BTreeMap;
-
 use openraft::Instant as _;
-use parking_lot::Mutex;
 
 use super::{
     codec::{log_id_from_proto, log_id_to_proto},
     divergence,
     shared::SharedState,
+    standing::Comparison,
     types::{LogId, Metrics},
 };
 use crate::{
@@ -20,18 +18,6 @@ use crate::{
     storage::{Quarantine, QuarantineCause},
     wire::internal,
 };
-
-/// What this node has found out about the last committed entry of each member that has lost entries.
-#[derive(Debug, Default)]
-pub(super) struct Comparisons(Mutex<BTreeMap<NodeId, Comparison>>);
-
-#[derive(Clone, Copy, Debug)]
-struct Comparison {
-    committed: LogId,
-    is_lacking: bool,
-    /// This node's term at the time. The result holds for as long as it leads that term.
-    term: u64,
-}
 
 impl SharedState {
     pub(super) fn report_for(&self, peer: NodeId) -> LogReport {
@@ -47,7 +33,7 @@ impl SharedState {
         }
         let has_started_term = self.leadership.borrow().lead.is_some();
         let (committed, has_quorum) = self.metrics(|metrics| (metrics.local_committed, self.has_quorum(metrics)));
-        let comparison = self.comparisons.0.lock().get(&peer).copied();
+        let comparison = self.standing.comparisons.lock().get(&peer).copied();
         let comparison = comparison.filter(|it| it.term == self.metrics(|metrics| metrics.current_term));
         let compared = |is_lacking: bool| {
             let comparison = comparison.filter(|it| it.is_lacking == is_lacking)?;
@@ -108,7 +94,7 @@ impl SharedState {
             term: state.vote_ref().leader_id.term,
         });
         if let Some(comparison) = comparison.await {
-            self.comparisons.0.lock().insert(member, comparison);
+            self.standing.comparisons.lock().insert(member, comparison);
         }
     }
 

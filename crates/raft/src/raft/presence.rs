@@ -17,8 +17,9 @@ use crate::{
 
 /// The maximum number of received reports that wait for their check. Members repeat their reports.
 pub(super) const QUEUE_CAPACITY: usize = MEMBERS_MAX;
-/// The minimum time for which a node that has just started waits for voters that don't answer.
-const START_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The bounds of the time for which a node that has just started waits for voters that don't answer.
+const START_CHECK_MIN: Duration = Duration::from_secs(1);
+const START_CHECK_MAX: Duration = Duration::from_secs(5);
 
 /// The questions of a node that has just started. They end when all other voters have answered, when a leader with a
 /// quorum has answered, or after a timeout.
@@ -30,13 +31,14 @@ pub(super) struct StartCheck {
 impl StartCheck {
     pub(super) fn begin(raft: &SharedState) -> Self {
         let voters: Vec<u64> = raft.metrics(|metrics| metrics.membership_config.voter_ids().collect());
+        let timeout = raft.options.timings.liveness_timeout();
         let check = Self {
             unanswered: voters
                 .into_iter()
                 .map(NodeId)
                 .filter(|id| *id != raft.node_id)
                 .collect(),
-            deadline: Instant::now() + START_CHECK_TIMEOUT.max(raft.options.timings.liveness_timeout()),
+            deadline: Instant::now() + timeout.clamp(START_CHECK_MIN, START_CHECK_MAX),
         };
         if check.unanswered.is_empty() {
             raft.standing.checked.cancel();

@@ -14,7 +14,6 @@ use super::{
     disk_space::DiskSpaceTracker,
     leader_contact::LeaderContact,
     log::Log,
-    log_reports::Comparisons,
     options::RaftOptions,
     quarantine::Acknowledgements,
     standing::Standing,
@@ -45,7 +44,6 @@ pub(super) struct SharedState {
     pub(super) acknowledgements: Arc<Acknowledgements>,
     pub(super) standing: Arc<Standing>,
     pub(super) last_index_at_start: LogIndex,
-    pub(super) comparisons: Comparisons,
     /// Passes the reports in other members' calls to the task that checks them.
     pub(super) incoming_reports: mpsc::Sender<(NodeId, LogReport)>,
     pub(super) leader_contact: LeaderContact,

@@ -24,8 +24,18 @@ use crate::{
 
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The result of looking up the last committed entry of a quarantined member in this node's log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Comparison {
+    pub(super) committed: LogId,
+    pub(super) is_lacking: bool,
+    /// This node's term at the time. The result holds for as long as it leads that term.
+    pub(super) term: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Standing {
+    pub(super) comparisons: Mutex<BTreeMap<NodeId, Comparison>>,
     /// Cancelled once the other voters have been asked about this node's log.
     pub(super) checked: CancellationToken,
     /// The last entry that each other member has reported as committed.

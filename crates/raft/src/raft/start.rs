@@ -22,7 +22,6 @@ use super::{
     leader_contact::{Leader, LeaderContact},
     leadership,
     log::Log,
-    log_reports::Comparisons,
     membership,
     network::Network,
     options::{self, RaftOptions, StartError},
@@ -102,7 +101,6 @@ impl Raft {
         let shared = Arc::new(SharedState {
             node_id,
             last_index_at_start: log.last_index(),
-            comparisons: Comparisons::default(),
             options,
             core,
             log,
