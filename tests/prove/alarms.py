@@ -334,8 +334,11 @@ def contradicted_log(harness):
         away, reverted = cluster.others(old_leader.name)
         take_image(reverted)
         away.kill()
-        register(old_leader.node, new_instance("web", "lost"), permanent=True)
-        old_leader.terminate()
+        # The commit index of one write is stored with the next.
+        for name in ("lost", "next"):
+            register(old_leader.node, new_instance("web", name), permanent=True)
+        # SIGTERM would hand the next term to the other node, which could then win that term again unnoticed.
+        old_leader.kill()
         roll_back(reverted)
         away.start()
         reverted.start()
