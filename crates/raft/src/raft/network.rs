@@ -344,6 +344,7 @@ impl NetSnapshot<TypeConfig> for RaftConnection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.check_quarantine()?;
+        let last = snapshot.meta.last_log_id;
         let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
         let (mut client, request) = self.prepare(ConnectionClass::Snapshot, ReceiverStream::new(outbound))?;
         let read_task = AbortOnDropHandle::new(tokio::spawn(send_chunks(vote, snapshot, chunks)));
@@ -372,10 +373,17 @@ impl NetSnapshot<TypeConfig> for RaftConnection {
             }
             Err(rpc_error(&status))
         };
-        tokio::select! {
-            closed = cancel => Err(closed.into()),
-            vote = send => Ok(SnapshotResponse::new(vote?)),
+        let follower_vote = tokio::select! {
+            closed = cancel => return Err(closed.into()),
+            follower_vote = send => follower_vote?,
+        };
+        // A follower that accepts this leader responds once the snapshot is durable.
+        if let Some(last) = last.filter(|_| follower_vote == vote) {
+            let (acknowledgements, term) = (&self.network.acknowledgements, vote.leader_id.term);
+            acknowledgements.record_leadership(term, Some(last));
+            acknowledgements.record_ack(self.target, term, last);
         }
+        Ok(SnapshotResponse::new(follower_vote))
     }
 }
 
