@@ -17,6 +17,8 @@ use super::{
     table::{Table, format_age, or_dash},
 };
 
+/// The time that `members` looks for a node that knows the leader, before it prints one node's own list.
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default time that `promote` waits for learners to join and catch up.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum time that `promote` waits for a newly started node to appear in the member list. A replacement
@@ -75,7 +77,13 @@ pub(super) struct TransferArgs {
 }
 
 pub(super) async fn print_members(session: &mut Session) -> Result<(), Failure> {
-    let response = session.client.members().await?;
+    let mut response = session.client.members().await?;
+    // The node may be quarantined or cut off while the others have a leader.
+    if !is_from_leader(&response)
+        && let Ok(Ok(confirmed)) = tokio::time::timeout(LEADER_SEARCH_TIMEOUT, confirmed_members(session)).await
+    {
+        response = confirmed;
+    }
     let leader = response.header.as_ref().map(|header| header.leader.as_str());
     let role = |member: &v1::Member| match member.role() {
         _ if member.quarantined => "quarantined",
@@ -100,7 +108,7 @@ pub(super) async fn print_members(session: &mut Session) -> Result<(), Failure> 
         .column("PEER", |member| &member.peer_address);
     session.output.print_response(&response, || table.lines())?;
     session.output.flush()?;
-    if response.members.iter().all(|member| member.lag.is_none()) {
+    if !is_from_leader(&response) {
         session
             .output
             .print_note("no leader responded, so this list may be outdated");
@@ -209,6 +217,10 @@ async fn confirmed_members(session: &Session) -> Result<v1::ListMembersResponse,
         "cannot confirm the member list, because a different node answers each call: pass one node in --endpoints"
             .into(),
     ))
+}
+
+fn is_from_leader(response: &v1::ListMembersResponse) -> bool {
+    response.members.iter().any(|member| member.lag.is_some())
 }
 
 fn is_replacement(learner: &v1::Member, members: &[v1::Member]) -> bool {

@@ -17,7 +17,7 @@ use super::{failure::Failure, instance, session::Session, signals::Signals, tabl
 use crate::{
     files,
     raft::{Backup, BackupError},
-    storage::OpenError,
+    storage::{OpenError, QuarantineCause},
     wire::instance::instance_to_proto,
 };
 
@@ -104,7 +104,9 @@ impl SnapshotCommand {
             )),
             Self::Inspect { path, list } => {
                 let (backup, checksum) = if path.is_dir() {
-                    (Backup::from_data_dir(&path)?, None)
+                    let backup = Backup::from_data_dir(&path)?;
+                    print_quarantine(&path, session);
+                    (backup, None)
                 } else {
                     Backup::read(&path).map(|(backup, checksum)| (backup, Some(checksum)))?
                 };
@@ -115,6 +117,17 @@ impl SnapshotCommand {
             }
         }
     }
+}
+
+/// Warns that the last term and index of a quarantined node don't tell which writes it has.
+fn print_quarantine(data_dir: &Path, session: &mut Session) {
+    let condition = match QuarantineCause::stored_in(data_dir) {
+        Ok(None) => return,
+        Ok(Some(cause)) => format!("is quarantined, because it {cause}"),
+        Err(error) => format!("may be quarantined ({error})"),
+    };
+    let note = format!("this node {condition}: keep its data, which may have the only copy of some writes");
+    session.output.print_note(&note);
 }
 
 async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {

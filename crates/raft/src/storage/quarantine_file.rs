@@ -7,7 +7,7 @@
 //! crc32c 89abcdef                 of all lines above
 //! ```
 
-use std::{fmt, io};
+use std::{fmt, io, path::Path};
 
 use super::{DataDir, OpenError, data_dir::QUARANTINE_FILE, durable};
 
@@ -38,6 +38,11 @@ impl QuarantineCause {
     pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|cause| cause.name() == name)
     }
+
+    /// Returns the cause that is stored in a data directory, without opening the directory. Blocks on disk I/O.
+    pub fn stored_in(data_dir: &Path) -> Result<Option<Self>, OpenError> {
+        Ok(Quarantine::read(data_dir)?.map(|quarantine| quarantine.cause))
+    }
 }
 
 impl fmt::Display for QuarantineCause {
@@ -66,14 +71,20 @@ impl DataDir {
 
     /// Returns the stored quarantine, if there is one. Blocks on disk I/O.
     pub(crate) fn read_quarantine(&self) -> Result<Option<Quarantine>, OpenError> {
-        let path = self.path().join(QUARANTINE_FILE);
+        Quarantine::read(self.path())
+    }
+}
+
+impl Quarantine {
+    fn read(data_dir: &Path) -> Result<Option<Self>, OpenError> {
+        let path = data_dir.join(QUARANTINE_FILE);
         let Some(text) = durable::read_if_exists(&path)? else {
             return Ok(None);
         };
         let mut lines = durable::parse(&path, &text, HEADER_PREFIX, FORMAT)?;
         let mut field = |prefix: &str| lines.next()?.strip_prefix(prefix);
         let invalid = || OpenError::corrupt(path.display(), "cannot parse the quarantine file");
-        Ok(Some(Quarantine {
+        Ok(Some(Self {
             cause: field("cause ")
                 .and_then(QuarantineCause::from_name)
                 .ok_or_else(invalid)?,
