@@ -11,6 +11,8 @@ def image_of(server: Server) -> Path:
 
 
 def take_image(server: Server) -> None:
+    """Replaces the node's earlier image, if it has one."""
+    shutil.rmtree(image_of(server), ignore_errors=True)
     server.pause()
     shutil.copytree(server.data_dir, image_of(server), ignore=shutil.ignore_patterns("*.sock", "reserve"))
     server.resume()

@@ -82,6 +82,7 @@ def test_rolled_back_node_elects_nobody_even_after_a_restart(new_cluster):
     write(away, "after")
     assert instances(away) == instances(leader) == ["acknowledged", "after", "before"]
     assert "2 of 3 voters are available" in cluster.cli("cluster", "status")
+    wait("the leader's list is shown", lambda: "quarantined" in cli([reverted], "cluster members").stdout)
 
 
 @full
@@ -157,6 +158,7 @@ def test_contradicted_node_serves_nothing_and_keeps_its_writes(new_cluster, tmp_
     # Although it has --join.
     assert_unchanged(lambda: (leader.data_dir / "quarantine").exists(), 2)
     assert leader.terminate()[0] == 0
+    assert "is quarantined, because it has committed" in cli([away], f"snapshot inspect {leader.data_dir}").stderr
     cluster.cli("snapshot", "save", tmp_path / "rescued", "--data-dir", leader.data_dir)
     assert "acknowledged" in cluster.cli("snapshot", "inspect", "--list", tmp_path / "rescued")
 
@@ -232,20 +234,63 @@ def test_rolled_back_node_keeps_the_writes_that_it_has_accepted_since(new_cluste
     assert_keeps_its_data(reverted)
 
 
+def win_a_term_without_one_node(cluster):
+    """Returns the stopped node, the new leader and its follower."""
+    away = leave_one_node_in_an_old_term(cluster)
+    leader = cluster.leader(among=[server.name for server in cluster.others(away.name)])
+    (follower,) = (server for server in cluster.others(away.name) if server is not leader)
+    return away, leader, follower
+
+
+def win_the_term_again(away, leader):
+    """Rolls the leader back, and lets the node that was away win the term that the leader had won."""
+    roll_back(leader)
+    leader.flags.update({"election_min": "5s", "election_max": "6s"})
+    leader.start()
+    write(away.start(), "after")
+
+
+@full
+def test_second_winner_of_a_term_does_not_replace_the_only_copy_of_a_write(new_cluster):
+    away, leader, keeper = win_a_term_without_one_node(new_cluster())
+    write(leader, "only")
+    wait("the follower has the write", lambda: "only" in stale_list(keeper))
+    write(leader, "next")
+    take_image(keeper)
+    write(leader, "last")
+    roll_back(keeper)
+    wait("the quarantine is stored", (keeper.start().data_dir / "quarantine").exists)
+    keeper.kill()
+    win_the_term_again(away, leader)
+    for number in range(20):
+        write(away, f"after-{number}")
+    assert_keeps_its_data(keeper.start())
+
+
+@full
+def test_term_with_two_winners_raises_an_alarm_even_after_the_next_election(new_cluster):
+    away, leader, keeper = win_a_term_without_one_node(new_cluster({**NO_JOIN, "state_check_interval": "1s"}))
+    write(leader, "only")
+    wait("the follower has the write", lambda: "only" in stale_list(keeper))
+    write(leader, "next")
+    keeper.kill()
+    win_the_term_again(away, leader)
+    for number in range(20):
+        write(away, f"after-{number}")
+    assert cli([away], f"cluster transfer {leader.name}").returncode == 0
+    write(leader, "last")
+    keeper.start()
+    # The logs only show the difference if an election took several terms.
+    wait("an alarm is raised", lambda: {"STATE_MISMATCH", "LOG_DIVERGED"} & {kind for kind, _ in alarms(leader)})
+
+
 @full
 def test_commit_of_a_diverged_node_blocks_no_election(new_cluster):
-    cluster = new_cluster(NO_JOIN)
-    away = leave_one_node_in_an_old_term(cluster)
-    reverted = cluster.leader(among=[server.name for server in cluster.others(away.name)])
-    (diverged,) = (server for server in cluster.others(away.name) if server is not reverted)
+    away, reverted, diverged = win_a_term_without_one_node(new_cluster(NO_JOIN))
     for number in range(200):
         write(diverged, f"lost-{number}")
     diverged.kill()
-    roll_back(reverted)
-    # The other node must win the term that this one had won.
-    reverted.flags.update({"election_min": "5s", "election_max": "6s"})
-    reverted.start()
-    write(away.start(), "after")
+    win_the_term_again(away, reverted)
     wait_for_alarm(diverged.start(), "LOG_DIVERGED", diverged)
     assert_unchanged(lambda: instances(reverted), 1)
 

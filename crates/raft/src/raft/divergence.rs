@@ -37,14 +37,10 @@ impl SharedState {
         let Some(committed) = self.metrics(|metrics| metrics.local_committed) else {
             return true;
         };
-        let (term, node) = (leader.leader_id.term, leader.leader_id.voted_for);
-        if let Some(rival) = self.log.latest_vote().filter(|own| is_rival(own, leader))
-            && committed.committed_leader_id().term == term
-        {
-            let rival = rival.leader_id.voted_for;
-            self.diverge(format!("nodes {rival} and {node} have both won term {term}"));
+        if !self.check_sole_winner(leader, committed) {
             return false;
         }
+        let (term, node) = (leader.leader_id.term, leader.leader_id.voted_for);
         let Some(id) = ids.into_iter().find(|id| are_incompatible(*id, committed)) else {
             return true;
         };
@@ -59,6 +55,20 @@ impl SharedState {
             }
             None => false,
         }
+    }
+
+    /// Returns false, and quarantines this node, if its `committed` entry is from another winner of the term of
+    /// `leader`. Equal log ids then stand for different entries.
+    pub(super) fn check_sole_winner(&self, leader: &Vote, committed: LogId) -> bool {
+        let (term, node) = (leader.leader_id.term, leader.leader_id.voted_for);
+        if let Some(rival) = self.log.latest_vote().filter(|own| is_rival(own, leader))
+            && committed.committed_leader_id().term == term
+        {
+            let rival = rival.leader_id.voted_for;
+            self.diverge(format!("nodes {rival} and {node} have both won term {term}"));
+            return false;
+        }
+        true
     }
 
     pub(super) fn diverge(&self, evidence: String) {

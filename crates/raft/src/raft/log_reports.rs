@@ -10,7 +10,7 @@ use super::{
     divergence,
     shared::SharedState,
     standing::Comparison,
-    types::{LogId, Metrics},
+    types::{LogId, Metrics, Vote},
 };
 use crate::{
     model::{LogIndex, NodeId},
@@ -50,8 +50,14 @@ impl SharedState {
         }
     }
 
-    /// Returns true if a quorum has acknowledged this leader so recently that it can't have elected another one.
+    /// Returns true if this node has committed an entry as the leader, and a quorum has acknowledged it so recently
+    /// that it can't have elected another one.
     fn has_quorum(&self, metrics: &Metrics) -> bool {
+        // Receivers take the reporter for the winner of the term of its last committed entry.
+        let commit_term = metrics.local_committed.map(|id| id.committed_leader_id().term);
+        if commit_term.map(|term| Vote::new_committed(term, metrics.id)) != Some(metrics.vote) {
+            return false;
+        }
         let silence = metrics.last_quorum_acked.map(|at| at.elapsed());
         let is_sole_voter = metrics.membership_config.voter_ids().eq([metrics.id]);
         is_sole_voter || silence.is_some_and(|silence| silence < self.options.timings.election_max)
@@ -101,6 +107,11 @@ impl SharedState {
     /// Decides by the report of a leader with a quorum whether this quarantined node has writes that the cluster lacks.
     fn check_replaceable(&self, leader: NodeId, report: &LogReport) {
         let committed = self.metrics(|metrics| metrics.local_committed);
+        if let Some((own, leaders)) = committed.zip(decode(report.committed))
+            && !self.check_sole_winner(&Vote::new_committed(leaders.committed_leader_id().term, leader.0), own)
+        {
+            return;
+        }
         if decode(report.kept) == committed {
             self.standing.replaceable.notify_waiters();
         } else if let Some(committed) = committed.filter(|id| decode(report.contradicted) == Some(*id)) {
