@@ -82,7 +82,7 @@ def test_rolled_back_node_elects_nobody_even_after_a_restart(new_cluster):
     write(away, "after")
     assert instances(away) == instances(leader) == ["acknowledged", "after", "before"]
     assert "2 of 3 voters are available" in cluster.cli("cluster", "status")
-    wait("the leader's list is shown", lambda: "quarantined" in cli([reverted], "cluster members").stdout)
+    wait("the leader's list is shown", lambda: "quarantined" in cli([reverted, away], "cluster members").stdout)
 
 
 @full
