@@ -19,8 +19,10 @@ use super::{
     names::NameFault,
     network::Mode,
     rollback::Image,
+    run_kind::ROUND_LEADER_CHANGES,
     test_run::TestRun,
 };
+use crate::background::PROGRESS_TIMEOUT;
 
 /// Flags that make nodes take frequent snapshots without purging any log entries during the run.
 /// Nodes that advertise names need `--insecure`.
@@ -52,6 +54,7 @@ pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: b
     let mut background_rng = super::campaign::schedule_rng(!test.seed());
     let mut extra_rng = super::campaign::schedule_rng(test.seed().rotate_left(32));
     let mut copies = copies::start(test).await?;
+    let mut leaders = Vec::from_iter(test.cluster.leader().await);
     for is_slow in [false, true, true].into_iter().cycle() {
         for _ in 0..if members { MEMBER_CHANGES_PER_BURST } else { 0 } {
             change_members_randomly(test, &mut rng).await?;
@@ -73,12 +76,30 @@ pub(crate) async fn run_round(test: &mut TestRun, duration: Duration, members: b
         }
         background.map(|background| background.end(test)).transpose()?;
         copies::check(test, &mut copies).await;
+        leaders.extend(test.cluster.leader().await);
         if !has_time_left {
             break;
         }
         test.wait(FAULT_INTERVAL).await;
     }
+    // Slow disks leave time for few faults, and all of them may miss the leader.
+    let leader_changes = leaders.windows(2).filter(|pair| pair[0] != pair[1]).count();
+    for _ in leader_changes..ROUND_LEADER_CHANGES {
+        test.wait(FAULT_INTERVAL).await;
+        replace_leader(test).await?;
+    }
     Ok(())
+}
+
+/// Kills the leader, and restarts it once its successor has committed an entry.
+async fn replace_leader(test: &mut TestRun) -> io::Result<()> {
+    let kill = ActiveFault::inject_when_possible(test, FaultKind::Kill(Targets::Leader)).await?;
+    let InjectionResult::Injected(kill) = kill else {
+        return Ok(());
+    };
+    test.cluster.wait_for_leader(PROGRESS_TIMEOUT).await;
+    check_progress(test).await;
+    kill.revert(test).await
 }
 
 /// The faults that a burst has beside those of [`choose_fault`], until they have been injected.

@@ -12,6 +12,8 @@ use crate::{check::RequiredCoverage, history::History};
 /// The time for which random faults are injected into one cluster. It is short enough that no log entries are purged
 /// before the harness reads them.
 pub(crate) const ROUND_DURATION: Duration = Duration::from_secs(120);
+/// The minimum number of leader changes in such a round.
+pub(super) const ROUND_LEADER_CHANGES: usize = 2;
 
 /// The kind of run, which determines the faults to inject into the cluster.
 #[derive(Clone, Copy)]
@@ -66,7 +68,7 @@ impl RunKind {
                 completed_calls: 1_000,
                 completed_during_faults: 100,
                 leader_hit: true,
-                leader_changes: 2,
+                leader_changes: ROUND_LEADER_CHANGES,
                 lease_expiry: true,
                 watch_resume: true,
                 keys: true,
