@@ -4,6 +4,13 @@
 # symlink to the built binary), ROSTER_VENV and ROSTER_PYTHON (the virtualenv for the tests and its interpreter), and
 # ROSTER_OLD_VENV (a virtualenv with the oldest supported clients).
 
+if [ "$(uname -s)" != Linux ]; then
+  echo "Roster's scripts need Linux. On $(uname -s), run a cluster in containers:" >&2
+  echo "  docker compose -f cluster/docker-compose.yml up --build" >&2
+  # Don't close the terminal of somebody who has sourced this file.
+  case $- in *i*) return 1 ;; *) exit 1 ;; esac
+fi
+
 ROSTER_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ROSTER_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/roster
 

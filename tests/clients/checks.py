@@ -14,7 +14,6 @@ from prove.cluster import free_port
 from .agent import shared_agent
 from .consul.support import register
 from .mesh import Caller, Mesh
-from .support import run_suite
 from .xds.support import assert_no_failures, new_mesh, start_callers, wait_for_greeters
 
 FALL = 2
@@ -75,7 +74,3 @@ def agent_marks_a_hung_server_down(harness):
         mesh.wait_for_statuses("agent", **dict.fromkeys(ids, "UP"))
         caller = mesh.start_xds_caller("agent", timeout_s=CALL_TIMEOUT_S)
         return check_hung_server(mesh, "agent", ids, greeters["a"].pid, [caller], AGENT_INTERVAL_S)
-
-
-if __name__ == "__main__":
-    run_suite()

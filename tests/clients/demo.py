@@ -243,7 +243,7 @@ def demonstrate(harness: Harness) -> None:
             print(f"\nThe nodes and servers run until Ctrl-C. Open {url(node, '/ui/')}, or in another terminal:")
             print(f"\n  export ROSTER_ENDPOINTS={cluster.endpoints}\n  {harness.binary} list {SERVICE}")
             signal.pause()
-    print("\nNext: scripts/demo-clients --keep leaves the web UI running; docs/xds.md shows how to set this up.")
+    print("\nNext: scripts/demo-clients --keep leaves the web UI running; docs/use/xds.md shows how to set this up.")
 
 
 def run_demo(steps: Callable[[Harness], None]) -> int:

@@ -158,7 +158,7 @@ class Demo:
         print(f"   {'':<18}{'kill ada':>18}{'deregister bob':>18}")
         for name in counters:
             print(f"   {name:<18}" + "".join(f"{1000 * step[name]:15.0f} ms" for step in (killed, deregistered)))
-        print(styled(f"\n   Each client is polled every {1000 * POLL_INTERVAL_S:.0f} ms. See docs/mounts.md.", 2))
+        print(styled(f"\n   Each client is polled every {1000 * POLL_INTERVAL_S:.0f} ms. See docs/use/mounts.md.", 2))
 
 
 def measure(counters: dict, action, count: int) -> dict[str, float]:

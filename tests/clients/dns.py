@@ -21,7 +21,7 @@ from prove.logs import NO_QUORUM_LOGS
 
 from .agent import AGENT_OUTAGE_LOGS, Agent, shared_agent
 from .consul.support import TIMEOUT_S, WebServer, add_instance, api, env_without_proxy, own_agent, wait_for
-from .support import mutate, run_suite
+from .support import mutate
 
 HAPROXY_DRAIN_S = 2.5
 # A proxy has settled on a set of servers when this many requests in a row have gone to them.
@@ -316,7 +316,3 @@ def caddy_finds_instances(harness):
     command = ["caddy", "run", "--adapter", "caddyfile", "--config"]
     count, drained_s = check_proxy(harness, "caddy", port, command, config, server_port)
     return f"dropped a drained instance after {drained_s:.1f} s; none of {count} requests failed"
-
-
-if __name__ == "__main__":
-    run_suite()

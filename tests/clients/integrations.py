@@ -22,12 +22,10 @@ from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from manual import examples
 from prove.checks import CheckFailed, CheckSkipped, assert_equal, check, http_get, poll, require
 from prove.cluster import Process, child_env, free_port
 from prove.runner import REPO_ROOT
-
-from . import support
-from .support import run_suite
 
 TIMEOUT_S = 30
 # HAProxy is in /usr/sbin, which isn't in every user's PATH.
@@ -37,7 +35,7 @@ PAGES = ("docs/operate/monitoring.md", "docs/use/proxies.md", "docs/operate/depl
 
 def example(name: str, replacements: dict | None = None) -> str:
     """Returns an example. Each text to replace must occur in it."""
-    return replace_all(support.example(PAGES, name), replacements or {})
+    return replace_all(examples.example(PAGES, name), replacements or {})
 
 
 def replace_all(text: str, replacements: dict) -> str:
@@ -383,7 +381,3 @@ def docker(harness):
         box.run("docker", "stop", container)
         assert_equal(box.statuses(endpoint), [], "statuses after docker stop")
     return "a container registers its own address, and is deregistered when it stops"
-
-
-if __name__ == "__main__":
-    run_suite()

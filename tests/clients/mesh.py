@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from manual.examples import example
 from prove.checks import CheckFailed, http_get, poll, require
 from prove.cluster import Cluster, Process, child_env, free_port
 from prove.runner import REPO_ROOT, Harness
@@ -31,10 +32,7 @@ SETTLED_CALLS = 40
 
 def documented_example(name: str, replacements: dict | None = None) -> str:
     """Returns a code block of the pages on xDS and Envoy, after replacing text that must occur in it exactly once."""
-    document = "".join((REPO_ROOT / "docs" / "use" / page).read_text() for page in ("xds.md", "envoy.md"))
-    found = re.search(rf"<!-- example: {name} -->\n```\w*\n(.*?)```\n", document, re.DOTALL)
-    require(found, f"docs/use has no example {name}")
-    text = found.group(1)
+    text = example(("docs/use/xds.md", "docs/use/envoy.md"), name)
     for old, new in (replacements or {}).items():
         require(text.count(old) == 1, f"the example {name} in docs/use must contain {old!r} exactly once")
         text = text.replace(old, new)

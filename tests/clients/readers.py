@@ -1,6 +1,6 @@
 """Lists the ports of a service's instances through each protocol, with the default mounts.
 
-Import `clients.etcd` before anything that imports protobuf.
+Import `clients.etcd` first.
 """
 
 from __future__ import annotations

@@ -1,54 +1,23 @@
-"""The entry point of a suite, and the HTTP client that the suites share.
-
-@check("lists-services")
-def lists_services(harness):
-    server = harness.healthy_cluster()["n1"]
-    assert_equal(request(server, "GET", "/v1/services").ok()["services"], [], "services")
-
-if __name__ == "__main__":
-    run_suite()
-"""
+"""The HTTP client and the clusters that the suites share."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
-import re
 import socket
 import subprocess
-import sys
 import threading
 import time
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException, HTTPMessage
 from typing import Callable
 
-from prove import runner
-from prove.checks import CHECKS, assert_equal, poll, require
+from prove.checks import assert_equal, poll, require
 from prove.cluster import Cluster, Server
+from prove.runner import Harness
 
 REQUEST_TIMEOUT_S = 15.0
 CURL = ["curl", "--silent", "--show-error", "--noproxy", "*"]
-
-
-def run_suite() -> None:
-    """Runs the registered checks that the command line selects, and exits."""
-    parser = argparse.ArgumentParser(prog="scripts/test-clients NAME")
-    parser.add_argument("--only", nargs="+", metavar="CHECK", help="run only these checks; CHECK may also be a prefix")
-    parser.add_argument("--list", action="store_true", help="print the names of all checks and exit")
-    parser.add_argument("--seed", type=int, help=f"random seed (default: {runner.DEFAULT_SEED})")
-    parser.add_argument("--keep", action="store_true", help="keep data and logs even if all checks pass")
-    arguments = parser.parse_args()
-    if arguments.list:
-        print("\n".join(check.name for check in CHECKS))
-        sys.exit(0)
-    selected = runner.select_checks(arguments.only)
-    if selected is None:
-        sys.exit(2)
-    harness = runner.new_harness("clients", arguments.seed)
-    print(f"# seed {harness.seed}, binary {harness.binary}", flush=True)
-    sys.exit(runner.run_all(harness, selected, arguments))
 
 
 def start_tls_cluster(harness: Harness, size: int = 3, **other_flags) -> tuple[Cluster, dict]:
@@ -78,19 +47,6 @@ def registry_state(cluster: Cluster) -> dict:
     leases = [(lease["leaseId"], lease["ttl"]) for lease in request(server, "GET", "/v1/leases").ok()["leases"]]
     settings = request(server, "GET", "/v1/settings").ok()["settings"]
     return {"revision": revision, "instances": instances, "leases": leases, "settings": settings}
-
-
-def read_pages(*pages: str) -> str:
-    """Returns the text of some pages of the documentation."""
-    return "".join((runner.REPO_ROOT / page).read_text() for page in pages)
-
-
-def example(page: str | tuple[str, ...], name: str) -> str:
-    """Returns the code block that follows `<!-- example: NAME -->` in a page, or in one of several pages."""
-    text = read_pages(page) if isinstance(page, str) else read_pages(*page)
-    found = re.search(rf"^<!-- example: {name} -->\n```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    require(found, f"{page} has no example {name}")
-    return found[1]
 
 
 def url(server: Server, path: str = "") -> str:

@@ -2,16 +2,11 @@
 
     scripts/test-clients ui                  runs the checks
     scripts/test-clients ui --screenshots    replaces the screenshots in docs/images instead
-
-A busy machine can only make the UI slower. A check with a time limit therefore passes if any of several attempts is
-fast enough, and prints the times of all that it made. If none is, and other work has overloaded the machine, the check
-is skipped, because the times say nothing about the UI.
 """
 
 from __future__ import annotations
 
 import re
-import sys
 import time
 from contextlib import closing
 
@@ -22,11 +17,10 @@ from prove.client import batch_register, grant_lease, new_instance
 from prove.cluster import Server
 from prove.logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS
 
-from . import ui_datacenters, ui_keys, ui_tokens  # noqa: F401 - importing a module registers its checks
 from .etcd_keys import Keys
-from .support import request, run_suite, start_tls_cluster, url
+from .support import request, start_tls_cluster, url
 from .ui_browser import PHONE, frame_watcher, new_page, painted_at, require_accessible, rows, set_hidden, visit, within
-from .ui_sample import SCREENS, sample_node, write_screenshots
+from .ui_sample import SCREENS, sample_node
 
 MAX_ROWS = 1000
 RECORD = {"address": "10.0.0.1"}
@@ -427,10 +421,3 @@ def many_instances(harness):
             return painted_at(page, f"{id} in the first row") - sent_at
 
         return within(0.2, "a change among 10,000 instances shown", attempt)
-
-
-if __name__ == "__main__":
-    if sys.argv[1:] == ["--screenshots"]:
-        write_screenshots()
-    else:
-        run_suite()

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import shutil
+import statistics
 from contextlib import contextmanager
 
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect, sync_playwright
 
-from prove.checks import CheckSkipped, assert_equal, require
+from prove.checks import assert_equal, require
 from prove.cluster import Server
 
 from .support import url
@@ -17,9 +17,7 @@ from .support import url
 DESKTOP = {"width": 1280, "height": 800}
 PHONE = {"width": 390, "height": 844}
 TIMEOUT_MS = 15_000
-ATTEMPTS = 8
-# The load average per core above which the machine counts as overloaded.
-MAX_LOAD_PER_CORE = 1.5
+MEASUREMENTS = 3
 # Chromium logs this for every request that fails, even if the page handles the failure.
 FAILED_REQUEST = "Failed to load resource"
 
@@ -98,15 +96,10 @@ def painted_at(page: Page, description: str) -> float:
 
 
 def within(limit_s: float, description: str, attempt) -> str:
-    """Calls `attempt` until it returns a duration within the limit. Returns a summary with all durations."""
-    durations = []
-    while len(durations) < ATTEMPTS and not (durations and durations[-1] <= limit_s):
-        durations.append(attempt())
+    """Asserts that the median of the durations that `attempt` returns is within the limit. Returns a summary."""
+    durations = [attempt() for _ in range(MEASUREMENTS)]
     summary = f"{description} after {', '.join(f'{duration * 1000:.0f}' for duration in durations)} ms"
-    load = os.getloadavg()[0]
-    if durations[-1] > limit_s and load > MAX_LOAD_PER_CORE * os.cpu_count():
-        raise CheckSkipped(f"{summary}, but the load average is {load:.1f}")
-    require(durations[-1] <= limit_s, f"{summary}, want at most {limit_s * 1000:.0f} ms")
+    require(statistics.median(durations) <= limit_s, f"{summary}, want a median of at most {limit_s * 1000:.0f} ms")
     return summary
 
 

@@ -152,3 +152,7 @@ def write_screenshots() -> None:
         print(f"wrote {path} ({size // 1000} kB)")
     harness.close()
     shutil.rmtree(harness.root)
+
+
+if __name__ == "__main__":
+    write_screenshots()

@@ -124,11 +124,11 @@ def measure(harness: Harness, count: int, seconds: float) -> dict[str, float]:
 
 
 def print_table(results: dict[int, dict[str, float]]) -> None:
-    print("| Figure |", " | ".join(f"{count:,} instances" for count in results), "| Target |")
-    print("|---" * (len(results) + 2) + "|")
+    print("| Figure |", " | ".join(f"{count:,} instances" for count in results), "|")
+    print("|---" * (len(results) + 1) + "|")
     for name in next(iter(results.values())):
         cells = [f"{figures[name]:.{2 if figures[name] < 10 else 0}f}" for figures in results.values()]
-        print("|", " | ".join([name, *cells, f"≤ {TARGETS[name]}" if name in TARGETS else ""]), "|")
+        print("|", " | ".join([name, *cells]), "|")
 
 
 def main() -> None:

@@ -5,19 +5,17 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from libraries.conftest import environment, harness, network, resolver, start_driver  # noqa: F401 - fixtures
+from libraries.conftest import environment, start_driver  # noqa: F401 - fixtures
 from prove.runner import Harness
 
 from .sites import Sites
 
 
 @pytest.fixture
-def new_sites(harness: Harness) -> Iterator[Callable[..., Sites]]:  # noqa: F811
+def new_sites(harness: Harness) -> Iterator[Callable[..., Sites]]:
     """A function that takes the options of `Sites`, and creates datacenters without starting them."""
     with ExitStack() as cleanup:
         yield lambda **options: cleanup.enter_context(closing(Sites(harness, **options)))
-    for log in harness.root.rglob("logs/*.log"):
-        assert "panicked at" not in log.read_text(errors="replace"), log
 
 
 @pytest.fixture

@@ -46,6 +46,7 @@ def test_each_interface_follows_the_remote(harness: Harness, secure: Sites) -> N
     assert secure.east.read("prod/web", "east") == secure.west.read("prod/web", "east") == ("east", ["e1"])
 
 
+@pytest.mark.timed
 def test_each_interface_fails_over_and_back(harness: Harness, secure: Sites) -> None:
     east = secure.east
     down = partial(east.add, status=pb.Instance.DOWN)

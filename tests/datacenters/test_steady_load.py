@@ -16,7 +16,7 @@ from prove.stubs import pb
 
 from .sites import Site, Sites
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.timed
 
 ROUND_TRIP_S = 0.08
 FAILOVER_MAX_S = 2

@@ -9,24 +9,13 @@ from contextlib import closing
 import pytest
 
 from prove.cluster import child_env
-from prove.runner import REPO_ROOT, Harness
-from prove.stubs import generate_stubs, pb
 
 TIMEOUT_S = 60
 
 
 @pytest.fixture(scope="module")
-def harness(tmp_path_factory):
-    root = tmp_path_factory.mktemp("input")
-    if not pb.files:
-        generate_stubs(REPO_ROOT / "proto", root / "stubs")
-    with closing(Harness(os.environ["ROSTER_BIN"], root, seed=1)) as harness:
-        yield harness
-
-
-@pytest.fixture(scope="module")
-def node(harness):
-    return harness.new_cluster("node", size=1).start()["n1"]
+def node(module_harness):
+    return module_harness.new_cluster("node", size=1).start()["n1"]
 
 
 @pytest.fixture

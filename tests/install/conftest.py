@@ -2,14 +2,12 @@
 
 import os
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from prove.cluster import Cluster
-from prove.stubs import generate_stubs, pb
 
 from .commands import CHECKOUT, succeeds
 
@@ -47,16 +45,12 @@ def image_for_binary(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture
-def start_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Path], Cluster]]:
+def start_cluster(harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Path], Cluster]:
     """A function that starts three nodes of a binary, outside the checkout."""
-    if not pb.files:
-        generate_stubs(CHECKOUT / "proto", tmp_path / "stubs")
     monkeypatch.chdir(tmp_path)
-    with ExitStack() as cleanup:
 
-        def start(binary: Path) -> Cluster:
-            cluster = Cluster(str(binary), tmp_path / "cluster")
-            cleanup.callback(cluster.close)
-            return cluster.start()
+    def start(binary: Path) -> Cluster:
+        harness.binary = str(binary)
+        return harness.new_cluster("cluster").start()
 
-        yield start
+    return start

@@ -15,7 +15,7 @@ from libraries.programs import examples
 from .commands import copy_checkout, run
 from .failover import assert_survives_leader_kill
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.timeout(7200)]
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "roster" / "install"
 BUILD_OPTIONS = ("--profile", "quick", "--target-dir", CACHE / "target")
@@ -70,9 +70,9 @@ def git_url():
     return repository.as_uri()
 
 
-@pytest.mark.parametrize("options", [["--locked"], []], ids=["locked", "unlocked"])
-def test_binary_from_git_survives_leader_kill(git_url, options, tmp_path, start_cluster):
-    run("cargo", "install", "--git", git_url, "roster", *options, "--root", tmp_path, *BUILD_OPTIONS, cwd=tmp_path)
+def test_binary_from_git_survives_leader_kill(git_url, tmp_path, start_cluster):
+    """Without --locked, Cargo takes the newest dependencies. The test of the image builds the locked ones."""
+    run("cargo", "install", "--git", git_url, "roster", "--root", tmp_path, *BUILD_OPTIONS, cwd=tmp_path)
     assert_survives_leader_kill(start_cluster(tmp_path / "bin" / "roster"))
 
 

@@ -12,7 +12,7 @@ from prove.checks import poll
 
 from .commands import CHECKOUT, copy_checkout, run, succeeds
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.timeout(7200)]
 
 TIMEOUT_S = 60
 PLAIN = "cluster/docker-compose.yml"

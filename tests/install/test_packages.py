@@ -11,7 +11,7 @@ from prove.checks import poll
 from .commands import CHECKOUT, copy_checkout, run, succeeds
 from .failover import assert_survives_leader_kill
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.timeout(7200)]
 
 RELEASE = "967fb615"
 TIMEOUT_S = 60

@@ -1,15 +1,14 @@
 """An operator's shell, in which the examples of docs/operate/kubernetes.md run unchanged."""
 
 import os
-import re
 import subprocess
 from pathlib import Path
 
+from manual.examples import parse_examples, read_pages
 from programs.outside import program
 from prove.runner import REPO_ROOT
 
-PAGE = (REPO_ROOT / "docs/operate/kubernetes.md").read_text()
-EXAMPLES = dict(re.findall(r"<!-- example: (\S+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
+EXAMPLES = parse_examples(read_pages("docs/operate/kubernetes.md"))
 TIMEOUT_S = 300
 
 

@@ -1,44 +1,25 @@
 """Clusters, services and drivers."""
 
 import itertools
-import os
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import pytest
 
-from prove.runner import REPO_ROOT, Harness
-from prove.stubs import generate_stubs, pb
-
 from .drivers import COMMANDS, Driver
-from .names import network, resolver  # noqa: F401 - fixtures
 from .programs import Programs
 from .support import Service
 
 _service_numbers = itertools.count(1)
 
 
-def new_harness(directory):
-    if not pb.files:
-        generate_stubs(REPO_ROOT / "proto", directory / "stubs")
-    return closing(Harness(os.environ["ROSTER_BIN"], directory, seed=1))
-
-
-@pytest.fixture
-def harness(tmp_path):
-    """Creates clusters and processes that end with the test."""
-    with new_harness(tmp_path) as harness:
-        yield harness
-
-
-@pytest.fixture(scope="package")
-def shared_cluster(tmp_path_factory):
-    with new_harness(tmp_path_factory.mktemp("shared")) as harness:
-        yield harness.new_cluster("cluster", proxied=True).start()
+@pytest.fixture(scope="module")
+def shared_cluster(module_harness):
+    return module_harness.new_cluster("cluster", proxied=True).start()
 
 
 @pytest.fixture
 def cluster(shared_cluster):
-    """Three nodes that all tests share. A test may kill, pause and cut them off."""
+    """Three nodes that the tests of a file share. A test may kill, pause and cut them off."""
     shared_cluster.heal()
     return shared_cluster
 

@@ -1,13 +1,12 @@
 """Runs Python programs that use the library, and calls their ports."""
 
-import re
 import sys
 import threading
 import urllib.error
 from contextlib import contextmanager
 
+from manual.examples import parse_examples, read_pages
 from prove.checks import http_get
-from prove.runner import REPO_ROOT
 
 from .drivers import library_env
 from .support import TIMEOUT_S, eventually
@@ -15,8 +14,7 @@ from .support import TIMEOUT_S, eventually
 
 def examples(page: str, port: int = 8080) -> dict:
     """Returns the code blocks of a page that follow a comment `example: NAME`, with another port for 8080."""
-    text = (REPO_ROOT / page).read_text().replace("8080", str(port))
-    return dict(re.findall(r"<!-- example: ([a-z-]+) -->\n```[a-z]*\n(.*?)```\n", text, re.DOTALL))
+    return parse_examples(read_pages(page).replace("8080", str(port)))
 
 
 class Programs:

@@ -9,9 +9,9 @@ import pytest
 
 import roster
 from prove.checks import http_get
+from prove.peer_proxy import slow_link
 from prove.ports import free_port
 
-from .slow_link import slow_link
 from .support import Service, eventually
 
 

@@ -100,8 +100,8 @@ def test_command_is_signalled_without_a_cluster(start):
     assert process.wait(TIMEOUT_S) == 128 + signal.SIGTERM
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("fault", "limit_s"), [("kill", 2.5), ("pause", 5.5)])
+@pytest.mark.timed
 def test_wait_for_a_lost_cluster_is_bounded(start, service, fault, limit_s):
     process = start("run", service.name, "--id", "a", *lingering_server(service))
     wait_for_output(process, "started")

@@ -15,6 +15,7 @@ EXAMPLES = TARGET_DIR / "debug/examples"
 
 def test_readme_program_finds_itself(cluster):
     program = examples("crates/client/README.md")["rust"]
+    assert examples("docs/use/rust.md")["rust"] == program
     assert (REPO_ROOT / "crates/client/examples/hello.rs").read_text().endswith(program)
     assert run(EXAMPLES / "hello", ROSTER_ENDPOINTS=cluster.endpoints) == "http://127.0.0.1:8080/"
 

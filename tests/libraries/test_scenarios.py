@@ -7,11 +7,11 @@ import pytest
 
 from prove.client import batch_register, new_instance
 from prove.operations import Authority, replace_file, restore
+from prove.peer_proxy import slow_link
 from prove.ports import free_port
 from prove.stubs import pb
 
 from .drivers import DriverError
-from .slow_link import slow_link
 from .support import Service, eventually
 
 FAILOVER_S = 3.0
@@ -135,7 +135,7 @@ def test_drain_takes_the_instance_out_of_service(driver, service):
     assert service.statuses() == {"a": "UP"}
 
 
-@pytest.mark.full
+@pytest.mark.timed
 def test_watchers_have_seen_a_finished_drain(start_driver, cluster, service):
     owner, caller = start_driver(cluster.endpoints), start_driver(cluster.endpoints)
     owner.register("r", service=service.name, port=1, id="a")
@@ -147,7 +147,7 @@ def test_watchers_have_seen_a_finished_drain(start_driver, cluster, service):
     assert time.monotonic() - started_at < 5.5
 
 
-@pytest.mark.full
+@pytest.mark.timed
 def test_drain_without_a_quorum_is_bounded(driver, cluster, service):
     driver.register("r", service=service.name, port=1, id="a")
     for server in cluster:
@@ -375,8 +375,8 @@ def test_client_leaves_a_failed_node(driver, service, fault):
     assert list(service.records()) == ["b"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("fault", [kill, hang, cut_off])
+@pytest.mark.timed
 def test_failover_takes_three_seconds_and_leaves_no_gap(driver, service, fault):
     driver.register("r", service=service.name, port=1, id="a", ttl_ms=4000)
     driver.discover("d", service=service.name)
@@ -422,7 +422,7 @@ def test_lease_and_list_survive_a_lost_quorum(driver, cluster, service):
     assert identity(service.records()["a"]) == identity(before)
 
 
-@pytest.mark.full
+@pytest.mark.timed
 def test_patience_ends_when_the_cluster_has_recovered(driver, cluster, service):
     driver.register("r", service=service.name, port=1, id="a")
     driver.discover("d", service=service.name)

@@ -5,8 +5,6 @@ import os
 import subprocess
 from pathlib import Path
 
-from prove.runner import REPO_ROOT
-
 
 def check_history(path, periods):
     """Runs the fault injector's checkers, of which K6 is the one for mutual exclusion."""
@@ -20,7 +18,6 @@ def check_history(path, periods):
 
 def assert_mutual_exclusion(directory, periods):
     """Asserts that the checker accepts the periods, and that it rejects them if two overlap."""
-    subprocess.run(["cargo", "build", "--workspace", "--locked", "--example", "faults"], cwd=REPO_ROOT, check=True)
     report = check_history(directory / "history.jsonl", periods)
     assert report.returncode == 0, report.stdout + report.stderr
 

@@ -1,7 +1,8 @@
 """End-to-end checks of Roster's guarantees, run against real processes.
 
-`runner` runs the checks registered by the modules in `CHECK_MODULES`. The checks share these modules:
+pytest runs the functions that `checks.check` registers. The checks share these modules:
 
+- `runner`: the harness, which owns clusters and other processes
 - `cluster`: server processes
 - `ports`: ports that no other test uses
 - `peer_proxy`: a TCP proxy that cuts and delays traffic between nodes
@@ -17,32 +18,10 @@
 """
 
 import importlib
-
-CHECK_MODULES = (
-    "semantics",
-    "rpc_coverage",
-    "error_codes",
-    "bad_input",
-    "security",
-    "unread",
-    "bursts",
-    "overload",
-    "misconfiguration",
-    "failures",
-    "delayed_messages",
-    "expiry_and_shutdown",
-    "disk",
-    "full_disk",
-    "hung_disk",
-    "blocked_nodes",
-    "backup",
-    "secure",
-    "alarms",
-    "tools",
-)
+import pkgutil
 
 
 def import_check_modules() -> None:
-    """Imports every check module. Checks run in import order."""
-    for module in CHECK_MODULES:
-        importlib.import_module(f"{__name__}.{module}")
+    """Imports every module, which registers its checks."""
+    for module in pkgutil.iter_modules(__path__):
+        importlib.import_module(f"{__name__}.{module.name}")

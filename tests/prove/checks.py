@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 import urllib.request
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ class Check:
     run: Callable
     timeout_s: int
     expected_logs: dict
+    module: str
 
 
 CHECKS: list[Check] = []
@@ -34,10 +36,18 @@ def check(name: str, timeout_s: int = 120, expected_logs: dict | None = None):
     """Registers the decorated function as a check. Checks run in registration order."""
 
     def decorator(function):
-        CHECKS.append(Check(name, function, timeout_s, expected_logs or {}))
+        CHECKS.append(Check(name, function, timeout_s, expected_logs or {}, _importing_module()))
         return function
 
     return decorator
+
+
+def _importing_module() -> str:
+    """Returns the module that is being imported. A check's function may be a wrapper from another one."""
+    frame = sys._getframe()
+    while frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    return frame.f_globals["__name__"]
 
 
 def require(condition, text: str) -> None:

@@ -410,7 +410,7 @@ def _trigger_overloaded(harness):
                 if api_error.reason == "OVERLOADED":
                     return api_error
                 reasons[api_error.reason] = reasons.get(api_error.reason, 0) + 1
-        raise CheckSkipped(f"1,000 concurrent writes didn't trigger OVERLOADED; got {reasons}")
+        raise CheckFailed(f"1,000 concurrent writes didn't trigger OVERLOADED; got {reasons}")
     finally:
         cluster.heal()
 

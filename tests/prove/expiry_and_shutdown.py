@@ -10,7 +10,7 @@ import grpc
 
 from .checks import CheckFailed, assert_equal, check, poll, require
 from .client import NodeClient, list_all, new_instance, parse_error, parse_status, register, select_services
-from .failures import TIMING_SLACK_S, fault_cluster
+from .failures import TIMING_SLACK_S, fault_cluster, watchers_survive_earlier_checks
 from .load import BackgroundWriter, LeaseRenewer, register_many
 from .stubs import pb
 from .view import Watcher
@@ -237,23 +237,7 @@ def rolling_restart_loses_nothing(harness):
 def watchers_survive_all_faults(harness):
     """The shared cluster's watchers saw no gaps or duplicates during the earlier checks, and their views match a fresh
     list."""
-    fixture = fault_cluster(harness)
-    revision = fixture.verify_watchers()
-    fixture.cluster.assert_same_lists()
-    parts = []
-    for watcher in fixture.watchers:
-        watcher.raise_if_failed()
-        view = watcher.view
-        parts.append(
-            f"{watcher.node.name} {view.step_count} steps, {watcher.stream_count} streams, resets {len(view.resets)}"
-        )
-        for _, api_error in watcher.stream_errors:
-            known = api_error.code == "UNAVAILABLE" or api_error.code in ("CANCELLED", "INTERNAL", "UNKNOWN")
-            require(known, f"a watch of {watcher.node.name} ended with {api_error}")
-    for server in fixture.cluster:
-        if "panicked at" in server.output():
-            raise CheckFailed(f"{server.name} panicked")
-    return f"at revision {revision}, {fixture.comparison_count} comparisons: " + "; ".join(parts)
+    return watchers_survive_earlier_checks(harness)
 
 
 @check("sigterm-stops-starting-node")

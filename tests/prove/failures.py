@@ -9,7 +9,7 @@ import time
 
 import grpc
 
-from .checks import assert_equal, check, poll, require
+from .checks import CheckFailed, assert_equal, check, poll, require
 from .client import (
     ApiError,
     WatchStream,
@@ -454,3 +454,25 @@ def slow_watchers_are_reset(harness):
         f"91,000 changes of 1 kB in {flood_s:.1f} s; resuming watcher reset with COMPACTED; "
         f"stalled watcher reset with {'+'.join(sorted(kinds))} and caught up after {messages} messages"
     )
+
+
+@check("watchers-survive-all-failures")
+def watchers_survive_earlier_checks(harness):
+    """The shared cluster's watchers saw no gaps or duplicates so far, and their views match a fresh list."""
+    fixture = fault_cluster(harness)
+    revision = fixture.verify_watchers()
+    fixture.cluster.assert_same_lists()
+    parts = []
+    for watcher in fixture.watchers:
+        watcher.raise_if_failed()
+        view = watcher.view
+        parts.append(
+            f"{watcher.node.name} {view.step_count} steps, {watcher.stream_count} streams, resets {len(view.resets)}"
+        )
+        for _, api_error in watcher.stream_errors:
+            known = api_error.code == "UNAVAILABLE" or api_error.code in ("CANCELLED", "INTERNAL", "UNKNOWN")
+            require(known, f"a watch of {watcher.node.name} ended with {api_error}")
+    for server in fixture.cluster:
+        if "panicked at" in server.output():
+            raise CheckFailed(f"{server.name} panicked")
+    return f"at revision {revision}, {fixture.comparison_count} comparisons: " + "; ".join(parts)

@@ -12,8 +12,12 @@ import os
 import socket
 import struct
 import threading
+from contextlib import closing, contextmanager
 from typing import Callable
 
+from .ports import free_port
+
+UNKNOWN_DIALER = "?"
 CHUNK_BYTES = 64 << 10
 NETLINK_SOCK_DIAG = 4
 NETLINK_HEADER = struct.Struct("=IHHII")
@@ -91,6 +95,7 @@ class PeerProxy:
         self._delayed_markers: dict = {}  # (sender, receiver) -> bytes
         self.replacements: dict = {}  # sender -> (old, new): bytes to replace, of equal length
         self.round_trip_s = 0.0  # may only grow while there is traffic, or bytes would overtake each other
+        self.delays_s: dict = {}  # sender -> a further delay of its bytes
         self.bytes_per_s: dict = {}  # receiver -> the rate at which each connection to it is read
         self.closed_connections: list = []  # the dialer and the target of each connection that reached a node
         self._connections: list = []
@@ -191,7 +196,7 @@ class PeerProxy:
         return next((name for name, pid in self._pids().items() if owns_socket(pid, inode)), None)
 
     async def _serve(self, target: str, target_port: int, reader, writer) -> None:
-        dialer = self._find_dialer(writer) or "?"
+        dialer = self._find_dialer(writer) or UNKNOWN_DIALER
         if dialer == target:
             # A node that checks in also calls its own address. The two directions need different names.
             dialer = f"{target} (caller)"
@@ -235,8 +240,8 @@ class PeerProxy:
             buffer.changed.set()
 
         def transmit(data: bytes) -> None:
-            if self.round_trip_s:
-                self._loop.call_later(self.round_trip_s / 2, arrive, data)
+            if delay_s := self.round_trip_s / 2 + self.delays_s.get(link[0], 0):
+                self._loop.call_later(delay_s, arrive, data)
             else:
                 arrive(data)
 
@@ -281,3 +286,12 @@ class PeerProxy:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(5)
         self._loop.close()
+
+
+@contextmanager
+def slow_link(port: int, delay_s: float = 0, bytes_per_s: int | None = None):
+    """Provides the endpoint of a proxy that delays or throttles the responses of a client port."""
+    with closing(PeerProxy(dict)) as proxy:
+        proxy.delays_s["node"], proxy.bytes_per_s[UNKNOWN_DIALER] = delay_s, bytes_per_s
+        proxy.add("node", own_port := free_port(), port)
+        yield f"127.0.0.1:{own_port}"

@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 
 from . import http2
+from . import import_check_modules
 from .checks import CHECKS, CheckFailed, CheckSkipped, assert_equal, check, poll, require
 from .client import (
     CHANNEL_OPTIONS,
@@ -280,28 +281,16 @@ def dependencies(harness):
     return f"{len(packages)} packages"
 
 
-# MPL-2.0 only covers changes to the dependency's own files.
-ALLOWED_LICENCES = {"Apache-2.0", "BSD-3-Clause", "ISC", "MIT", "MPL-2.0+", "Unicode-3.0", "Zlib"}
-
-
-def is_allowed_licence(expression: str) -> bool:
-    """Evaluates an SPDX expression. Old crates write a slash for OR."""
-    if group := re.search(r"\(([^()]*)\)", expression):
-        return is_allowed_licence(expression.replace(group[0], "MIT" if is_allowed_licence(group[1]) else "other"))
-    return any(set(choice.split(" AND ")) <= ALLOWED_LICENCES for choice in re.split(r" OR | ?/ ?", expression))
-
-
-@check("security-licences")
+@check("security-licences", timeout_s=600)
 def licences(harness):
     """S28. Every crate in the binary has a licence that allows its use under Apache-2.0."""
-    if not shutil.which("cargo"):
-        raise CheckSkipped("needs cargo")
-    require(not is_allowed_licence("MIT AND (GPL-3.0 OR AGPL-3.0)"), "a copyleft licence is accepted")
-    command = ["cargo", "tree", "--locked", "--package=roster", "--edges=normal", "--prefix=none", "--format={l}|{p}"]
-    tree = subprocess.run(command, cwd=harness.repo_root, capture_output=True, text=True, timeout=300, check=True)
-    crates = {line.removesuffix(" (*)") for line in tree.stdout.splitlines()}
-    assert_equal([it for it in crates if not is_allowed_licence(it.split("|")[0])], [], "crates with other licences")
-    return f"{len(crates)} crates"
+    program = shutil.which("cargo-deny", path=f"{os.environ['PATH']}:{os.environ['ROSTER_CACHE']}/cargo-deny/bin")
+    if not program:
+        raise CheckSkipped("needs cargo-deny: install it, or install micromamba and run scripts/setup --full")
+    command = [program, "--locked", "check", "--config", ".config/deny.toml", "licenses"]
+    result = subprocess.run(command, cwd=harness.repo_root, capture_output=True, text=True, check=False)
+    require(result.returncode == 0, result.stderr)
+    return result.stdout
 
 
 @check("security-no-fault-injection")
@@ -350,6 +339,7 @@ def page_names_existing_tests(harness):
     rows = re.findall(r"(?m)^\| S(\d+) \|(.*)", (harness.repo_root / "tests" / "attacks.md").read_text())
     assert_equal([int(number) for number, _ in rows], list(range(1, 31)), "rows")
     sources = "".join(path.read_text() for path in (harness.repo_root / "tests" / "service").rglob("*.rs"))
+    import_check_modules()
     known = {check.name for check in CHECKS} | set(re.findall(r"fn (\w+)", sources))
     named = {name for _, row in rows for name in re.findall(r"`([a-z]+(?:[-_]\w+)+)`", row.split("|")[1])}
     assert_equal(sorted(named - known), [], "unknown tests")

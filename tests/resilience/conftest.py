@@ -1,15 +1,11 @@
 """Clusters of real processes whose disks and links can be slowed down."""
 
-import os
 import subprocess
-from contextlib import closing
 
 import pytest
 
-from libraries.conftest import harness, network, resolver  # noqa: F401 - fixtures
 from operating import slow_down_syncs
-from prove.runner import REPO_ROOT, Harness
-from prove.stubs import generate_stubs, pb
+from prove.runner import REPO_ROOT
 
 
 @pytest.fixture(scope="session")
@@ -20,22 +16,19 @@ def slow_sync_library(tmp_path_factory):
 
 
 @pytest.fixture
-def new_cluster(tmp_path, slow_sync_library):
+def new_cluster(harness, slow_sync_library):
     """Returns a function that starts a cluster. As in the manual, both lists of each node name all initial nodes."""
-    if not pb.files:
-        generate_stubs(REPO_ROOT / "proto", tmp_path / "stubs")
-    with closing(Harness(os.environ["ROSTER_BIN"], tmp_path, seed=1)) as harness:  # noqa: F811
 
-        def start(flags=(), sync_ms=0, **options):
-            cluster = harness.new_cluster("cluster", **options)
-            cluster.root.mkdir(parents=True, exist_ok=True)
-            for server in cluster:
-                server.flags.update({"join": ",".join(other.peer_address for other in cluster), **dict(flags)})
-                server.env = {"LD_PRELOAD": str(slow_sync_library), "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
-                slow_down_syncs([server], sync_ms)
-                server.start()
-            # Creating a data directory takes many syncs.
-            cluster.wait_ready(timeout_s=120)
-            return cluster
+    def start(flags=(), sync_ms=0, **options):
+        cluster = harness.new_cluster("cluster", **options)
+        cluster.root.mkdir(parents=True, exist_ok=True)
+        for server in cluster:
+            server.flags.update({"join": ",".join(other.peer_address for other in cluster), **dict(flags)})
+            server.env = {"LD_PRELOAD": str(slow_sync_library), "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
+            slow_down_syncs([server], sync_ms)
+            server.start()
+        # Creating a data directory takes many syncs.
+        cluster.wait_ready(timeout_s=120)
+        return cluster
 
-        yield start
+    return start

@@ -49,13 +49,13 @@ def test_nodes_find_each_other_after_swapping_addresses(start_cluster, resolver,
     rotate_addresses(start_cluster(), resolver, network)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+@pytest.mark.timed
 def test_swapped_nodes_recover_soon_after_dns(start_cluster, resolver, network, tls):
     assert rotate_addresses(start_cluster(tls), resolver, network) < RECOVERY_S
 
 
-@pytest.mark.full
+@pytest.mark.timed
 def test_leader_leaves_another_cluster(harness, start_cluster, resolver, network):
     cluster = start_cluster()
     moved = cluster.follower()
@@ -75,7 +75,9 @@ def test_leader_leaves_another_cluster(harness, start_cluster, resolver, network
     assert instances(moved) == ["missed"]
 
 
-@pytest.mark.parametrize("fault", [pytest.param(it, marks=[] if it == "hung" else pytest.mark.full) for it in FAULTS])
+@pytest.mark.parametrize(
+    "fault", [pytest.param("slow", marks=pytest.mark.timed), pytest.param("failing", marks=pytest.mark.full), "hung"]
+)
 def test_election_needs_no_dns(start_cluster, resolver, fault):
     cluster = start_cluster()
     resolver.publish(**FAULTS[fault])

@@ -52,9 +52,9 @@ def test_node_refuses_connections_while_it_opens_its_disk(new_cluster):
             socket.create_connection(address.rsplit(":", 1)).close()
 
 
-@full
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize(("sync_ms", "limit_s"), [(700, 6), (1_500, 15)])
+@pytest.mark.timed
 def test_slow_disks_elect_and_keep_a_leader(new_cluster, size, sync_ms, limit_s):
     cluster = new_cluster(size=size)
     leader = cluster.leader()
@@ -91,8 +91,8 @@ def test_idle_cluster_keeps_its_leader_on_slow_links(new_cluster, round_trip_s):
     write(cluster["n1"], "a")
 
 
-@full
 @pytest.mark.parametrize("timings", [{}, {"heartbeat": "1s", "election_min": "3s", "election_max": "4500ms"}])
+@pytest.mark.timed
 def test_lease_ends_on_time_on_slow_disks(new_cluster, timings):
     cluster = new_cluster(timings)
     leader, ttl_s, sync_s = cluster.leader(), 10, 0.7

@@ -5,18 +5,18 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import grpc
 import pytest
 
+from manual import examples
 from prove.checks import CheckFailed, poll
 from prove.client import instance_key, list_all, new_instance, parse_error, register
 from prove.cluster import child_env
 from prove.operations import restore
-from prove.runner import REPO_ROOT, Harness
-from prove.stubs import generate_stubs, pb
+from prove.runner import REPO_ROOT
+from prove.stubs import pb
 
 full = pytest.mark.full
 in_both_languages = pytest.mark.parametrize("command", ["python", pytest.param("go", marks=full)], indirect=True)
@@ -35,21 +35,12 @@ def command(request, tmp_path_factory):
     for name in ("proto", "examples"):
         (directory / name).symlink_to(REPO_ROOT / name)
     block = {"python": "stubs", "go": "go-build"}[request.param]
-    page = (REPO_ROOT / "docs/use/grpc.md").read_text()
-    script = re.search(rf"<!-- example: {block} -->\n```sh\n(.*?)```", page, re.DOTALL)[1]
+    script = examples.example("docs/use/grpc.md", block)
     env = child_env(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     subprocess.run(["bash", "-euc", script], cwd=directory, env=env, check=True)
     if request.param == "go":
         return [directory / "target/register_and_watch"]
     return ["env", f"PYTHONPATH={directory}", sys.executable, directory / "examples/stubs/register_and_watch.py"]
-
-
-@pytest.fixture
-def harness(tmp_path):
-    if not pb.files:
-        generate_stubs(REPO_ROOT / "proto", tmp_path / "stubs")
-    with closing(Harness(os.environ["ROSTER_BIN"], tmp_path, seed=1)) as harness:
-        yield harness
 
 
 def wait(description, probe):

@@ -1,5 +1,6 @@
 """Tests the scripts that decide what is tested and linted."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -48,9 +49,19 @@ def test_mistyped_stage_is_rejected():
     assert "unknown stage or option 'prov'" in result.stdout
 
 
+@pytest.mark.parametrize("script", ["up", "test"])
+def test_other_systems_are_pointed_to_compose(tmp_path, script):
+    (tmp_path / "uname").write_text("#!/bin/sh\necho Darwin\n")
+    (tmp_path / "uname").chmod(0o755)
+    result = run("env", f"PATH={tmp_path}:{os.environ['PATH']}", SCRIPTS / script, "--help")
+    assert result.returncode == 1
+    assert "docker compose -f cluster/docker-compose.yml up --build" in result.stdout
+
+
 def test_listed_stages_match_their_functions():
     listed = {line.split()[0] for line in run(SCRIPTS / "test", "--list").stdout.splitlines()[1:]}
-    functions = run("bash", "-c", '. "$0"; compgen -A function stage_', SCRIPTS / "lib/stages.sh").stdout.split()
+    script = 'for name in env runs stages; do . "$0/$name.sh"; done; compgen -A function stage_'
+    functions = run("bash", "-c", script, SCRIPTS / "lib").stdout.split()
     assert "rust" in listed
     assert listed == {name.removeprefix("stage_").replace("_", "-") for name in functions}
 
@@ -60,7 +71,7 @@ def test_summary_names_every_test_that_did_not_pass(tmp_path):
     log = tmp_path / "log"
     others = ["PASS other::name", "SIGSTOP of the leader  1  829 / 829", "<== rust: FAILED"]
     log.write_text("\n    ".join([*named, *others]))
-    result = run("bash", "-c", '. "$0"; failed_or_skipped_tests "$1"', SCRIPTS / "lib/stages.sh", log)
+    result = run("bash", "-c", '. "$0"; failed_or_skipped_tests "$1"', SCRIPTS / "lib/runs.sh", log)
     assert result.stdout.splitlines() == named
 
 

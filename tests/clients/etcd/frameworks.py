@@ -10,10 +10,11 @@ import json
 import uuid
 
 from etcd3 import etcdrpc
+from manual.examples import example
 from prove.checks import assert_equal, check, require
 
 from ..agent import start_cluster
-from ..support import example, request
+from ..support import request
 from .support import HOST, TIMEOUT_S, WatchStream, connect, get_range, instances, prefix, register
 
 # A WatchRequest with a `progress_request`, which is newer than python-etcd3's generated code.

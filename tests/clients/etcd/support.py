@@ -17,6 +17,7 @@ from prove.client import CHANNEL_OPTIONS
 from prove.cluster import Cluster, Process, Server, child_env
 
 from ..agent import start_cluster
+from ..etcd3_messages import PROGRAM_VARIABLES
 from ..support import request
 
 TIMEOUT_S = 15
@@ -150,7 +151,8 @@ def start_program(harness, version: str, name: str, server: Server, *arguments) 
     python = sys.executable
     if version == "old":
         python = Path(os.environ["ROSTER_OLD_VENV"]) / "bin" / "python"
-        del env["PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"]
+    else:
+        env.update(PROGRAM_VARIABLES)
     process = harness.new_process(f"{name}-{version}")
     process.spawn([python, PROGRAMS / f"{name}.py", "127.0.0.1", server.client_port, *arguments], env)
     return process

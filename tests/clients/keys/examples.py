@@ -6,9 +6,9 @@ import re
 import subprocess
 from contextlib import closing
 
+from manual.examples import example, read_pages
 from prove.checks import assert_equal, check, poll, require
 
-from ..support import example, read_pages
 from .support import OLD_PYTHON, TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_contenders
 
 PAGES = ("docs/use/keys.md", "docs/use/locks.md", "docs/use/queues.md")

@@ -7,16 +7,16 @@ import os
 import re
 import subprocess
 
+from manual.examples import example
 from prove.checks import check, poll, require
 from prove.cluster import child_env
 
-from ..support import example
 
 EXAMPLES = [
-    ("docs/use/agent.md", "protocols"),
+    ("README.md", "protocols"),
     ("docs/use/consul.md", "consul"),
     ("docs/use/consul-kv.md", "keys"),
-    ("docs/use/agent.md", "dns"),
+    ("docs/use/dns.md", "dns"),
     ("docs/use/mounts.md", "mounts"),
 ]
 

@@ -6,9 +6,11 @@ from contextlib import ExitStack
 
 from prove.checks import assert_equal, check, poll, require
 from prove.client import select_services
+from prove.cluster import child_env
 from prove.view import Watcher
 
 from ..agent import Agent, start_cluster
+from ..etcd3_messages import PROGRAM_VARIABLES
 from ..mounted import OUTAGE_LOGS, PROGRAMS, call, pythons, records
 from ..readers import HOST, Readers
 from .workload import TIMEOUT_S, Workload
@@ -29,7 +31,7 @@ def start_programs(harness, agent: Agent, etcd_node) -> list:
             ("redis_sorted_set", HOST, agent.ports["redis"], SERVICE, f"{HOST}:{base + 4}", TTL_S),
         ]:
             processes.append(harness.new_process(name))
-            processes[-1].spawn([python, PROGRAMS / f"{name}.py", *arguments])
+            processes[-1].spawn([python, PROGRAMS / f"{name}.py", *arguments], child_env(**PROGRAM_VARIABLES))
     return processes
 
 

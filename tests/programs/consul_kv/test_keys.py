@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from clients.agent import Agent
-from clients.support import lock_out_anonymous_callers, read_pages
+from clients.support import lock_out_anonymous_callers
+from manual.examples import read_pages
 from prove.checks import poll
 
 from ..etcd.client import Client as EtcdClient

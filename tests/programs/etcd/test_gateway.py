@@ -7,7 +7,8 @@ from unittest.mock import ANY
 
 import pytest
 
-from clients.support import example, lock_out_anonymous_callers
+from clients.support import lock_out_anonymous_callers
+from manual.examples import example
 from prove.checks import poll
 
 from .client import Client, b64, under

@@ -2,7 +2,7 @@ import pytest
 
 from clients.agent import Agent
 from clients.redis.support import connect
-from clients.support import example
+from manual.examples import example
 from prove.runner import REPO_ROOT
 
 

@@ -17,12 +17,13 @@ import subprocess
 import tomllib
 from contextlib import ExitStack
 
-from clients.support import run_suite
 from prove.checks import assert_equal, check, poll, require
 from prove.cluster import STOP_TIMEOUT_S, child_env, free_port
 from prove.logs import OPEN_CLUSTER_LOGS, REJECTED_CALL_LOGS
 from prove.runner import REPO_ROOT
-from readme import matches, parse_examples
+
+from .examples import parse_examples
+from .readme import matches
 
 TIMEOUT_S = 30
 # tests/kubernetes runs the examples of its own page.
@@ -369,7 +370,3 @@ def tokens(harness):
         logged = [line for line in site.nodes[2].output().splitlines() if "audit: administrative call" in line]
         require(any("admin.sock" in line and "revoke token ops" in line for line in logged), f"audit log: {logged}")
     return "a client stayed registered while tokens became required and its own was replaced"
-
-
-if __name__ == "__main__":
-    run_suite()

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import traceback
 from pathlib import Path
 
 from . import disk, go_client
@@ -21,17 +20,10 @@ from .cluster import free_port
 from .logs import LogScanner
 from .peer_proxy import PeerProxy
 from .runner import REPO_ROOT
-from .stubs import generate_stubs, pb
+from .stubs import pb
 from .view import MAX_UNDO_STEPS, View, describe_difference
 
 CLUSTER_ID = "00000000000000aa"
-TESTS = []
-
-
-def test(function):
-    """Registers the decorated function as a test."""
-    TESTS.append(function)
-    return function
 
 
 def watch_message(kind: str, *changes, revision=None, more=False, reset=None):
@@ -69,8 +61,7 @@ def sorted_ids(records) -> list:
     return sorted(name[2] for name in records)
 
 
-@test
-def correct_history_is_accepted():
+def test_correct_history_is_accepted():
     view = view_after(
         watch_message("PROGRESS", revision=1),
         watch_message("SNAPSHOT", put_change("a", 1), more=True),
@@ -92,8 +83,7 @@ def correct_history_is_accepted():
     assert_equal(sorted_ids(view.records_at(5)), ["a", "c"], "the view at a revision skipped by PROGRESS")
 
 
-@test
-def coalesced_step_is_accepted():
+def test_coalesced_step_is_accepted():
     view = view_after(
         watch_message("SNAPSHOT", put_change("a", 1), revision=1),
         watch_message(
@@ -104,8 +94,7 @@ def coalesced_step_is_accepted():
     assert_equal([view.records_at(r) is not None for r in (1, 2, 5, 6)], [True, False, False, True], "known revisions")
 
 
-@test
-def reset_replaces_the_view():
+def test_reset_replaces_the_view():
     view = view_after(
         watch_message("SNAPSHOT", put_change("a", 1), revision=1),
         watch_message("SNAPSHOT", put_change("b", 9), more=True, reset="COMPACTED"),
@@ -115,8 +104,7 @@ def reset_replaces_the_view():
     assert_equal(view.records_at(1), None, "the view before the reset")
 
 
-@test
-def new_stream_discards_incomplete_batch():
+def test_new_stream_discards_incomplete_batch():
     view = view_after(
         watch_message("SNAPSHOT", put_change("a", 1), revision=1),
         watch_message("CHANGES", put_change("b", 2), more=True),
@@ -127,8 +115,7 @@ def new_stream_discards_incomplete_batch():
     assert_equal(sorted_ids(view.records), ["a", "b", "c"], "the view")
 
 
-@test
-def every_injected_violation_is_found():
+def test_every_injected_violation_is_found():
     start = watch_message("SNAPSHOT", put_change("a", 1), put_change("b", 2), revision=2)
     violations = {
         "a duplicate": [
@@ -180,8 +167,7 @@ def every_injected_violation_is_found():
         raise CheckFailed(f"{description} was not detected")
 
 
-@test
-def list_comparison_detects_missed_change():
+def test_list_comparison_detects_missed_change():
     view = view_after(
         watch_message("SNAPSHOT", put_change("a", 1), revision=1),
         watch_message("CHANGES", put_change("c", 3), revision=3),
@@ -193,8 +179,7 @@ def list_comparison_detects_missed_change():
     assert_equal(describe_difference(expected, dict(expected)), "", "difference of equal records")
 
 
-@test
-def full_undo_log_drops_oldest_steps():
+def test_full_undo_log_drops_oldest_steps():
     view = view_after(watch_message("SNAPSHOT", revision=0))
     for revision in range(1, MAX_UNDO_STEPS + 11):
         view.apply(watch_message("CHANGES", put_change("a", revision, created=1), revision=revision))
@@ -218,8 +203,7 @@ while True:
 """
 
 
-@test
-def proxy_connects_a_node_to_itself():
+def test_proxy_connects_a_node_to_itself():
     listen = free_port()
     with socket.create_server(("127.0.0.1", free_port())) as listener:
         proxy = PeerProxy(lambda: {"n1": os.getpid()})
@@ -234,8 +218,7 @@ def proxy_connects_a_node_to_itself():
             proxy.close()
 
 
-@test
-def proxy_cuts_and_heals_individual_links():
+def test_proxy_cuts_and_heals_individual_links():
     target, listen = free_port(), free_port()
     echo = subprocess.Popen([sys.executable, "-c", ECHO_SERVER_SCRIPT, str(target)])
     # This process is n1, the echo server is n2, and there is no n3.
@@ -289,23 +272,20 @@ def proxy_cuts_and_heals_individual_links():
     assert_equal([t.name for t in threading.enumerate() if t.name == "peer-proxy"], [], "leaked proxy threads")
 
 
-@test
-def go_client_builds():
+def test_go_client_builds():
     with tempfile.TemporaryDirectory() as name:
         program = go_client.build(REPO_ROOT, Path(name))
         result = subprocess.run([program], capture_output=True, text=True, check=False)
         assert_equal(result.returncode, 2, "exit code without arguments")
 
 
-@test
-def instance_of_size_matches_requested_size():
+def test_instance_of_size_matches_requested_size():
     for size in (64 << 10, (64 << 10) + 1):
         assert_equal(instance_of_size(size).ByteSize(), size, "size")
     assert_equal((to_duration(1.5).seconds, to_duration(1.5).nanos), (1, 500_000_000), "duration")
 
 
-@test
-def torn_tail_is_an_incomplete_record():
+def test_torn_tail_is_an_incomplete_record():
     with tempfile.TemporaryDirectory() as name:
         for size in (0, 100, disk.WAL_BLOCK_BYTES - 3, disk.WAL_BLOCK_BYTES - 100):
             log = Path(name) / "000004.log"
@@ -323,8 +303,7 @@ def torn_tail_is_an_incomplete_record():
         assert_equal(disk.wal_files(Path(name)), [log], "log files")
 
 
-@test
-def disk_image_keeps_only_synced_data():
+def test_disk_image_keeps_only_synced_data():
     import shutil
 
     if os.geteuid() != 0 or not shutil.which("losetup"):
@@ -352,8 +331,7 @@ def disk_image_keeps_only_synced_data():
             image.unmount()
 
 
-@test
-def unexpected_log_line_is_reported_once():
+def test_unexpected_log_line_is_reported_once():
     timestamp = "2026-11-21T12:00:00.000001Z"
     with tempfile.TemporaryDirectory() as name:
         log = Path(name) / "n1.log"
@@ -377,25 +355,3 @@ def unexpected_log_line_is_reported_once():
         write("\n", f"{timestamp} ERROR roster: full\n")
         expected = [f"n1: {timestamp}  WARN half a line", f"n1: {timestamp} ERROR roster: full"]
         assert_equal(logs.scan([log], {}), expected, "lines after the allowlist has lapsed")
-
-
-def main() -> int:
-    """Runs all tests, prints one line for each, and returns the exit code."""
-    failed = skipped = 0
-    with tempfile.TemporaryDirectory() as name:
-        generate_stubs(REPO_ROOT / "proto", Path(name))
-        for function in TESTS:
-            title = function.__name__.replace("_", " ")
-            try:
-                function()
-            except CheckSkipped as reason:
-                skipped += 1
-                print(f"SKIP {title}: {reason}")
-            except Exception:  # noqa: BLE001 - printed below
-                failed += 1
-                print(f"FAIL {title}")
-                traceback.print_exc()
-            else:
-                print(f"PASS {title}")
-    print(f"{len(TESTS) - failed - skipped} passed, {failed} failed, {skipped} skipped")
-    return 1 if failed else 0

@@ -1,4 +1,4 @@
-"""Runs the examples in README.md and the other PAGES. Usage: readme.py CHECKOUT DIR ENDPOINTS FREE_PORT
+"""Runs the examples in README.md and the other PAGES. Usage: python -m manual.readme CHECKOUT DIR ENDPOINTS FREE_PORT
 
 An example is a fenced block after a comment `<!-- example: NAME -->`:
 
@@ -15,18 +15,11 @@ import re
 import subprocess
 import sys
 
+from .examples import parse_examples
+
 PAGES = ("README.md", "docs/use/cli.md", "docs/use/grpc.md", "docs/use/http.md")
 EXAMPLE_TIMEOUT_S = 60
 README_ENDPOINTS = ("127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402")
-
-
-def parse_examples(text):
-    """Returns the named code blocks."""
-    found = dict(re.findall(r"<!-- example: ([a-z-]+) -->\n+```[a-z]*\n(.*?)```\n", text, re.DOTALL))
-    named = re.findall(r"<!-- example: ([a-z-]+) -->", text)
-    if sorted(found) != sorted(named):
-        sys.exit(f"FAIL readme: an example has no code block, or its name isn't unique: {named}")
-    return found
 
 
 def run(name, command, work_dir):

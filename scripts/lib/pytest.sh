@@ -1,0 +1,20 @@
+# Runs the Python tests. Source env.sh before this file.
+# shellcheck shell=bash
+
+# run_pytest ARGUMENT…: runs tests one after the other.
+run_pytest() {
+  # grpcio would print each handshake that a test expects to fail.
+  GRPC_VERBOSITY=${GRPC_VERBOSITY:-ERROR} PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1 PYTHONPATH=$ROSTER_ROOT/tests \
+    "$ROSTER_PYTHON" -m pytest -c "$ROSTER_ROOT/tests/pytest.ini" "$@"
+}
+
+# run_pytest_side_by_side ARGUMENT…: gives each file to one of several workers. Most tests wait for timers, so there are
+# more workers than cores.
+run_pytest_side_by_side() {
+  run_pytest --numprocesses "${ROSTER_TEST_WORKERS:-6}" --dist loadfile --no-loadscope-reorder --max-worker-restart 0 "$@"
+}
+
+# run_checks ARGUMENT…: prints a line for each test, or with --list only its name.
+run_checks() {
+  if [[ " $* " = *" --list "* ]]; then run_pytest "$@" -qq; else run_pytest "$@" --verbose; fi
+}

@@ -1,3 +1,0 @@
-from programs.conftest import harness
-
-__all__ = ["harness"]

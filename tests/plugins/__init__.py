@@ -1,0 +1,1 @@
+"""The plugins of pytest that `conftest.py` loads."""

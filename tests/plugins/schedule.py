@@ -1,0 +1,111 @@
+"""Decides in which tier each check runs, which checks run alone, and which files start first.
+
+The tables map a file to names of its checks, or to their first words. Other tests carry their own marks.
+"""
+
+import os
+
+import pytest
+
+from .checks import CheckItem, has_name
+
+ALL = "*"
+
+# The core of each protocol. All other checks get the mark `full`.
+DEFAULT_TIER = {
+    "prove/semantics.py": "registration-is-visible-on-all-nodes watch-resumes-on-another-node",
+    "prove/rpc_coverage.py": "every-rpc-works-on-every-node",
+    "clients/http/curl.py": "curl-examples",
+    "clients/http/reads.py": ALL,
+    "clients/http/writes.py": "writes-instances",
+    "clients/http/streams.py": "streams-resume",
+    "clients/http/connect.py": "connect-json",
+    "clients/xds/routing.py": "targets envoy-http1",
+    "clients/consul/api.py": "register discover read-own-writes",
+    "clients/dns.py": "names dig",
+    "clients/etcd/keys.py": "keys-put-get-delete keys-transactions",
+    "clients/etcd/leases.py": "leases-revoke",
+    "clients/etcd/watches.py": "watches-prefix",
+    "clients/etcd/mounts.py": "mounts-both-directions",
+    "clients/keys/kv.py": "kv-values",
+    "clients/keys/locks.py": "lock-with-etcdctl",
+    "clients/keys/examples.py": ALL,
+    "clients/redis/commands.py": "hashes sorted-sets redis-cli",
+    "clients/zookeeper/nodes.py": "nodes",
+    "clients/zookeeper/watches.py": "watches-kazoo",
+    "clients/protocols/examples.py": ALL,
+    "clients/protocols/restore.py": "restore-stopped-agent",
+    "clients/protocols/slow_link.py": ALL,
+}
+
+# These get the mark `timed`.
+TIMED = {
+    "prove/bad_input.py": ALL,
+    "prove/blocked_nodes.py": ALL,
+    "prove/bursts.py": ALL,
+    "prove/disk.py": "writes-survive-delayed-sync-of-leader",
+    "prove/error_codes.py": "error-row-OVERLOADED",
+    "prove/expiry_and_shutdown.py": ALL,
+    "prove/failures.py": ALL,
+    "prove/full_disk.py": "full-disk-of-leader-filled-by-others",
+    "prove/hung_disk.py": ALL,
+    "prove/overload.py": ALL,
+    "prove/security.py": "security-unfinished-handshakes security-settings-flood",
+    "prove/tools.py": "run-instance-expires-when-run-is-killed run-registers-http-servers",
+    "clients/checks.py": ALL,
+    "clients/dns.py": "haproxy",
+    "clients/protocols/bad_connections.py": ALL,
+    "clients/ui.py": "new-leader no-quorum many",
+    "clients/ui_keys.py": "keys-empty-and-many",
+    "clients/xds/routing.py": "unknown-service invalid-target",
+}
+
+# If one of these files started last, the other workers would be idle for minutes.
+LONGEST_FILES = (
+    "prove/alarms.py",
+    "libraries/test_scenarios.py",
+    "kubernetes/test_lifecycle.py",
+    "libraries/test_rolling.py",
+)
+
+
+def file_of(item):
+    return item.nodeid.partition("::")[0]
+
+
+def is_in(table, item):
+    return any(name == ALL or has_name(item, name) for name in table.get(file_of(item), "").split())
+
+
+def pytest_itemcollected(item):
+    if is_in(TIMED, item):
+        item.add_marker("timed")
+    if item.get_closest_marker("timed") or isinstance(item, CheckItem) and not is_in(DEFAULT_TIER, item):
+        item.add_marker("full")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    ranks = {file: rank for rank, file in enumerate(LONGEST_FILES)}
+    items.sort(key=lambda item: ranks.get(file_of(item), len(ranks)))
+
+
+def cpu_seconds():
+    return sum(os.times()[:4])
+
+
+CPU_SECONDS_AT_START = pytest.StashKey[float]()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item):
+    item.stash[CPU_SECONDS_AT_START] = cpu_seconds()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item):
+    """Adds the CPU time to the JUnit report. A process counts for the test that ends it."""
+    try:
+        return (yield)
+    finally:
+        item.user_properties.append(("cpu_s", round(cpu_seconds() - item.stash[CPU_SECONDS_AT_START], 2)))

@@ -1,7 +1,0 @@
-"""Runs the checks: `python -m prove`."""
-
-import sys
-
-from .runner import main
-
-sys.exit(main())

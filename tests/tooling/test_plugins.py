@@ -1,0 +1,50 @@
+"""Tests the plugins that collect checks, assign them to tiers, and scan the logs."""
+
+import importlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from plugins import schedule
+from plugins.checks import has_name
+from prove.checks import CHECKS
+
+TESTS = Path(__file__).resolve().parents[1]
+SAMPLE = """
+import threading
+from prove.checks import CheckSkipped, check, require
+
+def warn(harness):
+    process = harness.new_process("node")
+    process.spawn(["echo", "2026-01-01T00:00:00Z  WARN roster: odd"])
+    process.wait(60)
+
+check("warns")(warn)
+check("may-warn", expected_logs={"odd": "the check prints it"})(warn)
+check("fails")(lambda _: require(False, "wrong"))
+check("hangs", timeout_s=1)(lambda _: threading.Event().wait())
+
+@check("skips")
+def skips(_):
+    raise CheckSkipped("needs root")
+"""
+
+
+def test_tables_name_existing_checks():
+    for file, names in [*schedule.DEFAULT_TIER.items(), *schedule.TIMED.items()]:
+        module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
+        checks = [check for check in CHECKS if check.module == module.__name__]
+        for name in names.split():
+            assert any(name == schedule.ALL or has_name(check, name) for check in checks), f"{file} has no {name}"
+    assert [file for file in schedule.LONGEST_FILES if not (TESTS / file).exists()] == []
+
+
+def test_each_outcome_of_a_check_is_reported(tmp_path):
+    (tmp_path / "sample.py").write_text(SAMPLE)
+    options = ["-c", TESTS / "pytest.ini", "--rootdir=.", "-p", "plugins.checks", "-p", "plugins.fixtures", "-v"]
+    env = {**os.environ, "TMPDIR": str(tmp_path), "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", *options, "sample.py"]
+    output = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True).stdout
+    for outcome in ("warns FAILED", "may-warn PASSED", "fails FAILED", "hangs FAILED", "skips SKIPPED"):
+        assert f"sample.py::{outcome}" in output

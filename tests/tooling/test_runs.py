@@ -1,0 +1,77 @@
+"""Tests how scripts/test runs stages, remembers their results, and treats skips."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+LIBRARY = Path(__file__).resolve().parents[2] / "scripts/lib"
+SCRIPT = """
+set -euo pipefail
+. "$LIBRARY/say.sh"; . "$LIBRARY/runs.sh"
+RUN_RESUMES=$RESUME RUN_IS_STRICT=$STRICT
+new() { define_stage "$1" default "$2" 1 ''; eval "stage_$1() { echo $1 >>../started; $3; }"; }
+new good one true
+new bad one false
+new unable one 'echo "SKIPPED: no Docker"; return "$STAGE_SKIPPED"'
+new partial one 'echo "SKIPPED [1] needs root"'
+new editor one 'echo edited >source'
+new sender one 'echo >../pipe'
+new receiver idle 'read -r <../pipe && [ "$(nice)" = 19 ] && touch ../received'
+new timed alone 'test -e ../received'
+start_run
+run_stages dev "$@"
+print_summary
+"""
+
+
+@pytest.fixture
+def source(tmp_path):
+    (tmp_path / "checkout").mkdir()
+    (file := tmp_path / "checkout/source").write_text("original")
+    return file
+
+
+@pytest.fixture
+def run(tmp_path, source):
+    """A function that runs stages, and returns the exit code and the stages that started."""
+
+    def run(*stages, resume="no", strict="no"):
+        (started := tmp_path / "started").write_text("")
+        variables = {"ROSTER_ROOT": source.parent, "ROSTER_CACHE": tmp_path / "cache", "LIBRARY": LIBRARY}
+        env = {**os.environ, **variables, "RESUME": resume, "STRICT": strict}
+        result = subprocess.run(["bash", "-c", SCRIPT, "test", *stages], cwd=source.parent, env=env, timeout=120)
+        return result.returncode, started.read_text().split()
+
+    return run
+
+
+def test_resume_repeats_what_has_not_passed(run):
+    assert run("bad", "good", "unable") == (1, ["bad", "good", "unable"])
+    assert run("bad", "good", "unable", resume="yes") == (1, ["bad", "unable"])
+    assert run("good") == (0, ["good"])
+
+
+def test_resume_repeats_a_stage_after_an_edit(run, source):
+    run("good")
+    source.write_text("edited")
+    assert run("good", resume="yes") == (0, ["good"])
+
+
+def test_stage_does_not_count_for_files_that_changed_during_it(run, source):
+    run("editor")
+    source.write_text("original")
+    assert run("editor", resume="yes") == (0, ["editor"])
+
+
+@pytest.mark.parametrize("stage", ["unable", "partial"])
+def test_skip_fails_a_strict_run(run, stage):
+    assert run("good", stage)[0] == 0
+    assert run("good", stage, resume="yes", strict="yes") == (1, [stage])
+
+
+def test_lanes_run_side_by_side_before_the_timed_stages(run, tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    code, started = run("timed", "receiver", "sender")
+    assert (code, started[-1]) == (0, "timed")
