@@ -1,4 +1,5 @@
-# Runs the default tier of tests on each push and the full tier every night, and publishes a release for a tag.
+# Runs the default tier of tests on each push, and both halves of the full tier every night and for a tag. If they pass
+# for a tag, publishes the packages that they tested.
 name: CI
 
 on:
@@ -15,41 +16,85 @@ defaults:
   run:
     shell: bash
 
+env:
+  CARGO_INCREMENTAL: "0"
+
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
-    env:
-      CARGO_INCREMENTAL: "0"
-      FULL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
-          # The full tier builds earlier releases from the history.
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - run: scripts/test
+
+  behaviour:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The tests build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - name: Install the oldest supported Rust
-        run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
-          rustup default "$version"
-      - uses: actions/cache@v4
+      - uses: ./.github/actions/prepare
+      - uses: mamba-org/setup-micromamba@v2
+      # Faults of disks need root.
+      - run: sudo -E env "PATH=$PATH" scripts/test --behaviour --strict
+      - run: sudo chown -R "$USER" ~/.cache ~/.cargo
+
+  shipping:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
         with:
-          path: |
-            ~/.cache/roster
-            ~/.cargo/bin/cargo-nextest
-            ~/.cargo/registry
-          key: full-${{ env.FULL }}-${{ hashFiles('Cargo.*', 'scripts/rocksdb', 'scripts/requirements*.txt') }}
-      - if: env.FULL == 'false'
-        run: scripts/test
-      - if: env.FULL == 'true'
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      # A binary that is built on the runner would need the runner's newer glibc.
+      - name: Build the binary on Debian 12
         run: |
-          GOBIN=~/.cache/roster/actionlint/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.7
-          scripts/test --full
+          docker run --rm --volume "$PWD:/source" --workdir /source rust:1-bookworm sh -ec '
+            scripts/setup
+            scripts/build --portable
+            install -D bin/roster dist/roster'
+      - run: sudo -E env "PATH=$PATH" "ROSTER_BIN=$PWD/dist/roster" scripts/test --shipping --strict
+      - run: sudo chown -R "$USER" ~/.cache ~/.cargo
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: dist
+
+  advisories:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: cargo install --locked cargo-deny@0.19.0
+      - run: cargo deny --locked check --config .config/deny.toml advisories
+
+  # A second opinion, which doesn't hold up a release: the tool misses re-exports and the types of parameters.
+  semver:
+    if: startsWith(github.ref, 'refs/tags/v')
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: cargo install --locked cargo-semver-checks
+      - run: cargo semver-checks --package roster-api --package roster-client --baseline-rev 21ca797e --release-type minor
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')
-    needs: test
+    needs: [test, behaviour, shipping]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
@@ -61,23 +106,15 @@ jobs:
           persist-credentials: false
       - name: Check that the tag matches the version
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      # A binary that is built on the runner would need the runner's newer glibc.
-      - name: Build the binary on Debian 12
-        run: |
-          docker run --rm --volume "$PWD:/source" --workdir /source rust:1-bookworm sh -ec '
-            apt-get update
-            apt-get install -y --no-install-recommends libclang-dev python3-venv
-            scripts/package
-            chown -R --reference=. dist'
-          tar -C dist --strip-components=1 --wildcards -xf dist/roster-*.tar.xz '*/roster'
-      - name: Package it, and install each package in a container
-        run: ROSTER_BIN=$PWD/dist/roster scripts/package
-      - name: Test it under Compose
-        run: ROSTER_BIN=$PWD/dist/roster scripts/compose-test --quick
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+          path: dist
       - name: Publish the image and the packages
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
+          chmod +x dist/roster
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           docker build --file cluster/Dockerfile --target runtime --tag "$image" .
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
