@@ -1,5 +1,6 @@
 //! Carries the messages of PUBLISH to the subscribers of all agents. Each message is a write to one stored key, which
-//! an agent watches once it has had a subscriber.
+//! an agent watches once it has had a subscriber. If the agent's token has no grant on that key, messages only reach
+//! the subscribers of this agent.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
@@ -21,6 +22,7 @@ use crate::{
         keys::{KeyStore, put_operation},
     },
     model::KeyRange,
+    throttle::Throttle,
     wire::etcd::TxnRequest,
 };
 
@@ -28,6 +30,7 @@ const KEY: &str = "/redis/message";
 /// A subscriber that falls behind by more messages is disconnected.
 const BACKLOG: usize = 1_024;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Message {
@@ -53,6 +56,7 @@ pub(in crate::agent) struct Relay {
     wanted: Notify,
     /// The number of this agent's subscribers to each channel, and to each pattern.
     counts: Mutex<[BTreeMap<String, usize>; 2]>,
+    warnings: Throttle,
 }
 
 impl Default for Relay {
@@ -62,6 +66,7 @@ impl Default for Relay {
             status: watch::Sender::new(Status::Starting),
             wanted: Notify::new(),
             counts: Mutex::default(),
+            warnings: Throttle::new(WARNING_INTERVAL),
         }
     }
 }
@@ -84,7 +89,19 @@ impl Relay {
                 ..Default::default()
             })
             .await;
-        result.map_err(|error| if error.is_not_allowed() { not_allowed() } else { error })?;
+        match result {
+            // The token has gained the grant, but no watch would bring this message back yet.
+            Ok(_) if *self.status.borrow() == Status::NotAllowed => {
+                self.deliver(message);
+                self.wanted.notify_one();
+            }
+            Ok(_) => {}
+            Err(error) if error.is_not_allowed() => {
+                self.log_missing_grant();
+                self.deliver(message);
+            }
+            Err(error) => return Err(error),
+        }
         let [channels, patterns] = &*self.counts.lock();
         let matching = patterns.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
         Ok(matching.map(|(_, count)| count).chain(channels.get(channel)).sum())
@@ -108,7 +125,10 @@ impl Relay {
         match *self.status.borrow() {
             Status::Starting => Err(Error::Outdated),
             Status::Watching => Ok(()),
-            Status::NotAllowed => Err(not_allowed()),
+            Status::NotAllowed => {
+                self.log_missing_grant();
+                Ok(())
+            }
         }
     }
 
@@ -150,16 +170,23 @@ impl Relay {
                     .view
                     .wait_for_revision(&cluster_id, message.revision.min(key.mod_revision))
                     .await?;
-                // Sending fails only if nobody is subscribed.
-                drop(self.messages.send(Some(Arc::new(message))));
+                self.deliver(message);
                 yield_now().await;
             }
         }
     }
-}
 
-fn not_allowed() -> Error {
-    Error::Forbidden(format!(
-        "no mount generates this channel, so the agent's token needs access to the key {KEY}"
-    ))
+    fn deliver(&self, message: Message) {
+        // Sending fails only if nobody is subscribed.
+        drop(self.messages.send(Some(Arc::new(message))));
+    }
+
+    fn log_missing_grant(&self) {
+        if self.warnings.allow() {
+            tracing::warn!(
+                target: "roster::agent::redis",
+                "Redis messages stay within this agent: its token lacks a write grant on the key {KEY}"
+            );
+        }
+    }
 }
