@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::Instrument as _;
 
 use super::{
+    acl::check_acls,
     commit::NODES_MAX,
     imported::{check_path, check_request},
     position::Position,
@@ -93,12 +94,13 @@ impl<'a> Handler<'a> {
         }
     }
 
-    async fn respond(&mut self, request: Request) -> RequestResult<Writer> {
+    async fn respond(&mut self, mut request: Request) -> RequestResult<Writer> {
         self.position.catch_up().await?;
         if let Some(fence) = &self.session.fence {
             fence.check(&self.position.stored)?;
         }
         let (context, lease_id) = (self.context, self.session.lease_id);
+        check_acls(&context.config, &mut request);
         check_request(&context.config, &request)?;
         Ok(match request {
             Request::Write(operation) => self.write(&operation).await?,

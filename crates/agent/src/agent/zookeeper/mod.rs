@@ -6,6 +6,7 @@
 //!                      └─► draft ──► commit
 //! ```
 
+mod acl;
 mod commit;
 mod containers;
 mod draft;

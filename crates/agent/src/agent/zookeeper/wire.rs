@@ -75,6 +75,7 @@ pub(super) enum Action {
         data: Option<Bytes>,
         mode: Mode,
         with_stat: bool,
+        has_open_acl: bool,
     },
     Delete {
         version: Option<i32>,
@@ -274,15 +275,19 @@ impl Reader {
     }
 
     fn create(&mut self, with_stat: bool) -> Option<Action> {
-        let (data, is_open, flags) = (self.nullable_bytes()?, self.is_open_acl()?, self.int()?);
+        let (data, has_open_acl, flags) = (self.nullable_bytes()?, self.is_open_acl()?, self.int()?);
         let mode = Mode {
             is_ephemeral: flags & 1 != 0,
             is_sequential: flags & 2 != 0,
             is_container: flags == 4,
         };
         Some(match flags {
-            0..=4 if is_open => Action::Create { data, mode, with_stat },
-            0..=4 => Action::Rejected(ErrorCode::InvalidAcl),
+            0..=4 => Action::Create {
+                data,
+                mode,
+                with_stat,
+                has_open_acl,
+            },
             _ => Action::Rejected(ErrorCode::BadArguments),
         })
     }
