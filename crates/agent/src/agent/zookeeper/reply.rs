@@ -148,7 +148,7 @@ pub(super) fn to_version(revisions: i64) -> i32 {
     i32::try_from(revisions & i64::from(i32::MAX)).unwrap_or_default()
 }
 
-/// Encodes the response to a [`Connect`]. A timeout of 0 means that the session has expired.
+/// Encodes the response to a [`super::wire::Connect`]. A timeout of 0 means that the session has expired.
 pub(super) fn encode_connect_response(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
     let (protocol_version, is_read_only) = (0, 0);
     let writer = Writer::default().int(protocol_version).int(timeout_ms).long(session_id);
