@@ -1,6 +1,8 @@
 //! The fuzz targets as a library, so that they are compiled once for all libFuzzer binaries.
 
 mod targets;
+#[cfg(test)]
+mod tests;
 
 use std::{fs, io, path::Path};
 

@@ -289,14 +289,14 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["src", "bin", _, "main.rs"]
                 | ["tests" | "examples" | "benches", _]
                 | ["tests" | "examples" | "benches", _, "main.rs"]
-                | ["tests", "faults" | "harness", "lib.rs"]
+                | ["tests", "faults" | "fuzz" | "harness", "lib.rs"]
                 | ["tests", "faults", "examples", _]
                 | ["tests", "libraries", _]
                 | ["crates", _, "build.rs"]
                 | ["crates", _, "src", "lib.rs"]
                 | ["crates", _, "tests" | "examples", _]
                 // The following crate roots belong to separate workspaces.
-                | ["tests", "fuzz", "lib.rs" | "libfuzzer.rs"]
+                | ["tests", "fuzz", "libfuzzer", "main.rs"]
                 | ["benches", _, "src", "lib.rs" | "main.rs"]
                 | ["benches", _, "benches", _]
         )

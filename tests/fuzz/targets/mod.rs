@@ -2,7 +2,7 @@
 //!
 //! Each target takes a byte string and reports whether the code under test accepted it. Any panic or failed assertion
 //! indicates a bug. `scripts/fuzz` runs the targets under libFuzzer with coverage feedback. `cargo test` runs them on
-//! their seeds, the stored corpus, and mutations of both (see `main.rs`).
+//! their seeds, the stored corpus, and mutations of both (see `tests.rs`).
 //!
 //! Seeds are valid inputs produced by the current encoders, so they never go stale. Every target must accept its own
 //! seeds, which guards against a target that rejects all input and tests nothing.
@@ -61,7 +61,7 @@ impl Target {
     }
 }
 
-/// All targets. `Cargo.toml` has a binary for each of them.
+/// All targets. `libfuzzer/Cargo.toml` has a binary for each of them.
 #[rustfmt::skip] // a table is easier to read with one row per line
 pub(crate) const TARGETS: &[Target] = &[
     Target { name: "answer", run: response::run, seeds: response::seeds },

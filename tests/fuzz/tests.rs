@@ -3,8 +3,6 @@
 //!
 //! Set `FUZZ_SEED` to try different mutations. A failure prints the RNG seed and the input.
 
-mod targets;
-
 use std::{
     fs,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -14,11 +12,8 @@ use std::{
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
-// The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
-use roster::{allowed_hosts, model, mount, registry, wire};
-use roster_runtime::files;
 
-use targets::{TARGETS, Target, Verdict, config::transport, raft};
+use crate::targets::{self, TARGETS, Target, Verdict};
 
 /// The maximum number of mutations for each target.
 const MUTATIONS_MAX: usize = 4_000;
@@ -30,7 +25,7 @@ const DEFAULT_RNG_SEED: u64 = 20_261_121;
 
 /// Returns the stored inputs of a target. Its corpus is one file with an input in base64 on each line.
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fuzz/corpus/{}.base64", target.name));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("corpus/{}.base64", target.name));
     let packed = fs::read_to_string(path).expect("every target has a corpus: run scripts/fuzz --keep");
     let decode = |line| BASE64_STANDARD.decode(line).expect("the corpus is in base64");
     packed.lines().map(decode).chain(regressions(target)).collect()
@@ -39,7 +34,7 @@ fn corpus(target: &Target) -> Vec<Vec<u8>> {
 /// Returns the inputs that have found a bug in a target. Each is a file that is named after the bug.
 fn regressions(target: &Target) -> Vec<Vec<u8>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fuzz/regressions")
+        .join("regressions")
         .join(target.name);
     let mut files: Vec<_> = fs::read_dir(&dir)
         .map(|entries| {
@@ -137,7 +132,7 @@ fn fuzz_targets_find_no_bugs() {
 
 #[test]
 fn every_target_has_a_binary() {
-    let manifest = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/Cargo.toml"));
+    let manifest = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer/Cargo.toml"));
     let manifest = manifest.expect("the checkout is readable");
     let binaries: Vec<&str> = manifest
         .split("[[bin]]")
