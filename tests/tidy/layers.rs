@@ -3,8 +3,17 @@
 /// The crates that hold the lower layers of `roster`.
 pub(crate) const PART_CRATES: [&str; 4] = ["roster_runtime", "roster_core", "roster_raft", "roster_agent"];
 
-/// The modules of `service`, from the bottom up.
-pub(crate) const SERVICE_ORDER: &[&[&str]] = &[
+/// The submodules of a module, in rows from the bottom up. Each may only import from lower rows.
+pub(crate) type Order = &'static [&'static [&'static str]];
+
+/// The modules whose submodules have an order.
+pub(crate) const ORDERS: &[(&str, Order)] = &[
+    ("service", SERVICE_ORDER),
+    ("agent", AGENT_ORDER),
+    ("agent::adapters", ADAPTER_ORDER),
+];
+
+const SERVICE_ORDER: Order = &[
     &["call_kind", "status"],
     &["call"],
     &["limits"],
@@ -14,6 +23,29 @@ pub(crate) const SERVICE_ORDER: &[&[&str]] = &[
     &["incoming_call"],
     &["api", "forward_handler"],
 ];
+
+const AGENT_ORDER: Order = &[
+    &["consul_model", "protocol"],
+    &["error"],
+    &["import"],
+    &["config"],
+    &["limits"],
+    &["copy"],
+    &["backend"],
+    &["local"],
+    &["shared"],
+    &["adapters"],
+    &["startup"],
+];
+
+/// The adapters share one row, so none may import another.
+const ADAPTER_ORDER: Order = &[&["consul", "dns", "eureka", "redis", "zookeeper"]];
+
+/// The modules that may only read and write through `agent::backend`.
+pub(crate) const BACKEND_USERS: &[&str] = &["agent::adapters", "agent::shared"];
+
+/// The modules and items with which they could go around it.
+pub(crate) const BEHIND_BACKEND: &[&str] = &["agent::copy", "roster_client::Client", "tonic::transport"];
 
 /// The rules of one layer.
 pub(crate) struct Layer {

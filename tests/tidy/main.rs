@@ -12,6 +12,7 @@ mod layers;
 mod released_paths;
 mod reliability;
 mod source;
+mod submodules;
 mod violations;
 
 use std::{
@@ -20,7 +21,7 @@ use std::{
     path::Path,
 };
 
-use layers::{LAYERS, MAIN_IMPORTS, PART_CRATES, SERVICE_ORDER};
+use layers::{LAYERS, MAIN_IMPORTS, PART_CRATES};
 use source::{Source, UsedPath};
 
 /// The contents of all Rust files, keyed by path relative to the repository root.
@@ -38,7 +39,7 @@ fn check(tree: &SourceTree) -> Vec<String> {
         violations.extend(check_common_rules(path, &tree[path]));
         if let Some(file) = SourceFile::from_path(path) {
             violations.extend(check_imports(path, &file, source, &mut edges));
-            violations.extend(check_service_order(path, &file, source));
+            violations.extend(submodules::check(path, &file.module, source));
             violations.extend(check_log_targets(path, &file, &tree[path]));
         }
     }
@@ -95,22 +96,6 @@ fn split_path(path: &str) -> Option<(String, Vec<String>)> {
     let mut module: Vec<String> = file.split('/').map(str::to_owned).collect();
     module.pop_if(|name| name == "mod" || name == "lib");
     Some((package, module))
-}
-
-/// Checks that a file of `service` imports only from its own module and from lower rows of [`SERVICE_ORDER`].
-fn check_service_order(path: &str, file: &SourceFile, source: &Source) -> Vec<String> {
-    let row = |name: &str| SERVICE_ORDER.iter().position(|row| row.contains(&name));
-    let Some(own) = file.module.get(1).filter(|_| file.layer == "service") else {
-        return Vec::new();
-    };
-    let check = |import: &UsedPath| match absolute_path(&file.module, import)?[..] {
-        ["service", other, ..] if other != own && row(other).is_some() && row(other) >= row(own) => Some(format!(
-            "{path}:{}: `service::{own}` must not import `service::{other}`",
-            import.line
-        )),
-        _ => None,
-    };
-    source.uses.iter().filter_map(check).collect()
 }
 
 /// Checks that the log calls outside `src/` name a target. The default target starts with the name of the crate, so a

@@ -235,6 +235,47 @@ fn limits_must_not_import_handlers() {
 }
 
 #[test]
+fn agent_layers_are_enforced() {
+    for (file, import, expected) in [
+        (
+            "shared/context",
+            "crate::agent::adapters::redis::Relay",
+            "must not import `agent::adapters`",
+        ),
+        (
+            "copy/view",
+            "crate::agent::backend::Backend",
+            "must not import `agent::backend`",
+        ),
+        (
+            "adapters/dns/mod",
+            "super::consul::Query",
+            "must not import `agent::adapters::consul`",
+        ),
+        (
+            "adapters/dns/mod",
+            "crate::agent::consul::Query",
+            "must not import `agent::consul`",
+        ),
+        (
+            "adapters/dns/mod",
+            "crate::agent::copy::view::View",
+            "instead of `agent::copy`",
+        ),
+        (
+            "adapters/dns/mod",
+            "roster_client::Client",
+            "instead of `roster_client::Client`",
+        ),
+        ("loose", "std::io", "`agent::loose` has no row"),
+    ] {
+        let path = format!("crates/agent/src/agent/{file}.rs");
+        let violations = violations_with(&path, &format!("//! Part.\nuse {import};\n"));
+        assert!(violations.iter().any(|line| line.contains(expected)), "{violations:?}");
+    }
+}
+
+#[test]
 fn cycle_may_have_three_files() {
     let check = |last| {
         let modules = [

@@ -15,9 +15,9 @@ use roster_api::input::{
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{
-    consul_model::{Extras, Identity, Node, ServiceDefinition},
+    consul_model::{CheckKind, CheckSpec, Extras, Identity, Node, Registration, ServiceDefinition},
     import::Import,
-    local::{CheckKind, CheckSpec, Registration},
+    protocol::Protocol,
 };
 use crate::{
     allowed_hosts::AllowedHosts,
@@ -36,43 +36,6 @@ const EUREKA_HOSTS: [&str; 2] = ["eureka", "eureka-server"];
 const DNS_LABEL_MAX_BYTES: usize = 63;
 /// The maximum size of `--node-meta`, which is copied into the record of each local service.
 const NODE_META_MAX_BYTES: usize = 4 << 10;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    Consul,
-    Dns,
-    Redis,
-    Zookeeper,
-    Eureka,
-}
-
-impl Protocol {
-    /// The protocols that `--all` enables.
-    pub const ALL: [Self; 4] = [Self::Consul, Self::Dns, Self::Redis, Self::Zookeeper];
-    pub(super) const COUNT: usize = Self::Eureka as usize + 1;
-
-    /// Returns the name of the protocol's flag.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Consul => "consul",
-            Self::Dns => "dns",
-            Self::Redis => "redis",
-            Self::Zookeeper => "zookeeper",
-            Self::Eureka => "eureka",
-        }
-    }
-
-    /// Returns the port on which the original server usually listens.
-    pub fn default_port(self) -> u16 {
-        match self {
-            Self::Consul => 8500,
-            Self::Dns => 8600,
-            Self::Redis => 6379,
-            Self::Zookeeper => 2181,
-            Self::Eureka => 8761,
-        }
-    }
-}
 
 /// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]

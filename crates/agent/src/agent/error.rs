@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::PathBuf};
 
 use tonic::Code;
 
-use super::{config::Protocol, key_watch::WatchEnded};
+use super::protocol::Protocol;
 use crate::wire::{Reason, WriteOutcome, etcd_errors};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -49,15 +49,6 @@ pub(super) enum Error {
 impl From<roster_client::Error> for Error {
     fn from(error: roster_client::Error) -> Self {
         Self::Call(Box::new(error))
-    }
-}
-
-impl From<WatchEnded> for Error {
-    fn from(ended: WatchEnded) -> Self {
-        match ended {
-            WatchEnded::Call(error) => error.into(),
-            WatchEnded::Other(reason) => Self::Failed(reason),
-        }
     }
 }
 

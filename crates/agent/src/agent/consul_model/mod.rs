@@ -9,6 +9,7 @@ mod definition;
 mod entry;
 mod identity;
 mod names;
+mod registration;
 
 pub(super) use self::{
     annotation::{
@@ -20,4 +21,5 @@ pub(super) use self::{
     entry::{Entry, NodeRef, agreed_node},
     identity::{CONSUL_SERVICE, Identity},
     names::{NODES_SERVICE, remote_host, service_name, unscoped_instance_id},
+    registration::{ALIAS_KIND, CheckKind, CheckSpec, Registration},
 };

@@ -2,14 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    check::{ALIAS_KIND, Check, CheckKind},
-    host::Host,
-};
+use super::{check::Check, host::Host};
 use crate::{
     agent::{
-        consul_model::{CheckState, CheckStatus},
-        snapshot::Snapshot,
+        backend::Snapshot,
+        consul_model::{ALIAS_KIND, CheckKind, CheckState, CheckStatus},
     },
     model::Namespace,
 };

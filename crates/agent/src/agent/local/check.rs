@@ -1,79 +1,15 @@
 //! The checks of a local service: probes that the agent runs, and TTL checks that the service updates.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    agent::consul_model::{CheckState, CheckStatus, OUTPUT_MAX_BYTES},
-    health_check::{FLAPPING_REASON, Health, HealthCheck, Probe},
+    agent::consul_model::{CheckKind, CheckSpec, CheckState, CheckStatus, OUTPUT_MAX_BYTES},
+    health_check::{FLAPPING_REASON, Health, HealthCheck},
 };
-
-pub(super) const ALIAS_KIND: &str = "alias";
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(in crate::agent) enum CheckKind {
-    Probe(HealthCheck),
-    /// A check that becomes critical unless its status is refreshed within this TTL.
-    Ttl(Duration),
-    /// A check that follows a service, or else a node. The default node is the check's own.
-    Alias {
-        node: Option<String>,
-        service_id: Option<String>,
-    },
-}
-
-impl CheckKind {
-    /// Returns Consul's name for the kind.
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Ttl(_) => "ttl",
-            Self::Alias { .. } => ALIAS_KIND,
-            Self::Probe(check) => match check.probe {
-                Probe::Tcp { .. } => "tcp",
-                Probe::Http { .. } => "http",
-                Probe::Grpc { .. } => "grpc",
-                Probe::Exec { .. } | Probe::Script { .. } => "script",
-            },
-        }
-    }
-
-    pub(in crate::agent) fn is_script(&self) -> bool {
-        matches!(self, Self::Probe(check) if matches!(check.probe, Probe::Script { .. }))
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::agent) struct CheckSpec {
-    pub(in crate::agent) id: String,
-    pub(in crate::agent) name: String,
-    pub(in crate::agent) notes: String,
-    pub(in crate::agent) kind: CheckKind,
-    /// The initial status, which is reported until the check produces its first result.
-    pub(in crate::agent) status: CheckStatus,
-    /// The service is deregistered once the check has been critical for this long.
-    pub(in crate::agent) deregister_after: Option<Duration>,
-    /// A lower limit on the output than the default.
-    #[serde(default)]
-    pub(in crate::agent) output_max_bytes: Option<usize>,
-}
-
-impl CheckSpec {
-    pub(in crate::agent) fn new(id: String, kind: CheckKind) -> Self {
-        Self {
-            name: id.clone(),
-            id,
-            notes: String::new(),
-            kind,
-            status: CheckStatus::default(),
-            deregister_after: None,
-            output_max_bytes: None,
-        }
-    }
-}
 
 #[derive(Debug)]
 struct State {
@@ -281,7 +217,10 @@ impl Check {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::health_check::Probe;
 
     #[tokio::test(start_paused = true)]
     async fn expired_ttl_fails_and_later_deregisters() {

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::check::{Check, CheckSpec};
+use super::check::Check;
 use crate::{
-    agent::consul_model::{Annotation, CheckState, Entry, Node, ServiceDefinition},
+    agent::consul_model::{Annotation, CheckSpec, CheckState, Entry, Node, ServiceDefinition},
     health_check::{Health, REASON_KEY, apply_health},
     model::{Instance, LeaseId, Namespace, Status, Ttl},
     wire::{instance::spec_to_proto, v1},
@@ -14,14 +14,6 @@ use crate::{
 
 /// The TTL of each service's lease.
 pub(super) const TTL: Ttl = Ttl::DEFAULT;
-
-/// A service and the checks to add to it.
-#[derive(Clone, Debug)]
-pub(in crate::agent) struct Registration {
-    pub(in crate::agent) definition: ServiceDefinition,
-    pub(in crate::agent) checks: Vec<CheckSpec>,
-    pub(in crate::agent) has_default_address: bool,
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::agent) struct LocalService {

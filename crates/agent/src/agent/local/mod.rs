@@ -34,14 +34,14 @@ use self::{
     store::{FILE, Store},
 };
 pub(super) use self::{
-    check::{Check, CheckKind, CheckSpec},
-    host::{Host, LocalService, Registration},
+    check::Check,
+    host::{Host, LocalService},
 };
 pub(super) use super::consul_model::CheckStatus;
 use super::{
-    Config,
     backend::Backend,
-    consul_model::Identity,
+    config::Config,
+    consul_model::{CheckKind, CheckSpec, Identity, Registration},
     error::{Error, Result, StartError},
 };
 use crate::{
@@ -223,11 +223,11 @@ impl LocalState {
         let validity = definition.validate(&self.namespace, &self.identity.node_of(host));
         validity.map_err(|reason| Error::Invalid(format!("invalid service: {}", reason.trim_start_matches(": "))))?;
         let key = definition.key(&self.namespace, host);
-        self.backend.view.import().require_instance(&key)?;
+        self.backend.import().require_instance(&key)?;
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;
-        if let Ok(snapshot) = self.backend.view.snapshot()
+        if let Ok(snapshot) = self.backend.snapshot()
             && let Some(copy) = snapshot.consul_entry(&key).filter(|entry| entry.is_imported())
         {
             takeover::inherit_statuses(copy, &mut checks);
@@ -241,7 +241,7 @@ impl LocalState {
         .await;
 
         let _guard = self.lock(host, &id).await?;
-        let snapshot = self.backend.view.sync().await?;
+        let snapshot = self.backend.sync().await?;
         let (registered, old) = self.with_host(host, |host| {
             if let Some(check_id) = new_checks.keys().find(|check_id| host.is_check_id_taken(check_id, &id)) {
                 let check_id = truncate(check_id);

@@ -17,10 +17,9 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::WRITE_CONCURRENCY,
+        backend::{Snapshot, WRITE_CONCURRENCY},
         consul_model::Entry,
         error::{Error, Result},
-        snapshot::Snapshot,
     },
     health_check::REASON_KEY,
     model::{InstanceKey, LeaseMode},
@@ -44,7 +43,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 impl LocalState {
     /// Keeps the cluster's instance records in sync with this agent's local services.
     pub(in crate::agent) async fn run(&self) -> Infallible {
-        self.backend.view.wait_until_loaded().await;
+        self.backend.wait_until_loaded().await;
         // A missing record suggests that the agent was down for longer than the TTL, so don't trust the saved statuses
         // of that service's checks.
         let expired = self.filter_map_services(|snapshot, _, _, service, key| {
@@ -68,7 +67,7 @@ impl LocalState {
     }
 
     pub(in crate::agent) async fn renew_leases(&self, client: &Client) -> Infallible {
-        self.backend.view.wait_until_loaded().await;
+        self.backend.wait_until_loaded().await;
         let client = client.with_timeout(RENEW_INTERVAL);
         let warnings = Throttle::new(WARNING_INTERVAL);
         loop {
@@ -121,13 +120,13 @@ impl LocalState {
         for (name, host) in self.hosts.lock().iter() {
             alias::update_local(name, host, &mut remote);
         }
-        if let Ok(snapshot) = self.backend.view.snapshot() {
+        if let Ok(snapshot) = self.backend.snapshot() {
             alias::update_remote(&snapshot, &self.namespace, remote);
         }
     }
 
     async fn move_to_current_cluster(&self) {
-        let snapshot = self.backend.view.wait_until_loaded().await;
+        let snapshot = self.backend.wait_until_loaded().await;
         let mut has_changed = false;
         for host in self.hosts.lock().values_mut() {
             has_changed |= host.move_to_cluster(&snapshot.cluster_id);
@@ -144,7 +143,7 @@ impl LocalState {
         &self,
         visit: impl Fn(&Snapshot, &str, &Host, &LocalService, &InstanceKey) -> Option<T>,
     ) -> Vec<T> {
-        let Ok(snapshot) = self.backend.view.snapshot() else {
+        let Ok(snapshot) = self.backend.snapshot() else {
             return Vec::new();
         };
         let mut results = Vec::new();
@@ -172,7 +171,7 @@ impl LocalState {
 
     /// Writes the record of a service if it is outdated.
     async fn reconcile(&self, host: &str, id: &str) -> Result<()> {
-        if self.plan(&*self.backend.view.snapshot()?, host, id).is_none() {
+        if self.plan(&*self.backend.snapshot()?, host, id).is_none() {
             return Ok(());
         }
         let _guard = self.lock(host, id).await?;

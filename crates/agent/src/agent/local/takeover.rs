@@ -1,7 +1,6 @@
 //! Lets a registration continue from the copy of its service that `roster import` has made, as it would in Consul.
 
-use super::check::CheckSpec;
-use crate::agent::consul_model::{CheckState, Entry};
+use crate::agent::consul_model::{CheckSpec, CheckState, Entry};
 
 /// Starts each check with the status that it has in the copy.
 pub(super) fn inherit_statuses(copy: Entry<'_>, checks: &mut [CheckSpec]) {

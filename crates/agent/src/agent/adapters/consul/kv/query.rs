@@ -1,0 +1,144 @@
+//! Reads keys for Consul's clients, with blocking queries.
+//!
+//! The index of a key that exists is its `ModifyIndex`. Other reads have no such number that a deletion would raise, so
+//! their index is the cluster's revision. A blocking query asks a node whether the keys have changed since then.
+//!
+//! The holder of a lock keeps such a query open, and stops once it has failed a few times. So an agent that is cut off
+//! fails its reads early, including those that are waiting (ADR 47).
+
+use std::time::Duration;
+
+use http::HeaderValue;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::call::{Call, Reply};
+use crate::{
+    agent::{
+        backend::keys::{Listing, range_request},
+        error::{Error, Result},
+    },
+    model::KeyRange,
+    wire::etcd::RangeRequest,
+};
+
+/// The interval at which a blocking query reads again while it has no watch.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a read that may be stale still tries to reach a quorum.
+const STALE_AFTER: Duration = Duration::from_secs(2);
+
+pub(super) struct Answer {
+    pub(super) listing: Listing,
+    pub(super) freshness: Freshness,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Freshness {
+    pub(super) index: i64,
+    /// `None` if a quorum has confirmed the read.
+    pub(super) age: Option<Duration>,
+}
+
+impl Freshness {
+    pub(super) fn add_to(self, mut reply: Reply) -> Reply {
+        let age_ms = u64::try_from(self.age.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        let has_leader = if self.age.is_none() { "true" } else { "false" };
+        let headers = reply.headers_mut();
+        headers.insert("x-consul-index", self.index.max(1).into());
+        headers.insert("x-consul-knownleader", HeaderValue::from_static(has_leader));
+        headers.insert("x-consul-lastcontact", age_ms.into());
+        reply
+    }
+}
+
+impl Call<'_> {
+    /// Reads `ranges`. With the parameter `index`, first waits until they have changed.
+    pub(super) async fn query(&self, ranges: &[KeyRange], keys_only: bool) -> Result<Answer> {
+        let Some((known, wait)) = self.params.blocking()? else {
+            return self.read(ranges, keys_only).await;
+        };
+        let (known, deadline) = (i64::try_from(known).unwrap_or(i64::MAX), Instant::now() + wait);
+        let mut first_index = None;
+        loop {
+            let answer = self.read(ranges, keys_only).await?;
+            let index = answer.freshness.index;
+            // An index from the future comes from another cluster. The next change ends that query, too.
+            let is_new = first_index.is_some_and(|first| index > known.min(first));
+            if is_new || answer.listing.kvs.iter().any(|kv| kv.mod_revision > known) || Instant::now() >= deadline {
+                return Ok(answer);
+            }
+            first_index.get_or_insert(index);
+            let unchanged_at = if index <= known { answer.listing.revision } else { known };
+            let count = answer.listing.kvs.len();
+            drop(answer);
+            let change = self.store.wait_for_change(ranges, unchanged_at);
+            match timeout_at(deadline, self.context.backend.unless_cut_off(change)).await {
+                Ok(Ok(Some(())) | Err(_)) => {}
+                Ok(Ok(None)) => sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await,
+                Err(_) => {
+                    let mut answer = self.read(ranges, keys_only).await?;
+                    let kvs = &answer.listing.kvs;
+                    if kvs.len() == count && kvs.iter().all(|kv| kv.mod_revision <= known) {
+                        answer.freshness.index = answer.freshness.index.min(known);
+                    }
+                    return Ok(answer);
+                }
+            }
+        }
+    }
+
+    async fn read(&self, ranges: &[KeyRange], keys_only: bool) -> Result<Answer> {
+        let requests = |serializable| {
+            let request = |range| RangeRequest {
+                keys_only,
+                serializable,
+                ..range_request(range)
+            };
+            ranges.iter().map(request).collect::<Vec<_>>()
+        };
+        let (listing, age) = if self.params.has("stale") {
+            self.read_preferring_quorum(requests(false), requests(true)).await?
+        } else {
+            let read = self.store.list(requests(false));
+            (self.context.backend.unless_cut_off(read).await??, None)
+        };
+        let index = match (ranges, listing.kvs.as_slice()) {
+            ([range], [kv]) if range.is_single_key() => kv.mod_revision,
+            _ => listing.revision,
+        };
+        Ok(Answer {
+            listing,
+            freshness: Freshness { index, age },
+        })
+    }
+
+    async fn read_preferring_quorum(
+        &self,
+        current: Vec<RangeRequest>,
+        stale: Vec<RangeRequest>,
+    ) -> Result<(Listing, Option<Duration>)> {
+        let backend = &self.context.backend;
+        if backend
+            .snapshot()
+            .ok()
+            .and_then(|snapshot| snapshot.age())
+            .is_some_and(|age| age < STALE_AFTER)
+        {
+            let store = self.store.with_timeout(STALE_AFTER);
+            if let Ok(listing) = store.list(current).await {
+                return Ok((listing, None));
+            }
+        }
+        let snapshot = backend.snapshot()?;
+        let listing = self.store.list(stale).await?;
+        // The age of the agent's view also bounds that of a node which is at least as far.
+        match snapshot
+            .age()
+            .filter(|_| listing.revision >= snapshot.revision.as_i64())
+        {
+            Some(age) => Ok((listing, Some(age))),
+            None => Err(Error::Failed(
+                "no quorum, and the node that responds is behind this agent".into(),
+            )),
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! Consul's HTTP API for services, checks, keys and sessions. `docs/use/consul.md` lists the differences.
+
+mod catalog;
+mod catalog_write;
+mod filter;
+mod fuzz;
+mod input;
+mod json_writer;
+pub(super) mod kv;
+mod local_read;
+mod local_write;
+mod output;
+mod params;
+mod query;
+mod remote_read;
+mod render;
+mod scheduling;
+mod token;
+
+use std::{io, sync::Arc};
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use serde_json::{Value as Json, json};
+use tracing::Instrument as _;
+
+#[doc(hidden)]
+pub use self::catalog_write::instance_from_consul;
+pub use self::fuzz::fuzz_parsers;
+use self::{
+    filter::{Filter, Shape},
+    input::{CatalogDeregistration, CatalogRegistration},
+    kv::keeper::SessionKeeper,
+    local_read::{HealthOf, LocalRead},
+    local_write::LocalWrite,
+    output::JsonResponse,
+    params::Params,
+    query::Query,
+    token::Access,
+};
+use crate::{
+    agent::{
+        consul_model::{CheckStatus, remote_host},
+        error::{Error, Result},
+        limits::{
+            budgets::CONSUL_WRITES,
+            connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+        },
+        shared::{
+            context::Context,
+            http_server::{self, metrics_response, read_body, reject_host, text_response},
+            metrics,
+        },
+    },
+    wire::{text::truncate, v1},
+};
+
+/// The version that the agent reports to clients, which use it to choose between old and new URLs.
+const VERSION: &str = "1.17.0";
+
+/// The Consul client on a connection. Services are tracked per client host, as if each host ran its own Consul agent.
+struct Caller {
+    context: Arc<Context>,
+    session_keeper: Arc<SessionKeeper>,
+    host: String,
+    /// The default address of the host's services.
+    address: String,
+    may_run_scripts: bool,
+    eviction_guard: Mutex<Option<EvictionGuard>>,
+}
+
+pub(super) async fn serve(
+    connection: Connection,
+    context: Arc<Context>,
+    session_keeper: Arc<SessionKeeper>,
+) -> io::Result<()> {
+    let is_local =
+        connection.peer.is_loopback() || connection.stream.local_addr()?.ip().to_canonical() == connection.peer;
+    let (host, address) = if is_local {
+        (context.config.name.clone(), context.config.address.clone())
+    } else if context.config.shared_node {
+        (context.config.name.clone(), connection.peer.to_string())
+    } else {
+        (remote_host(connection.peer), connection.peer.to_string())
+    };
+    let eviction_guard = Mutex::new(connection.eviction_guard);
+    let caller = Arc::new(Caller {
+        may_run_scripts: is_local && context.config.enable_script_checks,
+        context,
+        session_keeper,
+        host,
+        address,
+        eviction_guard,
+    });
+    let respond = move |request: Request<Incoming>| {
+        let span = tracing::debug_span!(
+            target: "roster::agent::consul",
+            "consul",
+            method = %request.method(),
+            path = request.uri().path()
+        );
+        let caller = Arc::clone(&caller);
+        let respond = async move {
+            let response = Arc::clone(&caller).respond(request).await;
+            caller.context.counts.consul_responses.record(response.status());
+            response
+        };
+        respond.instrument(span)
+    };
+    http_server::serve(connection.stream, respond).await
+}
+
+impl Caller {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Vec<u8>> {
+        let (head, body) = request.into_parts();
+        if let Some(response) = reject_host(&head, &self.context.config.allowed_hosts) {
+            return response;
+        }
+        let is_for_keys = kv::has_route(head.uri.path());
+        let max_bytes = if is_for_keys {
+            kv::BODY_MAX_BYTES
+        } else {
+            REQUEST_MAX_BYTES
+        };
+        let body = match read_body(body, max_bytes).await {
+            Ok(body) => body,
+            Err(Error::TooLarge(reason)) if !is_for_keys => return text_response(StatusCode::BAD_REQUEST, reason),
+            Err(error) => return error_response(&error),
+        };
+        self.eviction_guard.lock().take();
+        if is_for_keys {
+            let reply = Box::pin(kv::serve(&self.context, &self.session_keeper, &self.host, &head, body)).await;
+            return reply.unwrap_or_else(|error| error_response(&error));
+        }
+        if head.method == Method::GET && head.uri.path() == "/metrics" {
+            return metrics_response(&self.context);
+        }
+        // Only PUT can write. Browsers send a CORS preflight before a cross-origin PUT, so a web page can't forge one.
+        if ![Method::GET, Method::PUT].contains(&head.method) {
+            return text_response(StatusCode::METHOD_NOT_ALLOWED, "expected GET or PUT".into());
+        }
+        if ["/v1/acl/", "/v1/agent/token/"]
+            .iter()
+            .any(|prefix| head.uri.path().starts_with(prefix))
+        {
+            return text_response(StatusCode::UNAUTHORIZED, "ACL support disabled".into());
+        }
+        match self.route(head, body).await {
+            Ok(reply) => json_response(reply),
+            Err(error) => error_response(&error),
+        }
+    }
+
+    async fn route(self: Arc<Self>, head: Parts, body: Bytes) -> Result<JsonResponse> {
+        let params = Params::parse(head.uri.query().unwrap_or_default())?;
+        let path = percent_decode_str(head.uri.path()).decode_utf8_lossy().into_owned();
+        let access = Access::new(&self.context, token::presented(&head, &params)).await?;
+        if head.method == Method::GET {
+            return self.read(&head, &path, &params, access).await;
+        }
+        // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
+        let permit = CONSUL_WRITES.acquire(None, 1).await;
+        // Run on the main runtime, so that probes started by this write don't time out when the adapter is busy.
+        let runtime = self.context.main_runtime.clone();
+        let write = async move {
+            let _permit = permit;
+            self.write(&path, &params, &body, &access).await
+        };
+        runtime.spawn(write.in_current_span()).await?
+    }
+
+    async fn write(&self, path: &str, params: &Params, body: &[u8], access: &Access) -> Result<JsonResponse> {
+        let context = &self.context;
+        let topology = context.backend.topology();
+        topology.require_local(params.first("dc"))?;
+        let local = LocalWrite {
+            context,
+            access,
+            host: &self.host,
+            address: &self.address,
+            may_run_scripts: self.may_run_scripts,
+        };
+        let note = params.first("note").unwrap_or_default();
+        match segments(path)[..] {
+            ["agent", "service", "register"] => local.register_service(body, params).await?,
+            ["agent", "service", "deregister", id] => local.deregister_service(id).await?,
+            ["agent", "service", "maintenance", id] => local.set_maintenance(Some(id), params).await?,
+            ["agent", "maintenance"] => local.set_maintenance(None, params).await?,
+            ["agent", "check", "register"] => local.register_check(body).await?,
+            ["agent", "check", "deregister", id] => local.deregister_check(id).await?,
+            ["agent", "check", "pass", id] => local.update_check(id, CheckStatus::Passing, note).await?,
+            ["agent", "check", "warn", id] => local.update_check(id, CheckStatus::Warning, note).await?,
+            ["agent", "check", "fail", id] => local.update_check(id, CheckStatus::Critical, note).await?,
+            ["agent", "check", "update", id] => {
+                let (status, output) = input::parse_check_update(body).map_err(Error::Invalid)?;
+                local.update_check(id, status, &output).await?;
+            }
+            ["catalog", "register"] => {
+                let request = CatalogRegistration::parse(body).map_err(Error::Invalid)?;
+                topology.require_local(request.datacenter.as_deref())?;
+                catalog_write::register(context, access, &request).await?;
+                return Ok(json!(true).into());
+            }
+            ["catalog", "deregister"] => {
+                let request = CatalogDeregistration::parse(body).map_err(Error::Invalid)?;
+                topology.require_local(request.datacenter.as_deref())?;
+                catalog_write::deregister(context, access, &request).await?;
+                return Ok(json!(true).into());
+            }
+            _ => return Err(unsupported("PUT", path)),
+        }
+        Ok(JsonResponse::default())
+    }
+
+    async fn read(&self, head: &Parts, path: &str, params: &Params, access: Access) -> Result<JsonResponse> {
+        let context = &self.context;
+        if let Some(query) = Query::parse(path, params, &self.host)? {
+            return catalog::serve(context, query, params, access).await;
+        }
+        let topology = context.backend.topology();
+        if path == "/v1/catalog/datacenters" {
+            topology.find(params.first("dc"))?;
+            return Ok(json!(topology.names()?).into());
+        }
+        topology.require_local(params.first("dc"))?;
+        let local = LocalRead {
+            datacenter: topology.local.clone(),
+            context: Arc::clone(context),
+            host: self.host.clone(),
+            access,
+        };
+        match segments(path)[..] {
+            ["status", "leader"] => Ok(json!(self.leader_and_peers().await?.0).into()),
+            ["status", "peers"] => Ok(json!(self.leader_and_peers().await?.1).into()),
+            ["agent", "self"] => Ok(self.describe_agent().await.into()),
+            ["agent", "metrics"] if params.first("format") == Some("prometheus") => Ok(JsonResponse {
+                body: metrics::page(context).encode().into_bytes(),
+                is_text: true,
+                ..JsonResponse::default()
+            }),
+            ["agent", "metrics"] => Ok(metrics::consul_summary(context).into()),
+            ["agent", "members"] => {
+                let filter = Filter::parse(params.first("filter"), Shape::MEMBER)?;
+                let member = Some(self.member(params.flag("wan")?)).filter(|member| filter.accepts(member));
+                Ok(Json::from_iter(member).into())
+            }
+            _ if path == "/readyz" => context.backend.ensure_ready().map(|()| json!("ready").into()),
+            _ if path == "/" => Ok(json!("Roster agent, serving Consul's API under /v1/").into()),
+            ["agent", "services"] => local.services(params).await,
+            ["agent", "checks"] => local.checks(params).await,
+            ["agent", "service", "deregister" | "maintenance", _] => {
+                Err(Error::Invalid("expected the method PUT".into()))
+            }
+            ["agent", "service", ref id @ ..] => local.service(&id.join("/"), params).await,
+            ["agent", "health", "service", subject] => match subject.split_once('/') {
+                Some(("id", id)) => local.health(HealthOf::Id(id), wants_text(head, params)),
+                Some(("name", name)) => local.health(HealthOf::Name(name), wants_text(head, params)),
+                _ => Err(unsupported("GET", path)),
+            },
+            _ => Err(unsupported("GET", path)),
+        }
+    }
+
+    fn datacenter(&self) -> String {
+        self.context.backend.topology().local.to_string()
+    }
+
+    fn member(&self, with_datacenter: bool) -> Json {
+        let name = if with_datacenter {
+            format!("{}.{}", self.host, self.datacenter())
+        } else {
+            self.host.clone()
+        };
+        json!({ "Name": name, "Addr": self.address, "Port": 0, "Status": 1, "Tags": { "dc": self.datacenter() } })
+    }
+
+    async fn describe_agent(&self) -> Json {
+        // The leader is unknown if no node responds.
+        let (leader, _) = self.leader_and_peers().await.unwrap_or_default();
+        let mut metadata = self.context.config.identity.node_of(&self.host).metadata.clone();
+        metadata.insert("roster-version".into(), env!("CARGO_PKG_VERSION").into());
+        json!({
+            "Config": {
+                "Datacenter": self.datacenter(), "PrimaryDatacenter": self.datacenter(), "NodeName": self.host,
+                "NodeID": "", "Server": false, "Version": VERSION, "Revision": "roster",
+            },
+            "Member": self.member(false), "Stats": { "consul": { "leader_addr": leader } },
+            "Meta": metadata, "DebugConfig": {}, "Coord": {}, "xDS": null,
+        })
+    }
+
+    /// Returns the leader's peer address (empty if there is no leader) and the peer addresses of all members.
+    async fn leader_and_peers(&self) -> Result<(String, Vec<String>)> {
+        let v1::ListMembersResponse { header, members, .. } = self.context.backend.members().await?;
+        let leader = header.unwrap_or_default().leader;
+        let leader = members.iter().find(|member| member.name == leader);
+        let leader = leader.map(|member| member.peer_address.clone()).unwrap_or_default();
+        Ok((leader, members.into_iter().map(|member| member.peer_address).collect()))
+    }
+}
+
+/// Returns the segments after `/v1/`. The fourth is an id, which may contain slashes.
+fn segments(path: &str) -> Vec<&str> {
+    path.strip_prefix("/v1/").unwrap_or_default().splitn(4, '/').collect()
+}
+
+fn wants_text(head: &Parts, params: &Params) -> bool {
+    let accept = head.headers.get(header::ACCEPT);
+    params.first("format") == Some("text") || accept.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"))
+}
+
+/// Returns an error with status 400, because clients interpret a 404 as a missing key or service.
+fn unsupported(method: &str, path: &str) -> Error {
+    let advice = match segments(path)[..] {
+        ["agent", "leave" | "reload"] => "stop or restart the agent's process instead",
+        ["agent", "monitor"] => "read the agent's log instead",
+        ["snapshot"] => "use `roster snapshot` instead",
+        ["operator", ..] | ["agent", "join" | "force-leave", ..] => "use `roster cluster` instead",
+        _ => "docs/use/consul.md lists the parts of Consul's API that Roster has",
+    };
+    Error::Invalid(format!("{method} {} is not supported: {advice}", truncate(path)))
+}
+
+fn error_response(error: &Error) -> Response<Vec<u8>> {
+    let status = match error {
+        Error::NotFound(_) => StatusCode::NOT_FOUND,
+        Error::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        _ if error.is_temporary() => StatusCode::INTERNAL_SERVER_ERROR,
+        _ if error.is_not_allowed() => StatusCode::FORBIDDEN,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    text_response(status, error.to_string())
+}
+
+fn json_response(reply: JsonResponse) -> Response<Vec<u8>> {
+    let JsonResponse {
+        status,
+        body,
+        is_text,
+        index,
+        content_hash,
+    } = reply;
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    let content_type = if is_text {
+        "text/plain; charset=utf-8"
+    } else {
+        "application/json"
+    };
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if let Some(hash) = content_hash.and_then(|hash| hash.try_into().ok()) {
+        headers.insert("x-consul-contenthash", hash);
+    }
+    if let Some((index, age)) = index {
+        headers.insert("x-consul-index", index.into());
+        headers.insert("x-consul-knownleader", HeaderValue::from_static("true"));
+        headers.insert(
+            "x-consul-lastcontact",
+            u64::try_from(age.as_millis()).unwrap_or(u64::MAX).into(),
+        );
+    }
+    response
+}

@@ -1,0 +1,248 @@
+//! Indexes a namespace by Eureka's names, and answers lists and deltas.
+//!
+//! A client applies a delta to its copy, counts the instances by status, and reads everything if the counts differ from
+//! the hash code. A delta must therefore contain each instance that has recently been written. It may lack a removal,
+//! which leaves the client with too many instances. A new catalog treats all instances as recently written.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use imbl::ordmap::DiffItem;
+
+use super::{
+    instance_info::{InstanceStatus, Name, SECURE_VIP, VIP},
+    output::{self, Format, Item},
+    record,
+};
+use crate::{
+    agent::{
+        backend::{ServiceInstances, Snapshot},
+        error::Result,
+    },
+    model::{Instance, Namespace},
+};
+
+/// The time for which a change stays in the delta. This is Eureka's default.
+const RETENTION: Duration = Duration::from_secs(180);
+const REMOVALS_MAX: usize = 10_000;
+const CACHED_RESPONSE_MAX_BYTES: usize = 32 << 20;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Query {
+    All,
+    Delta,
+    Application(String),
+    Instance(String),
+    Vip(String),
+    SecureVip(String),
+}
+
+struct Entry {
+    record: Arc<Instance>,
+    status: InstanceStatus,
+    vips: String,
+    secure_vips: String,
+}
+
+impl Entry {
+    fn new(record: &Arc<Instance>) -> Self {
+        let mut info = record::visible(record);
+        Self {
+            record: Arc::clone(record),
+            status: info.status,
+            vips: info.texts.remove(VIP).unwrap_or_default(),
+            secure_vips: info.texts.remove(SECURE_VIP).unwrap_or_default(),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Catalog {
+    snapshot: Arc<Snapshot>,
+    /// A revision at which the namespace had this content. Some clients skip a delta whose version they have seen, so
+    /// it must mean the same on all agents.
+    version: u64,
+    entries: BTreeMap<Name, Entry>,
+    written: BTreeMap<Name, Instant>,
+    removed: BTreeMap<Name, (Instant, Arc<Instance>)>,
+    /// The responses to the queries that all clients repeat.
+    cache: BTreeMap<(Query, Format), String>,
+}
+
+impl Catalog {
+    pub(super) fn advance(&mut self, snapshot: Arc<Snapshot>, namespace: &Namespace, now: Instant) {
+        for name in changed_names(&self.snapshot, &snapshot, namespace) {
+            if let Some(record) = record::find(&snapshot, namespace, &name) {
+                self.removed.remove(&name);
+                self.written.insert(name.clone(), now);
+                self.entries.insert(name, Entry::new(record));
+            } else if let Some(entry) = self.entries.remove(&name) {
+                self.written.remove(&name);
+                if self.removed.len() < REMOVALS_MAX {
+                    self.removed.insert(name, (now, entry.record));
+                }
+            }
+            self.version = snapshot.revision.0;
+            self.cache.clear();
+        }
+        self.snapshot = snapshot;
+    }
+
+    pub(super) fn expire_changes(&mut self, now: Instant) {
+        let count = self.written.len() + self.removed.len();
+        self.written.retain(|_, time| now < *time + RETENTION);
+        self.removed.retain(|_, (time, _)| now < *time + RETENTION);
+        if self.written.len() + self.removed.len() < count {
+            self.cache.retain(|(query, _), _| *query != Query::Delta);
+        }
+    }
+
+    /// Returns the response, or `None` if the application or instance doesn't exist.
+    pub(super) fn answer(&mut self, query: &Query, format: Format) -> Result<Option<String>> {
+        let key = (query.clone(), format);
+        if let Some(response) = self.cache.get(&key) {
+            return Ok(Some(response.clone()));
+        }
+        let response = match query {
+            Query::All => self.list(format, |_| true)?,
+            Query::Delta => self.delta(format)?,
+            Query::Vip(vip) => self.list(format, |entry| has_vip(&entry.vips, vip))?,
+            Query::SecureVip(vip) => self.list(format, |entry| has_vip(&entry.secure_vips, vip))?,
+            Query::Application(app) => return self.application(format, app),
+            Query::Instance(id) => {
+                let found = self.entries.iter().find(|(name, _)| name.id == *id);
+                return Ok(found.map(|(_, entry)| output::instance(format, &entry.record)));
+            }
+        };
+        if matches!(query, Query::All | Query::Delta) && response.len() <= CACHED_RESPONSE_MAX_BYTES {
+            self.cache.insert(key, response.clone());
+        }
+        Ok(Some(response))
+    }
+
+    fn application(&self, format: Format, app: &str) -> Result<Option<String>> {
+        let start = Name::new(app, "");
+        let items = Vec::from_iter(
+            self.entries
+                .range(&start..)
+                .map(item)
+                .take_while(|it| it.app == start.app),
+        );
+        (!items.is_empty())
+            .then(|| output::application(format, &start.app, &items))
+            .transpose()
+    }
+
+    fn list(&self, format: Format, is_wanted: impl Fn(&Entry) -> bool) -> Result<String> {
+        let entries = self.entries.iter().filter(|(_, entry)| is_wanted(entry));
+        let hash_code = hash_code(entries.clone().map(|(_, entry)| entry));
+        output::applications(format, self.version, &hash_code, &Vec::from_iter(entries.map(item)))
+    }
+
+    fn delta(&self, format: Format) -> Result<String> {
+        let written = self.written.keys().filter_map(|name| self.entries.get_key_value(name));
+        let removed = self.removed.iter().map(|(name, (_, record))| Item {
+            app: &name.app,
+            record,
+            is_deleted: true,
+        });
+        // Removals come last, because Java's client adopts an unknown application with all that the delta lists in it.
+        let mut items = Vec::from_iter(written.map(item).chain(removed));
+        items.sort_by_key(|item| item.app);
+        output::applications(format, self.version, &hash_code(self.entries.values()), &items)
+    }
+}
+
+fn item<'a>((name, entry): (&'a Name, &'a Entry)) -> Item<'a> {
+    Item {
+        app: &name.app,
+        record: &entry.record,
+        is_deleted: false,
+    }
+}
+
+fn has_vip(list: &str, vip: &str) -> bool {
+    list.split(',').any(|other| other == vip)
+}
+
+/// Counts the instances by status, as in `DOWN_1_UP_5_`.
+fn hash_code<'a>(entries: impl Iterator<Item = &'a Entry>) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for entry in entries {
+        *counts.entry(entry.status).or_default() += 1;
+    }
+    counts
+        .iter()
+        .map(|(status, count)| format!("{}_{count}_", status.name()))
+        .collect()
+}
+
+fn changed_names(old: &Snapshot, new: &Snapshot, namespace: &Namespace) -> BTreeSet<Name> {
+    let empty = ServiceInstances::default();
+    let mut names = BTreeSet::new();
+    for service in old.services.diff(&new.services) {
+        let (key, versions) = key_and_versions(&service);
+        if key.0 == *namespace {
+            let [before, after] = versions.map(|service| &service.unwrap_or(&empty).instances);
+            let records = before.diff(after).flat_map(|instance| key_and_versions(&instance).1);
+            names.extend(records.flatten().map(|record| record::visible(record).name));
+        }
+    }
+    names
+}
+
+fn key_and_versions<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> (&'a K, [Option<&'a V>; 2]) {
+    match *difference {
+        DiffItem::Add(key, new) => (key, [None, Some(new)]),
+        DiffItem::Update { old, new } => (old.0, [Some(old.1), Some(new.1)]),
+        DiffItem::Remove(key, old) => (key, [Some(old), None]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::v1;
+
+    fn change(catalog: &mut Catalog, id: &str, exists: bool, now: Instant) {
+        let key = Some(v1::InstanceKey {
+            namespace: String::new(),
+            service: "web".into(),
+            id: id.into(),
+        });
+        let instance = exists.then(|| v1::Instance {
+            key: key.clone(),
+            address: "h".into(),
+            ..Default::default()
+        });
+        let change = v1::Change {
+            instance,
+            removed: key,
+            ..Default::default()
+        };
+        let mut snapshot = Snapshot::clone(&catalog.snapshot);
+        snapshot.apply(&[change], snapshot.revision.next());
+        catalog.advance(snapshot.into(), &Namespace::default(), now);
+    }
+
+    #[test]
+    fn changes_leave_the_delta_after_the_retention() {
+        let mut catalog = Catalog::default();
+        let start = Instant::now();
+        change(&mut catalog, "a", true, start);
+        change(&mut catalog, "b", true, start);
+        change(&mut catalog, "b", false, start + RETENTION / 2);
+        for (periods, expected) in [(0, [1, 1]), (1, [0, 1]), (2, [0, 0])] {
+            catalog.expire_changes(start + RETENTION * periods);
+            let delta = catalog.answer(&Query::Delta, Format::Xml).unwrap().unwrap();
+            assert_eq!(
+                ["ADDED", "DELETED"].map(|action| delta.matches(action).count()),
+                expected
+            );
+            assert!(delta.contains(">UP_1_<"));
+        }
+    }
+}

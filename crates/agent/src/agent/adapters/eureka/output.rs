@@ -1,0 +1,148 @@
+//! Encodes responses. Lists are encoded one instance at a time, so that they fail as soon as they are too large.
+
+use serde_json::{Value as Json, json};
+
+use super::{
+    instance_info::{AMAZON, InstanceInfo, InstanceStatus, PortInfo, TEXT_FIELDS},
+    record, xml,
+};
+use crate::{
+    agent::{
+        error::{Error, Result},
+        limits::memory::RESPONSE_MAX_BYTES,
+    },
+    model::Instance,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Format {
+    Json,
+    Xml,
+}
+
+impl Format {
+    pub(super) fn content_type(self) -> &'static str {
+        self.choose("application/json", "application/xml")
+    }
+
+    fn choose<T>(self, json: T, xml: T) -> T {
+        match self {
+            Self::Json => json,
+            Self::Xml => xml,
+        }
+    }
+}
+
+/// An instance in a list.
+pub(super) struct Item<'a> {
+    pub(super) app: &'a str,
+    pub(super) record: &'a Instance,
+    pub(super) is_deleted: bool,
+}
+
+/// Encodes a list that is sorted by application.
+pub(super) fn applications(format: Format, version: u64, hash_code: &str, items: &[Item<'_>]) -> Result<String> {
+    let mut output = format.choose(
+        format!(r#"{{"applications":{{"versions__delta":"{version}","apps__hashcode":"{hash_code}","application":["#),
+        format!(
+            "<applications><versions__delta>{version}</versions__delta><apps__hashcode>{hash_code}</apps__hashcode>"
+        ),
+    );
+    for (index, items) in items.chunk_by(|a, b| a.app == b.app).enumerate() {
+        output.extend((index > 0).then(|| format.choose(",", "")));
+        write_application(&mut output, format, items[0].app, items)?;
+    }
+    Ok(output + format.choose("]}}", "</applications>"))
+}
+
+pub(super) fn application(format: Format, app: &str, items: &[Item<'_>]) -> Result<String> {
+    let mut output = format.choose(r#"{"application":"#, "").to_owned();
+    write_application(&mut output, format, app, items)?;
+    Ok(output + format.choose("}", ""))
+}
+
+pub(super) fn instance(format: Format, record: &Instance) -> String {
+    let mut output = format.choose(r#"{"instance":"#, "").to_owned();
+    write_value(&mut output, format, "instance", &describe(format, record));
+    output + format.choose("}", "")
+}
+
+fn write_application(output: &mut String, format: Format, app: &str, items: &[Item<'_>]) -> Result<()> {
+    output.push_str(format.choose(r#"{"name":"#, "<application>"));
+    write_value(output, format, "name", &app.into());
+    output.push_str(format.choose(r#","instance":["#, ""));
+    for (index, item) in items.iter().enumerate() {
+        let mut instance = describe(format, item.record);
+        if item.is_deleted {
+            instance["actionType"] = "DELETED".into();
+        }
+        output.extend((index > 0).then(|| format.choose(",", "")));
+        write_value(output, format, "instance", &instance);
+        if output.len() >= RESPONSE_MAX_BYTES {
+            let limit = RESPONSE_MAX_BYTES >> 20;
+            return Err(Error::Invalid(format!(
+                "the response would exceed {limit} MiB: select an application or a VIP"
+            )));
+        }
+    }
+    output.push_str(format.choose("]}", "</application>"));
+    Ok(())
+}
+
+fn write_value(output: &mut String, format: Format, element: &str, value: &Json) {
+    match format {
+        Format::Json => output.push_str(&value.to_string()),
+        Format::Xml => xml::write(output, element, value),
+    }
+}
+
+/// Returns the fields of an instance. Some numbers and booleans are text, as in Eureka's responses.
+fn describe(format: Format, record: &Instance) -> Json {
+    let InstanceInfo {
+        name,
+        host_name,
+        ip_address,
+        port,
+        secure_port,
+        status,
+        overridden_status,
+        country_id,
+        data_center,
+        data_center_metadata,
+        renewal_interval_s,
+        duration_s,
+        is_discovery_server,
+        last_dirty_ms,
+        mut metadata,
+        mut texts,
+    } = record::visible(record);
+    let describe_port = |port: PortInfo| json!({ "$": port.number, "@enabled": port.is_enabled.to_string() });
+    let data_center = if data_center == AMAZON {
+        json!({ "@class": "com.netflix.appinfo.AmazonInfo", "name": data_center, "metadata": data_center_metadata })
+    } else {
+        json!({ "@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "name": data_center })
+    };
+    metadata.remove(xml::CLASS);
+    if metadata.is_empty() {
+        metadata.insert(xml::CLASS.into(), "java.util.Collections$EmptyMap".into());
+    }
+    let mut instance = json!({
+        "instanceId": name.id, "app": name.app, "hostName": host_name, "ipAddr": ip_address, "status": status,
+        "port": describe_port(port), "securePort": describe_port(secure_port),
+        "countryId": country_id, "dataCenterInfo": data_center, "metadata": metadata,
+        "isCoordinatingDiscoveryServer": is_discovery_server.to_string(),
+        "lastUpdatedTimestamp": record.updated_at_ms.to_string(), "lastDirtyTimestamp": last_dirty_ms.to_string(),
+        "actionType": if record.create_revision == record.mod_revision { "ADDED" } else { "MODIFIED" },
+    });
+    instance["leaseInfo"] = json!({
+        "renewalIntervalInSecs": renewal_interval_s, "durationInSecs": duration_s, "evictionTimestamp": 0,
+        "registrationTimestamp": record.registered_at_ms, "lastRenewalTimestamp": record.updated_at_ms,
+        "serviceUpTimestamp": if status == InstanceStatus::Starting { 0 } else { record.registered_at_ms },
+    });
+    instance[format.choose("overriddenStatus", "overriddenstatus")] =
+        json!(overridden_status.unwrap_or(InstanceStatus::Unknown));
+    for (field, text) in TEXT_FIELDS.into_iter().filter_map(|field| texts.remove_entry(field)) {
+        instance[field] = text.into();
+    }
+    instance
+}

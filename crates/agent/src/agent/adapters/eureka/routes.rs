@@ -1,0 +1,245 @@
+//! Maps HTTP requests to reads and writes, and their results to responses.
+
+use std::{collections::BTreeMap, io, sync::Arc, time::UNIX_EPOCH};
+
+use http::{HeaderName, Request, Response, StatusCode, header, request::Parts};
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use tracing::Instrument as _;
+
+use super::{
+    catalog::Query,
+    input::parse_registration,
+    instance_info::{InstanceStatus, Name},
+    output::{self, Format},
+    record,
+    state::{State, with_catalog},
+    write::{Edit, Writer},
+};
+use crate::{
+    agent::{
+        consul_model::service_name,
+        error::{Error, Result},
+        limits::connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+        shared::{
+            context::Context,
+            http_server::{self, metrics_response, read_body, reject_host, text_response, typed_response},
+        },
+    },
+    query::decode_pairs,
+    wire::text::truncate,
+};
+
+type Reply = Response<Vec<u8>>;
+
+pub(in crate::agent) async fn serve(
+    connection: Connection,
+    context: Arc<Context>,
+    state: Arc<State>,
+) -> io::Result<()> {
+    let eviction_guard = Mutex::new(connection.eviction_guard);
+    let handle = |request: Request<Incoming>| {
+        let span = tracing::debug_span!(
+            target: "roster::agent::eureka",
+            "eureka",
+            method = %request.method(),
+            path = request.uri().path()
+        );
+        let respond = async {
+            let result = respond(&context, &state, &eviction_guard, request).await;
+            let response = result.unwrap_or_else(|error| error_response(&error));
+            context.counts.eureka_responses.record(response.status());
+            response
+        };
+        respond.instrument(span)
+    };
+    http_server::serve(connection.stream, handle).await
+}
+
+async fn respond(
+    context: &Arc<Context>,
+    state: &Arc<State>,
+    eviction_guard: &Mutex<Option<EvictionGuard>>,
+    request: Request<Incoming>,
+) -> Result<Reply> {
+    let (head, body) = request.into_parts();
+    if let Some(response) = reject_host(&head, &context.config.allowed_hosts) {
+        return Ok(response);
+    }
+    let body = read_body(body, REQUEST_MAX_BYTES).await?;
+    eviction_guard.lock().take();
+    let segments = head.uri.path().split('/').filter(|segment| !segment.is_empty());
+    let decoded = segments
+        .map(|segment| utf8(percent_decode_str(segment).collect()))
+        .collect::<Result<Vec<_>>>()?;
+    let segments = Vec::from_iter(decoded.iter().map(String::as_str));
+    match (head.method.as_str(), &segments[..]) {
+        ("GET", ["metrics"]) => Ok(metrics_response(context)),
+        ("GET", ["readyz"]) => context
+            .backend
+            .ensure_ready()
+            .map(|()| text_response(StatusCode::OK, "ready".into())),
+        (method, ["eureka", "v2", path @ ..] | ["eureka", path @ ..]) => {
+            require_imported(context, path)?;
+            match (method, path) {
+                ("GET" | "HEAD", _) => read(context, state, &head, path).await,
+                ("POST", ["apps", app]) => register(context, &head, app, &body).await,
+                (_, ["apps", app, id, rest @ ..]) => {
+                    let name = Name::new(app, id);
+                    write(&Writer { context, name }, &head, rest).await?;
+                    Ok(empty_response(StatusCode::OK))
+                }
+                _ => Err(unsupported(&head)),
+            }
+        }
+        _ => Err(unsupported(&head)),
+    }
+}
+
+fn require_imported(context: &Context, path: &[&str]) -> Result<()> {
+    let (import, namespace) = (&context.config.import, &context.config.namespace);
+    import.require(match path {
+        ["apps", app, ..] if path != ["apps", "delta"] => {
+            import.has_ignoring_case(namespace.as_str(), &service_name(app))
+        }
+        _ => import.overlaps_namespace(namespace),
+    })
+}
+
+async fn read(context: &Arc<Context>, state: &Arc<State>, head: &Parts, path: &[&str]) -> Result<Reply> {
+    let format = if header_text(head, &header::ACCEPT).contains("json") {
+        Format::Json
+    } else {
+        Format::Xml
+    };
+    let query = match *path {
+        ["apps"] => Query::All,
+        ["apps", "delta"] => Query::Delta,
+        ["apps", app] => Query::Application(app.into()),
+        ["apps", app, id] => {
+            let snapshot = context.backend.snapshot()?;
+            let found = record::find(&snapshot, &context.config.namespace, &Name::new(app, id));
+            return Ok(read_response(format, found.map(|it| output::instance(format, it))));
+        }
+        ["instances", id] => Query::Instance(id.into()),
+        ["vips", vip] => Query::Vip(vip.into()),
+        ["svips", vip] => Query::SecureVip(vip.into()),
+        _ => return Err(unsupported(head)),
+    };
+    let body = with_catalog(context, state, move |catalog| catalog.answer(&query, format)).await??;
+    Ok(read_response(format, body))
+}
+
+async fn register(context: &Context, head: &Parts, app: &str, body: &[u8]) -> Result<Reply> {
+    // A web page can't send these types to another origin without a CORS preflight, so it can't forge a registration.
+    let format = match header_text(head, &header::CONTENT_TYPE)
+        .split(';')
+        .next()
+        .map(str::trim)
+    {
+        Some("application/json") => Format::Json,
+        Some("application/xml" | "text/xml") => Format::Xml,
+        _ => {
+            let reason = "invalid Content-Type: expected application/json or application/xml";
+            return Ok(text_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason.into()));
+        }
+    };
+    let now_ms = UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_millis()
+        .try_into()
+        .unwrap_or(0);
+    let info = parse_registration(body, format, now_ms).map_err(Error::Invalid)?;
+    let name = Name::new(app, &info.name.id);
+    if name != info.name {
+        return Err(Error::Invalid(format!(
+            "invalid app {:?}: the URL has {:?}",
+            truncate(&info.name.app),
+            truncate(app)
+        )));
+    }
+    Writer { context, name }.register(&info).await?;
+    Ok(empty_response(StatusCode::NO_CONTENT))
+}
+
+async fn write(writer: &Writer<'_>, head: &Parts, path: &[&str]) -> Result<()> {
+    let mut params = BTreeMap::new();
+    for (name, value) in decode_pairs(head.uri.query().unwrap_or_default()) {
+        if !name.is_empty() || !value.is_empty() {
+            params.entry(utf8(name)?).or_insert(utf8(value)?);
+        }
+    }
+    let last_dirty_ms = params
+        .get("lastDirtyTimestamp")
+        .map(|text| text.parse::<i64>())
+        .transpose();
+    let last_dirty_ms = last_dirty_ms.map_err(|error| Error::Invalid(format!("invalid lastDirtyTimestamp: {error}")));
+    let status_or =
+        |default| InstanceStatus::parse(params.get("value").map_or(default, String::as_str)).map_err(Error::Invalid);
+    match (head.method.as_str(), path) {
+        ("PUT", []) => writer.renew(last_dirty_ms?).await,
+        ("DELETE", []) => writer.cancel().await,
+        ("PUT", ["status"]) => writer.edit(&Edit::SetOverride(status_or("")?), last_dirty_ms?).await,
+        ("DELETE", ["status"]) => {
+            writer
+                .edit(&Edit::RemoveOverride(status_or("UNKNOWN")?), last_dirty_ms?)
+                .await
+        }
+        ("PUT", ["metadata"]) => writer.edit(&Edit::Metadata(params), None).await,
+        _ => Err(unsupported(head)),
+    }
+}
+
+fn utf8(bytes: Vec<u8>) -> Result<String> {
+    String::from_utf8(bytes).map_err(|_| Error::Invalid("invalid URL: expected percent-encoded UTF-8".into()))
+}
+
+/// Returns the values of a header in lower case.
+fn header_text(head: &Parts, name: &HeaderName) -> String {
+    let values = head
+        .headers
+        .get_all(name)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    Vec::from_iter(values).join(",").to_ascii_lowercase()
+}
+
+/// Returns an error with status 400, because clients interpret a 404 as a missing instance.
+fn unsupported(head: &Parts) -> Error {
+    let advice = "docs/use/eureka.md lists the requests that the agent serves under /eureka/";
+    Error::Invalid(format!(
+        "{} {} is not supported: {advice}",
+        head.method,
+        truncate(head.uri.path())
+    ))
+}
+
+fn read_response(format: Format, body: Option<String>) -> Reply {
+    let Some(mut body) = body else {
+        return empty_response(StatusCode::NOT_FOUND);
+    };
+    body.shrink_to_fit();
+    typed_response(format.content_type(), body.into())
+}
+
+fn empty_response(status: StatusCode) -> Reply {
+    let mut response = Reply::default();
+    *response.status_mut() = status;
+    response
+}
+
+fn error_response(error: &Error) -> Reply {
+    let status = match error {
+        // Older versions of Spring parse any body as an instance, and then fail instead of registering again.
+        Error::NotFound(_) => return empty_response(StatusCode::NOT_FOUND),
+        Error::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        _ if error.is_temporary() => StatusCode::SERVICE_UNAVAILABLE,
+        _ if error.is_not_allowed() => StatusCode::FORBIDDEN,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    // Java's clients only log the status.
+    tracing::debug!(target: "roster::agent::eureka", %error, "request failed");
+    text_response(status, error.to_string())
+}

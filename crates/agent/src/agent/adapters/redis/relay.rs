@@ -1,0 +1,187 @@
+//! Carries the messages of PUBLISH to the subscribers of all agents. Each message is a write to one stored key, which
+//! an agent watches once it has had a subscriber. If the agent's token has no grant on that key, messages only reach
+//! the subscribers of this agent.
+
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::{
+    sync::{Notify, broadcast, watch},
+    task::yield_now,
+    time::{sleep, timeout},
+};
+
+use super::glob::matches_glob;
+use crate::{
+    agent::{
+        backend::{Backend, key_watch::Update, keys::put_operation},
+        error::{Error, Result},
+    },
+    model::KeyRange,
+    throttle::Throttle,
+    wire::etcd::TxnRequest,
+};
+
+const KEY: &str = "/redis/message";
+/// A subscriber that falls behind by more messages is disconnected.
+const BACKLOG: usize = 1_024;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Message {
+    pub(super) channel: String,
+    pub(super) text: String,
+    /// The revision of the registry that the publisher has seen. A subscriber that reacts must not read an older one.
+    revision: i64,
+}
+
+/// Yields `None` if messages were lost.
+pub(super) type Inbox = broadcast::Receiver<Option<Arc<Message>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Status {
+    Starting,
+    Watching,
+    NotAllowed,
+}
+
+pub(in crate::agent) struct Relay {
+    messages: broadcast::Sender<Option<Arc<Message>>>,
+    status: watch::Sender<Status>,
+    wanted: Notify,
+    /// The number of this agent's subscribers to each channel, and to each pattern.
+    counts: Mutex<[BTreeMap<String, usize>; 2]>,
+    warnings: Throttle,
+}
+
+impl Default for Relay {
+    fn default() -> Self {
+        Self {
+            messages: broadcast::Sender::new(BACKLOG),
+            status: watch::Sender::new(Status::Starting),
+            wanted: Notify::new(),
+            counts: Mutex::default(),
+            warnings: Throttle::new(WARNING_INTERVAL),
+        }
+    }
+}
+
+impl Relay {
+    /// Sends a message. Returns the number of its receivers on this agent.
+    pub(super) async fn publish(&self, backend: &Backend, channel: &str, text: &str) -> Result<usize> {
+        let message = Message {
+            channel: channel.into(),
+            text: text.into(),
+            revision: backend.snapshot()?.changed_at.as_i64(),
+        };
+        let success = vec![put_operation(KEY, json!(message).to_string(), 0)];
+        let store = backend.keys();
+        let result = store
+            .run_once(TxnRequest {
+                success,
+                ..Default::default()
+            })
+            .await;
+        match result {
+            // The token has gained the grant, but no watch would bring this message back yet.
+            Ok(_) if *self.status.borrow() == Status::NotAllowed => {
+                self.deliver(message);
+                self.wanted.notify_one();
+            }
+            Ok(_) => {}
+            Err(error) if error.is_not_allowed() => {
+                self.log_missing_grant();
+                self.deliver(message);
+            }
+            Err(error) => return Err(error),
+        }
+        let [channels, patterns] = &*self.counts.lock();
+        let matching = patterns.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
+        Ok(matching.map(|(_, count)| count).chain(channels.get(channel)).sum())
+    }
+
+    pub(super) fn count_subscriber(&self, is_pattern: bool, name: &str, change: isize) {
+        let counts = &mut self.counts.lock()[usize::from(is_pattern)];
+        let count = counts.remove(name).unwrap_or(0).saturating_add_signed(change);
+        counts.extend((count > 0).then(|| (name.into(), count)));
+    }
+
+    pub(super) fn inbox(&self) -> Inbox {
+        self.messages.subscribe()
+    }
+
+    /// Waits until inboxes get all later messages.
+    pub(super) async fn start(&self, limit: Duration) -> Result<()> {
+        self.wanted.notify_one();
+        let mut status = self.status.subscribe();
+        drop(timeout(limit, status.wait_for(|status| *status != Status::Starting)).await);
+        match *self.status.borrow() {
+            Status::Starting => Err(Error::Outdated),
+            Status::Watching => Ok(()),
+            Status::NotAllowed => {
+                self.log_missing_grant();
+                Ok(())
+            }
+        }
+    }
+
+    pub(in crate::agent) async fn run(&self, backend: &Backend) -> Infallible {
+        self.wanted.notified().await;
+        loop {
+            let Err(error) = self.follow(backend).await;
+            let status = if error.is_not_allowed() {
+                Status::NotAllowed
+            } else {
+                Status::Starting
+            };
+            if self.status.send_replace(status) == Status::Watching {
+                drop(self.messages.send(None));
+            }
+            sleep(RETRY_DELAY).await;
+            if status == Status::NotAllowed {
+                // Each attempt adds to the audit log.
+                self.wanted.notified().await;
+            }
+        }
+    }
+
+    async fn follow(&self, backend: &Backend) -> Result<Infallible> {
+        let mut watch = backend.keys().watch(&KeyRange::new(KEY.as_bytes(), &[]), 0).await?;
+        self.status.send_replace(Status::Watching);
+        loop {
+            let events = match watch.next().await? {
+                Update::Events(events) => events,
+                Update::Interrupted(_) | Update::Resumed(_) => continue,
+                Update::Compacted(_) => return Err(Error::Outdated),
+            };
+            for key in events.into_iter().filter_map(|event| event.kv) {
+                let Ok(message) = serde_json::from_slice::<Message>(&key.value) else {
+                    continue;
+                };
+                let cluster_id = backend.snapshot()?.cluster_id.clone();
+                backend
+                    .wait_for_revision(&cluster_id, message.revision.min(key.mod_revision))
+                    .await?;
+                self.deliver(message);
+                yield_now().await;
+            }
+        }
+    }
+
+    fn deliver(&self, message: Message) {
+        // Sending fails only if nobody is subscribed.
+        drop(self.messages.send(Some(Arc::new(message))));
+    }
+
+    fn log_missing_grant(&self) {
+        if self.warnings.allow() {
+            tracing::warn!(
+                target: "roster::agent::redis",
+                "Redis messages stay within this agent: its token lacks a write grant on the key {KEY}"
+            );
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The state of one Redis connection.
+
+use std::sync::Arc;
+
+use super::{arguments::Command, pubsub::Subscriptions, relay::Relay, resp::Version};
+use crate::agent::shared::context::Context;
+
+pub(super) struct ConnectionState {
+    pub(super) context: Arc<Context>,
+    pub(super) relay: Arc<Relay>,
+    pub(super) version: Version,
+    pub(super) subscriptions: Subscriptions,
+    /// The key and the fields of the last HSET.
+    pub(super) last_written: (String, Vec<String>),
+    pub(super) database: u32,
+    /// `None` outside a transaction.
+    pub(super) queue: Option<Queue>,
+}
+
+/// The commands since MULTI.
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) commands: Vec<Command>,
+    pub(super) bytes: usize,
+    pub(super) has_failed: bool,
+}
+
+impl ConnectionState {
+    pub(super) fn new(context: Arc<Context>, relay: Arc<Relay>) -> Self {
+        Self {
+            context,
+            relay,
+            version: Version::Resp2,
+            subscriptions: Subscriptions::default(),
+            last_written: Default::default(),
+            database: 0,
+            queue: None,
+        }
+    }
+}
+
+impl Drop for ConnectionState {
+    fn drop(&mut self) {
+        self.subscriptions.close(&self.relay);
+    }
+}

@@ -1,0 +1,191 @@
+//! Writes a draft in one transaction, whose comparisons repeat what the draft has read.
+
+use std::time::Duration;
+
+use prost::Message as _;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{
+    draft::Draft,
+    fence::Fence,
+    reply::Event,
+    store::NodeStore,
+    stored::{CONTENTION_KEY, DATA_KEYS, EVENTS_KEY, PENDING, STATS_KEYS, Stats},
+    tree::Tree,
+};
+use crate::{
+    agent::{
+        backend::keys::{compare_mod_revision, put_operation},
+        error::{Error, Result},
+        shared::context::Context,
+    },
+    model::limits::{KEY_MAX_BYTES, MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX},
+    wire::etcd::{
+        Compare, DeleteRangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
+    },
+};
+
+/// Each node takes four elements of a transaction.
+pub(super) const NODES_MAX: usize = 250;
+const PATH_MAX_BYTES: usize = KEY_MAX_BYTES - DATA_KEYS.len();
+/// Leaves room for the request's id and the report of contention.
+const TXN_MAX_BYTES: usize = MESSAGE_MAX_BYTES - 2 * KEY_MAX_BYTES;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The target of writes to stored nodes.
+#[derive(Clone, Copy)]
+pub(super) struct Committer<'a> {
+    pub(super) context: &'a Context,
+    pub(super) store: &'a NodeStore,
+    /// `None` for the agent's own writes.
+    pub(super) fence: Option<&'a Fence>,
+}
+
+impl Committer<'_> {
+    /// Runs `edit` on the agent's copy, until the cluster confirms that what it has read was current. Returns its result
+    /// and the revision, once the copy has reached that. `contended` is the node that others most likely write, too.
+    pub(super) async fn commit<T>(self, contended: &str, edit: impl Fn(&mut Draft<'_>) -> T) -> Result<(T, i64)> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let (mut last_commit, mut is_retry) = (self.store.turns.take(contended).await, false);
+        let mut is_full = false;
+        while Instant::now() < deadline {
+            let (snapshot, stored) = (&*self.context.backend.snapshot()?, &*self.store.nodes());
+            self.fence.map(|fence| fence.check(stored)).transpose()?;
+            let tree = Tree {
+                mounts: &self.context.config.mounts,
+                snapshot,
+                stored,
+            };
+            let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease));
+            let result = edit(&mut draft);
+            if let Some(fence) = self.fence.filter(|_| !draft.events.is_empty()) {
+                fence.prepare_write(self.store).await?;
+            }
+            let mut txn = transaction(&draft, self.fence, is_full)?;
+            txn.failure
+                .extend((is_retry && !is_full).then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
+            let started_at = Instant::now();
+            let response = match self.store.keys.run_once(txn).await {
+                // The agent's own puts may be all that doesn't fit.
+                Err(error) if error.is_full() && !is_full && (is_retry || only_deletes(&draft)) => {
+                    is_full = true;
+                    continue;
+                }
+                result => result.map_err(explain_full)?,
+            };
+            let revision = response.header.unwrap_or_default().revision;
+            self.store.wait_for_revision(revision).await?;
+            (*last_commit, is_retry) = (started_at.elapsed(), true);
+            if has_succeeded(&response) {
+                return Ok((result, revision));
+            }
+        }
+        Err(Error::Busy)
+    }
+}
+
+/// Makes a full cluster a definite error. Closing the connection would make clients retry forever.
+pub(super) fn explain_full(error: Error) -> Error {
+    if error.is_full() {
+        return Error::TooLarge(format!(
+            "no room within total-key-bytes, the share of the agent's token, or the nodes' disks: {error}"
+        ));
+    }
+    error
+}
+
+fn only_deletes(draft: &Draft<'_>) -> bool {
+    !draft.events.is_empty() && draft.events.iter().all(|(event, _)| matches!(event, Event::Deleted))
+}
+
+fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Result<TxnRequest> {
+    if draft.read.len() > NODES_MAX || draft.read.iter().any(|path| path.len() > PATH_MAX_BYTES) {
+        return Err(Error::TooLarge(format!(
+            "a write may involve {NODES_MAX} nodes, including parents, and a path may have {PATH_MAX_BYTES} bytes"
+        )));
+    }
+    let (mut compares, mut writes) = (Vec::from_iter(fence.map(Fence::compare)), Vec::new());
+    for path in draft.read.iter().map(String::as_str) {
+        let [data_key, stats_key] = [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
+        let before = draft.base.stored.entries.get(path);
+        compares.push(compare_mod_revision(
+            &data_key,
+            before.map_or(0, |node| node.data_revision),
+        ));
+        compares.push(compare_mod_revision(
+            &stats_key,
+            before.map_or(0, |node| node.stats_revision),
+        ));
+        if draft
+            .nodes
+            .entries
+            .get(path)
+            .is_none_or(|node| node.stats_revision != PENDING)
+        {
+            continue;
+        }
+        let Some(node) = draft.nodes.get(path) else {
+            writes.extend([data_key, stats_key].map(delete_operation));
+            continue;
+        };
+        if node.data_revision == PENDING {
+            writes.push(put_operation(&data_key, node.data.clone(), node.lease));
+        }
+        let stats = Stats {
+            children: node.children.len(),
+            ..node.stats
+        };
+        writes.push(put_operation(&stats_key, json!(stats).to_string(), node.lease));
+    }
+    if is_full && only_deletes(draft) {
+        // Like the end of a session, this leaves the parents' stats alone. The order of the keys gives the events.
+        let keys_of = |path| [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
+        let keys = draft.events.iter().flat_map(|(_, path)| keys_of(path));
+        writes = keys.map(delete_operation).collect();
+    } else if draft.events.len() > 1 {
+        writes.push(put_operation(EVENTS_KEY, json!(draft.events).to_string(), 0));
+    }
+    let txn = nest(compares, writes);
+    if txn.encoded_len() > TXN_MAX_BYTES {
+        return Err(Error::TooLarge("the paths of this multi are too long in total".into()));
+    }
+    Ok(txn)
+}
+
+fn delete_operation(key: String) -> RequestOp {
+    let delete = DeleteRangeRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    RequestOp {
+        request: Some(Request::RequestDeleteRange(delete)),
+    }
+}
+
+/// Builds a transaction whose levels each stay within the limit on operations. The writes follow the last comparison.
+fn nest(mut compare: Vec<Compare>, mut success: Vec<RequestOp>) -> TxnRequest {
+    let nested = |compares, writes| RequestOp {
+        request: Some(Request::RequestTxn(nest(compares, writes))),
+    };
+    if compare.len() > TXN_OPERATIONS_MAX {
+        success = vec![nested(compare.split_off(TXN_OPERATIONS_MAX), success)];
+    } else if success.len() > TXN_OPERATIONS_MAX {
+        // A node would merge a level without comparisons into its parent, so repeat one that is known to hold.
+        let known = compare[0].clone();
+        let rest = success.split_off(TXN_OPERATIONS_MAX - 1);
+        success.push(nested(vec![known], rest));
+    }
+    TxnRequest {
+        compare,
+        success,
+        ..Default::default()
+    }
+}
+
+fn has_succeeded(response: &TxnResponse) -> bool {
+    match response.responses.first().and_then(|first| first.response.as_ref()) {
+        Some(Response::ResponseTxn(nested)) => has_succeeded(nested),
+        _ => response.succeeded,
+    }
+}

@@ -1,0 +1,39 @@
+//! Deletes the container nodes whose last child is gone. Every agent does so, and the first one wins.
+
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+
+use super::{commit::Committer, draft::Draft, path, stored::StoredNodes};
+use crate::agent::shared::context::scan;
+
+/// A container is deleted if two successive passes find it unchanged, so that a busy lock keeps its parent.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(committer: Committer<'_>) -> Infallible {
+    let mut previous = BTreeSet::new();
+    loop {
+        sleep(INTERVAL).await;
+        let nodes = committer.store.nodes();
+        let emptied = scan(move || find_emptied(&nodes)).await.unwrap_or_default();
+        for (path, revision) in emptied.intersection(&previous) {
+            let delete = |draft: &mut Draft<'_>| {
+                let is_unchanged = draft.stored(path).is_some_and(|node| node.stats_revision == *revision);
+                is_unchanged && draft.delete(path, None).is_ok()
+            };
+            if let Err(error) = committer.commit(path::split(path).0, delete).await {
+                tracing::debug!(target: "roster::agent::zookeeper", %error, "cannot delete a container");
+                break;
+            }
+        }
+        previous = emptied;
+    }
+}
+
+fn find_emptied(nodes: &StoredNodes) -> BTreeSet<(Arc<str>, i64)> {
+    let containers = nodes.entries.iter().filter(|(_, node)| node.stats.container);
+    let emptied = containers.filter(|(_, node)| node.stats.created > 0 && node.children.is_empty());
+    emptied
+        .map(|(path, node)| (Arc::clone(path), node.stats_revision))
+        .collect()
+}

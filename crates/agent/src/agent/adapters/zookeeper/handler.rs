@@ -1,0 +1,245 @@
+//! Serves the requests of one connection in order. The events for a change precede any response that reflects it.
+
+use std::{cmp::Ordering, io, pin::pin, slice};
+
+use tokio::time::{Instant, sleep_until};
+use tracing::Instrument as _;
+
+use super::{
+    acl::check_acls,
+    commit::NODES_MAX,
+    imported::{check_path, check_request},
+    position::Position,
+    reply::{ErrorCode, RequestResult, Writer, Written, encode_event, encode_response},
+    session::Session,
+    store::NodeStore,
+    wire::{Action, Operation, Request, code, decode_request},
+    writes::Writes,
+};
+use crate::agent::{
+    error::{Error, Result},
+    limits::connection::Connection,
+    shared::context::Context,
+};
+
+/// The maximum number of rejected requests to log per connection.
+const LOGGED_REJECTIONS_MAX: usize = 20;
+const PING_XID: i32 = -2;
+
+pub(super) struct Handler<'a> {
+    pub(super) context: &'a Context,
+    pub(super) nodes: Option<&'a NodeStore>,
+    pub(super) session: &'a Session,
+    pub(super) position: Position<'a>,
+}
+
+impl<'a> Handler<'a> {
+    pub(super) async fn run(mut self, mut connection: Connection) -> io::Result<()> {
+        let (session, mut logged) = (self.session, 0);
+        let mut deadline = Instant::now() + session.timeout;
+        loop {
+            let (xid, request) = tokio::select! {
+                request = connection.read(decode_request) => request?,
+                result = self.position.advance() => {
+                    result.map_err(io::Error::other)?;
+                    // Otherwise the client's next ping is due, and the events precede the response to that.
+                    if session.may_send() {
+                        connection.write(&self.take_events()).await?;
+                    }
+                    continue;
+                }
+                () = sleep_until(deadline) => return Err(io::ErrorKind::TimedOut.into()),
+            };
+            let is_close = request == Request::Close;
+            // Don't renew while closing the session. The renewal would find the lease revoked, and close the connection
+            // before the response is sent.
+            if !is_close {
+                session.record_activity();
+            }
+            let span = tracing::debug_span!(target: "roster::agent::zookeeper", "zookeeper", xid);
+            let zxid = self.position.zxid();
+            let result = {
+                let mut response = pin!(self.respond(request).instrument(span));
+                loop {
+                    tokio::select! {
+                        result = &mut response => break result,
+                        () = session.wait_for_heartbeat(), if !is_close => {
+                            connection.write(&encode_response(PING_XID, zxid, Ok(Writer::default()))).await?;
+                        }
+                    }
+                }
+            };
+            let result = match result {
+                Err(error) if error.is_temporary() => return Err(io::Error::other(error)),
+                Err(_) | Ok(Err(ErrorCode::Unimplemented | ErrorCode::InvalidAcl))
+                    if logged < LOGGED_REJECTIONS_MAX =>
+                {
+                    logged += 1;
+                    log_rejection(&result);
+                    result
+                }
+                result => result,
+            };
+            let result = result.unwrap_or_else(|error| match error.is_not_allowed() {
+                true => Err(ErrorCode::NoAuth),
+                false => Err(ErrorCode::BadArguments),
+            });
+            if !is_close {
+                session.wait_until_may_send().await;
+            }
+            let response = encode_response(xid, self.position.zxid(), result);
+            connection.write(&[self.take_events(), response].concat()).await?;
+            if is_close {
+                return Ok(());
+            }
+            deadline = Instant::now() + session.timeout;
+        }
+    }
+
+    async fn respond(&mut self, mut request: Request) -> RequestResult<Writer> {
+        self.position.catch_up().await?;
+        if let Some(fence) = &self.session.fence {
+            fence.check(&self.position.stored)?;
+        }
+        let (context, lease_id) = (self.context, self.session.lease_id);
+        check_acls(&context.config, &mut request);
+        check_request(&context.config, &request)?;
+        Ok(match request {
+            Request::Write(operation) => self.write(&operation).await?,
+            Request::Multi(operations) => self.write_all(&operations).await?,
+            Request::Read(read) => self.position.read(&read),
+            Request::MultiRead(reads) => self.position.read_all(&reads).await?,
+            Request::CountDescendants { path } => self.position.count_descendants(path).await?,
+            Request::ListEphemerals { prefix } => self.position.list_ephemerals(prefix, lease_id).await?,
+            Request::SetWatches { zxid, mut watches } => {
+                // The client comes from another agent. It must not be told that the nodes have been deleted.
+                let count = watches.len();
+                watches.retain(|watch| check_path(&context.config, &watch.path).is_ok());
+                let is_complete = watches.len() == count;
+                let result = self.position.restore_watches(zxid, watches).await;
+                context.config.import.require(is_complete)?;
+                result
+            }
+            Request::Sync { path } => {
+                self.call_cluster(context.backend.sync()).await?;
+                self.sync_stored_nodes().await?;
+                Ok(Writer::default().bytes(path))
+            }
+            Request::Close => {
+                self.call_cluster(context.backend.revoke(lease_id)).await?;
+                self.sync_stored_nodes().await?;
+                Ok(Writer::default())
+            }
+            Request::Acknowledge => Ok(Writer::default()),
+            Request::Unimplemented => Err(ErrorCode::Unimplemented),
+            Request::TooLarge => return Err(Error::TooLarge(format!("a multi may involve {NODES_MAX} nodes"))),
+        })
+    }
+
+    async fn sync_stored_nodes(&mut self) -> Result<()> {
+        match self.nodes {
+            Some(store) => self.call_cluster(store.sync()).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Follows the tree during a call, so that the connection doesn't fall behind, and then sees the call's effect.
+    async fn call_cluster<T>(&mut self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut call = pin!(call);
+        loop {
+            tokio::select! {
+                result = &mut call => return self.position.catch_up().await.and(result),
+                result = self.position.advance() => result?,
+            }
+        }
+    }
+
+    fn prepare(&self, operations: &[Operation]) -> Writes<'a> {
+        let mut actions = operations.iter().map(|operation| &operation.action);
+        if actions.any(|action| matches!(action, Action::Create { mode, .. } if mode.is_ephemeral)) {
+            self.session.track_ephemeral_node();
+        }
+        Writes {
+            context: self.context,
+            nodes: self.nodes,
+            session: self.session,
+        }
+    }
+
+    async fn write(&mut self, operation: &Operation) -> RequestResult<Writer> {
+        let result = if self.position.is_for_own_parent(operation) {
+            self.position.write_own_parent(operation)
+        } else {
+            let writes = self.prepare(slice::from_ref(operation));
+            self.call_cluster(Box::pin(writes.run(operation))).await?
+        };
+        Ok(result.map(|written| encode_result(operation, &written).1))
+    }
+
+    async fn write_all(&mut self, operations: &[Operation]) -> RequestResult<Writer> {
+        let writes = self.prepare(operations);
+        let Some(committer) = writes.committer() else {
+            return Ok(Err(ErrorCode::Unimplemented));
+        };
+        let result = self
+            .call_cluster(Box::pin(writes.run_on_stored(committer, operations)))
+            .await?;
+        let mut writer = Writer::default();
+        for (index, operation) in operations.iter().enumerate() {
+            writer = match &result {
+                Ok(written) => {
+                    let (code, body) = encode_result(operation, &written[index]);
+                    writer.multi_result(code, Ok(body))
+                }
+                Err((_, ErrorCode::Unimplemented)) => return Ok(Err(ErrorCode::Unimplemented)),
+                Err((failed, code)) => writer.multi_failure(match index.cmp(failed) {
+                    Ordering::Less => ErrorCode::RolledBack,
+                    Ordering::Equal => *code,
+                    Ordering::Greater => ErrorCode::RuntimeInconsistency,
+                }),
+            };
+        }
+        Ok(Ok(writer.end_multi()))
+    }
+
+    fn take_events(&mut self) -> Vec<u8> {
+        let events = std::mem::take(&mut self.position.watches.events).into_iter();
+        events.flat_map(|(event, path)| encode_event(event, &path)).collect()
+    }
+}
+
+/// Returns the code that a result has in a `multi`, and its body.
+fn encode_result(operation: &Operation, Written { path, stat }: &Written) -> (i32, Writer) {
+    let writer = Writer::default();
+    match operation.action {
+        Action::Create { with_stat: true, .. } => (code::CREATE_WITH_STAT, writer.bytes(path).stat(stat)),
+        Action::Create { .. } => (code::CREATE, writer.bytes(path)),
+        Action::SetData { .. } | Action::SetOpenAcl { .. } => (code::SET_DATA, writer.stat(stat)),
+        Action::Delete { .. } => (code::DELETE, writer),
+        Action::Check { .. } | Action::Rejected(_) => (code::CHECK, writer),
+    }
+}
+
+/// Logs why a request was rejected, because a ZooKeeper response carries only an error code and no message.
+fn log_rejection(result: &RequestResult<Writer>) {
+    let Err(reason) = result else {
+        let cause = match result {
+            Ok(Err(ErrorCode::InvalidAcl)) => "the only supported ACL gives all permissions to world:anyone",
+            _ => {
+                "sequential nodes, containers and multi need --keys; TTL nodes, SASL, children of instances and a multi \
+                  on an existing instance are not supported"
+            }
+        };
+        return tracing::warn!(target: "roster::agent::zookeeper", "rejecting a ZooKeeper request: {cause}");
+    };
+    let cause = match reason {
+        Error::NotImported(_) => {
+            return tracing::warn!(target: "roster::agent::zookeeper", %reason, "rejecting a ZooKeeper request");
+        }
+        Error::NotFound(_) => "path is outside all mounts",
+        Error::TooLarge(_) => "too large",
+        _ if reason.is_not_allowed() => "not allowed",
+        _ => "invalid instance",
+    };
+    tracing::warn!(target: "roster::agent::zookeeper", %reason, "rejecting a ZooKeeper write: {cause}");
+}

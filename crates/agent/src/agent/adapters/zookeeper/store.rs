@@ -1,0 +1,131 @@
+//! The agent's copy of the stored nodes, which one watch keeps current.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{Notify, broadcast, watch},
+    task::yield_now,
+    time::{sleep, timeout},
+};
+
+use super::{
+    stored::{CONTENTION_KEY, KEYS, StoredNodes},
+    turns::Turns,
+};
+use crate::{
+    agent::{
+        backend::{
+            CATCH_UP_TIMEOUT,
+            key_watch::Update,
+            keys::{KeyStore, range_request},
+        },
+        error::{Error, Result},
+    },
+    model::KeyRange,
+    throttle::Throttle,
+};
+
+/// A connection that falls behind by more revisions is closed.
+const BACKLOG: usize = 1_024;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The interval at which the node is asked for its progress while a request waits for it.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) struct NodeStore {
+    pub(super) keys: KeyStore,
+    pub(super) turns: Turns,
+    /// Has the revision 0 until it is loaded.
+    current: watch::Sender<Arc<StoredNodes>>,
+    changes: broadcast::Sender<Arc<StoredNodes>>,
+    wants_progress: Arc<Notify>,
+}
+
+impl NodeStore {
+    pub(super) fn new(keys: KeyStore) -> Self {
+        Self {
+            keys,
+            turns: Turns::default(),
+            current: watch::Sender::default(),
+            changes: broadcast::Sender::new(BACKLOG),
+            wants_progress: Arc::default(),
+        }
+    }
+
+    pub(super) fn nodes(&self) -> Arc<StoredNodes> {
+        self.current.borrow().clone()
+    }
+
+    /// Returns a receiver of each later state that has events.
+    pub(super) fn subscribe(&self) -> broadcast::Receiver<Arc<StoredNodes>> {
+        self.changes.subscribe()
+    }
+
+    /// Returns a state that includes every write that was acknowledged before this call.
+    pub(super) async fn sync(&self) -> Result<Arc<StoredNodes>> {
+        let read = range_request(&KeyRange::new(KEYS.as_bytes(), &[]));
+        self.wait_for_revision(self.keys.list(vec![read]).await?.revision).await
+    }
+
+    pub(super) async fn wait_for_revision(&self, revision: i64) -> Result<Arc<StoredNodes>> {
+        let mut current = self.current.subscribe();
+        let catch_up = async {
+            while self.nodes().revision < revision {
+                self.wants_progress.notify_one();
+                let reached = current.wait_for(|nodes| nodes.revision >= revision);
+                drop(timeout(PROGRESS_INTERVAL, reached).await);
+            }
+            self.nodes()
+        };
+        timeout(CATCH_UP_TIMEOUT, catch_up).await.map_err(|_| Error::Behind)
+    }
+
+    /// Keeps the copy current.
+    pub(super) async fn run(&self) -> Infallible {
+        let warnings = Throttle::new(Duration::from_secs(30));
+        loop {
+            let Err(error) = self.follow().await;
+            if !error.is_temporary() && warnings.allow() {
+                tracing::warn!(target: "roster::agent::zookeeper", %error, prefix = KEYS, "cannot read ZooKeeper's keys");
+            }
+            tracing::debug!(target: "roster::agent::zookeeper", %error, "reading ZooKeeper's keys again");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn follow(&self) -> Result<Infallible> {
+        let range = KeyRange::with_prefix(KEYS.as_bytes());
+        let (keys, revision) = self.keys.load(&range).await?;
+        let mut nodes = tokio::task::spawn_blocking(move || StoredNodes::load(&keys, revision)).await?;
+        nodes.sequence = self.nodes().sequence + 2;
+        let watch = self.keys.watch(&range, revision + 1).await?;
+        let mut watch = watch.with_progress_on_demand(Arc::clone(&self.wants_progress));
+        loop {
+            nodes.revision = watch.next_revision() - 1;
+            self.publish(&nodes);
+            let keys = match watch.next().await? {
+                Update::Events(events) => Vec::from_iter(events.into_iter().filter_map(|event| event.kv)),
+                Update::Interrupted(_) | Update::Resumed(_) => continue,
+                Update::Compacted(_) => return Err(Error::Outdated),
+            };
+            for key in keys.iter().filter(|key| key.key == CONTENTION_KEY.as_bytes()) {
+                self.turns.note_contention(&key.value);
+            }
+            for keys in keys.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
+                nodes.apply(keys);
+                self.publish(&nodes);
+                yield_now().await;
+            }
+        }
+    }
+
+    fn publish(&self, nodes: &StoredNodes) {
+        let nodes = Arc::new(nodes.clone());
+        self.current.send_modify(|current| {
+            if current.sequence != nodes.sequence {
+                // Sending fails only if no connection has watches.
+                let _ = self.changes.send(Arc::clone(&nodes));
+            }
+            *current = nodes;
+        });
+    }
+}

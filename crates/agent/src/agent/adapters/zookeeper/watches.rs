@@ -1,0 +1,170 @@
+//! The watches of a connection.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+
+use super::{
+    path::{self, self_and_ancestors},
+    reply::{ErrorCode, Event},
+    tree::Tree,
+    wire::{RestoredWatch, WatchKind},
+};
+use crate::{
+    agent::{
+        backend::{PathChange, Snapshot},
+        limits::memory::{Reservation, reserve_watch},
+    },
+    mount::Adapter,
+};
+
+const WATCHED_PATHS_MAX: usize = 10_000;
+const PATH_MAX_BYTES: usize = 16 << 10;
+
+#[derive(Default)]
+pub(super) struct Watches {
+    kinds: BTreeMap<String, (Vec<WatchKind>, Reservation)>,
+    /// The events that have fired, but haven't been sent.
+    pub(super) events: Vec<(Event, String)>,
+}
+
+impl Watches {
+    pub(super) fn is_empty(&self) -> bool {
+        self.kinds.is_empty()
+    }
+
+    pub(super) fn add(&mut self, kind: WatchKind, path: &str) -> Result<(), ErrorCode> {
+        if path.len() > PATH_MAX_BYTES || (self.kinds.len() >= WATCHED_PATHS_MAX && !self.kinds.contains_key(path)) {
+            return Err(ErrorCode::BadArguments);
+        }
+        let count = self.kinds.len();
+        let (kinds, _) = match self.kinds.entry(path.into()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert((Vec::new(), reserve_watch(path, count).ok_or(ErrorCode::BadArguments)?))
+            }
+        };
+        if !kinds.contains(&kind) {
+            kinds.push(kind);
+        }
+        Ok(())
+    }
+
+    /// Removes the watches of the given kinds from `path`. Returns true if any were removed.
+    pub(super) fn remove(&mut self, removed: &[WatchKind], path: &str) -> bool {
+        let Some((kinds, _)) = self.kinds.get_mut(path) else {
+            return false;
+        };
+        let existed = kinds.extract_if(.., |kind| removed.contains(kind)).count() > 0;
+        if kinds.is_empty() {
+            self.kinds.remove(path);
+        }
+        existed
+    }
+
+    pub(super) fn has(&self, kind: WatchKind, path: &str) -> bool {
+        self.kinds.get(path).is_some_and(|(kinds, _)| kinds.contains(&kind))
+    }
+
+    /// Restores a watch after a reconnect, or fires it if its node has changed since `zxid`.
+    pub(super) fn restore(&mut self, tree: Tree<'_>, zxid: i64, watch: RestoredWatch) -> Result<(), ErrorCode> {
+        let RestoredWatch { kind, path, existed } = watch;
+        let node = if kind == WatchKind::Children {
+            tree.parent_node(&path)
+        } else {
+            tree.node(&path)
+        };
+        let event = match (kind, node.map(|node| node.stat)) {
+            (WatchKind::Data, Some(_)) if !existed => Event::Created,
+            (WatchKind::Data | WatchKind::Children, None) if existed => Event::Deleted,
+            (WatchKind::Data, Some(stat)) if stat.modified_zxid > zxid => Event::DataChanged,
+            (WatchKind::Children, Some(stat)) if stat.children_zxid > zxid => Event::ChildrenChanged,
+            _ => return self.add(kind, &path),
+        };
+        self.events.push((event, path));
+        Ok(())
+    }
+
+    fn is_watched(&self, path: &str) -> bool {
+        self_and_ancestors(path).any(|path| self.kinds.contains_key(path))
+    }
+
+    /// Fires the watches of a node, and then those of its parent.
+    pub(super) fn fire(&mut self, event: Event, path: &str) {
+        let once: &[_] = match event {
+            Event::Created | Event::DataChanged => &[WatchKind::Data],
+            Event::Deleted => &[WatchKind::Data, WatchKind::Children],
+            Event::ChildrenChanged => &[WatchKind::Children],
+        };
+        let is_covered = event != Event::ChildrenChanged
+            && self_and_ancestors(path).any(|path| self.has(WatchKind::Recursive, path));
+        if self.remove(once, path) || is_covered || self.has(WatchKind::Persistent, path) {
+            self.events.push((event, path.into()));
+        }
+        if matches!(event, Event::Created | Event::Deleted) {
+            self.fire(Event::ChildrenChanged, path::split(path).0);
+        }
+    }
+
+    /// Fires the watches for the last revision of the stored nodes.
+    pub(super) fn fire_for_stored(&mut self, tree: Tree<'_>) {
+        for (event, path) in tree.stored.events.iter() {
+            if self.is_watched(path) && (*event == Event::DataChanged || !tree.is_implied(path)) {
+                self.fire(*event, path);
+            }
+        }
+    }
+
+    /// Fires the watches for the changes from `older` to `tree`.
+    pub(super) fn fire_for_instances(&mut self, tree: Tree<'_>, older: &Snapshot) {
+        let is_watched = |path: &str| self.is_watched(path);
+        let find_changes = |is_wanted: &dyn Fn(&str) -> bool| {
+            let mounts = tree.mounts.for_adapter(Adapter::Zookeeper);
+            Vec::from_iter(mounts.flat_map(|mount| tree.snapshot.path_changes(older, mount, is_wanted)))
+        };
+        let changes = if older.sequence + 1 == tree.snapshot.sequence {
+            let shared = tree.snapshot.node_changes.get_or_init(|| find_changes(&|_| true));
+            shared
+                .iter()
+                .filter(|change| is_watched(&change.path))
+                .cloned()
+                .collect()
+        } else {
+            find_changes(&is_watched)
+        };
+        let older = Tree {
+            snapshot: older,
+            ..tree
+        };
+        let ancestors = changes
+            .iter()
+            .flat_map(|change| self_and_ancestors(&change.path).skip(1));
+        let ancestors = BTreeSet::from_iter(ancestors).into_iter();
+        let changed = ancestors.filter(|path| older.exists(path) != tree.exists(path));
+        let (created, deleted): (Vec<_>, Vec<_>) = changed.partition(|path| tree.exists(path));
+        // A parent appears before its children, and disappears after them.
+        for path in created {
+            self.fire(Event::Created, path);
+        }
+        for change in changes.iter().filter(|change| tree.stored.get(&change.path).is_none()) {
+            for event in events_of(change) {
+                self.fire(*event, &change.path);
+            }
+        }
+        for path in deleted.into_iter().rev() {
+            self.fire(Event::Deleted, path);
+        }
+    }
+}
+
+fn events_of(change: &PathChange) -> &'static [Event] {
+    match (&change.before, &change.after) {
+        (None, _) => &[Event::Created],
+        (_, None) => &[Event::Deleted],
+        // The instance was removed and registered again between the two snapshots.
+        (Some(before), Some(after))
+            if before.key() == after.key() && before.create_revision != after.create_revision =>
+        {
+            &[Event::Deleted, Event::Created]
+        }
+        _ => &[Event::DataChanged],
+    }
+}

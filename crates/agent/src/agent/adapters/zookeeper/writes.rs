@@ -1,0 +1,196 @@
+//! Decides whether a write concerns an instance or stored nodes, and runs it.
+
+use std::{collections::BTreeSet, slice, time::Duration};
+
+use super::{
+    commit::{Committer, explain_full},
+    draft::Draft,
+    instances::MountedNode,
+    path,
+    reply::{ErrorCode, RequestResult, Written},
+    session::Session,
+    store::NodeStore,
+    stored::PENDING,
+    tree::{mount_at, mounts_below},
+    wire::{Action, Operation},
+};
+use crate::{
+    agent::{
+        error::{Error, Result},
+        shared::context::Context,
+    },
+    model::InstanceSpec,
+    mount::Adapter,
+    throttle::Throttle,
+};
+
+#[derive(Clone, Copy)]
+pub(super) struct Writes<'a> {
+    pub(super) context: &'a Context,
+    pub(super) nodes: Option<&'a NodeStore>,
+    pub(super) session: &'a Session,
+}
+
+impl<'a> Writes<'a> {
+    pub(super) fn committer(self) -> Option<Committer<'a>> {
+        Some(Committer {
+            context: self.context,
+            store: self.nodes?,
+            fence: self.session.fence.as_ref(),
+        })
+    }
+
+    fn mounted(self, path: &'a str) -> Option<MountedNode<'a>> {
+        let mount = mount_at(&self.context.config.mounts, path)?;
+        Some(MountedNode {
+            backend: &self.context.backend,
+            mount,
+            path,
+        })
+    }
+
+    pub(super) async fn run(self, operation: &'a Operation) -> RequestResult<Written> {
+        let Some(committer) = self.committer() else {
+            return self.run_on_instance(operation).await;
+        };
+        if let Some(node) = self.mounted(&operation.path) {
+            match &operation.action {
+                Action::Create { data, mode, .. } if mode.fits_instance() => match node.parse(data.as_deref()) {
+                    Ok(spec) => return self.create_instance(node, &spec, mode.is_ephemeral).await,
+                    Err(error) if data.as_ref().is_some_and(|data| !data.is_empty()) => log_plain_node(&error),
+                    Err(_) => {}
+                },
+                Action::SetData { .. } | Action::Delete { .. }
+                    if committer.store.sync().await?.get(node.path).is_none() =>
+                {
+                    match self.run_on_instance(operation).await? {
+                        Err(ErrorCode::NoNode) => {}
+                        result => return Ok(result),
+                    }
+                }
+                _ => {}
+            }
+        }
+        let result = self.run_on_stored(committer, slice::from_ref(operation)).await?;
+        Ok(result.map(|mut written| written.remove(0)).map_err(|(_, code)| code))
+    }
+
+    async fn run_on_instance(self, Operation { path, action }: &'a Operation) -> RequestResult<Written> {
+        match (action, self.mounted(path)) {
+            (Action::Rejected(code), _) => Ok(Err(*code)),
+            (Action::Create { mode, .. }, _) if !mode.fits_instance() => Ok(Err(ErrorCode::Unimplemented)),
+            (Action::Create { data, mode, .. }, Some(node)) => {
+                self.create_instance(node, &node.parse(data.as_deref())?, mode.is_ephemeral)
+                    .await
+            }
+            (Action::SetData { data, version }, Some(node)) => {
+                node.set_data(data.as_deref(), *version).await.map_err(explain_full)
+            }
+            (Action::Delete { version }, Some(node)) => node.delete(*version).await,
+            (Action::Delete { .. }, None) => Ok(Err(ErrorCode::NoNode)),
+            (Action::Check { .. } | Action::SetOpenAcl { .. }, _) => Ok(Err(ErrorCode::Unimplemented)),
+            (Action::Create { .. } | Action::SetData { .. }, None) => {
+                let reason = self
+                    .context
+                    .config
+                    .mounts
+                    .find(Adapter::Zookeeper, path)
+                    .err()
+                    .unwrap_or_default();
+                Err(Error::NotFound(format!(
+                    "{reason}; or start the agent with --keys to store any node"
+                )))
+            }
+        }
+    }
+
+    async fn create_instance(
+        self,
+        node: MountedNode<'_>,
+        spec: &InstanceSpec,
+        is_ephemeral: bool,
+    ) -> RequestResult<Written> {
+        if let Some(committer) = self.committer() {
+            // As in ZooKeeper, the parents must outlive the node.
+            let store_parents = |draft: &mut Draft<'_>| {
+                draft.store_directory(path::split(node.path).0);
+                draft.stored(node.path).is_some()
+            };
+            if let (true, _) = committer.commit(node.path, store_parents).await? {
+                return Ok(Err(ErrorCode::NodeExists));
+            }
+        }
+        let lease_id = is_ephemeral.then_some(self.session.lease_id);
+        let result = node.create(spec, lease_id).await.map_err(explain_full)?;
+        // A node that has been stored at this path in the meantime takes precedence.
+        if let (Ok(_), Some(store)) = (&result, self.nodes)
+            && store.sync().await?.get(node.path).is_some()
+        {
+            drop(node.delete(None).await?);
+            return node
+                .follow_stored_node(store)
+                .await
+                .map(|()| Err(ErrorCode::NodeExists));
+        }
+        Ok(result)
+    }
+
+    /// Runs the operations atomically. A failure has the index of its operation.
+    pub(super) async fn run_on_stored(
+        self,
+        committer: Committer<'_>,
+        operations: &[Operation],
+    ) -> Result<Result<Vec<Written>, (usize, ErrorCode)>> {
+        let mounts = &self.context.config.mounts;
+        let is_in_mount = |path: &str| mount_at(mounts, path).is_some() || mounts_below(mounts, path).next().is_some();
+        if operations.iter().any(|operation| is_in_mount(&operation.path)) {
+            self.context.backend.sync().await?;
+        }
+        for Operation { path, action } in operations {
+            let path = match action {
+                Action::Check { .. } => continue,
+                Action::Create { mode, .. } if mode.is_sequential => format!("{path}0"),
+                _ => path.clone(),
+            };
+            if let Some(node) = self.mounted(&path) {
+                node.authorize().await?;
+            }
+        }
+        let contended = match operations.last() {
+            Some(Operation {
+                path,
+                action: Action::Create { .. } | Action::Delete { .. },
+            }) => path::split(path).0,
+            Some(operation) => &operation.path,
+            None => path::ROOT,
+        };
+        let (mut result, revision) = committer.commit(contended, |draft| draft.run_all(operations)).await?;
+        for Written { stat, .. } in result.iter_mut().flatten() {
+            let zxids = [&mut stat.created_zxid, &mut stat.modified_zxid, &mut stat.children_zxid];
+            zxids
+                .into_iter()
+                .filter(|zxid| **zxid == PENDING)
+                .for_each(|zxid| *zxid = revision);
+        }
+        let paths: BTreeSet<&String> = match &result {
+            Ok(written) => written.iter().map(|written| &written.path).collect(),
+            // This may be the retry of a write whose agent died before it had updated the instance.
+            Err(_) => operations.iter().map(|operation| &operation.path).collect(),
+        };
+        for path in paths {
+            let Some(node) = self.mounted(path) else { continue };
+            match node.follow_stored_node(committer.store).await {
+                Err(error) if !error.is_temporary() => log_plain_node(&error),
+                result => result?,
+            }
+        }
+        Ok(result)
+    }
+}
+
+fn log_plain_node(reason: &Error) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    if LOG.allow() {
+        tracing::warn!(target: "roster::agent::zookeeper", %reason, "a ZooKeeper node in a mount is stored, but is no instance");
+    }
+}

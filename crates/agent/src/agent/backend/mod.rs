@@ -1,0 +1,82 @@
+//! The adapters' interface to the cluster. Reads are served from a local view, and writes return once they are visible
+//! in that view.
+//!
+//! The client and the views are private, so every read and write of an adapter starts at a method of [`Backend`].
+
+pub(super) mod caller_grants;
+pub mod key_watch;
+pub(super) mod keys;
+mod reads;
+pub(super) mod renewal;
+mod space;
+mod writes;
+
+use std::{convert::Infallible, sync::atomic::AtomicBool};
+
+use roster_client::Client;
+
+pub(super) use self::writes::{WRITE_CONCURRENCY, lease_id_for};
+use self::{caller_grants::CallerGrants, keys::KeyStore, space::Space};
+pub(super) use super::copy::{
+    datacenters::{Candidates, Place, Source, Topology},
+    path_index::STORED_NODE_ANNOTATION,
+    snapshot::{PathChange, ServiceInstances, Snapshot},
+    view::{CATCH_UP_TIMEOUT, Cursor},
+};
+use super::{
+    config::Config,
+    copy::{datacenters::Datacenters, node_index::NodeIndex, path_index::PathIndex, view::View},
+    protocol::Protocol,
+};
+use crate::mount::Adapter;
+
+pub(super) struct Backend {
+    client: Client,
+    view: View,
+    datacenters: Datacenters,
+    space: Space,
+    caller_grants: CallerGrants,
+    /// True once the cluster is known to use log format 2.
+    is_upgraded: AtomicBool,
+}
+
+impl Backend {
+    pub(super) fn new(config: &Config, client: Client) -> Self {
+        Self {
+            view: View::new(client.clone(), config.import.clone(), empty_snapshot(config)),
+            client,
+            datacenters: Datacenters::new(config),
+            space: Space::default(),
+            caller_grants: CallerGrants::default(),
+            is_upgraded: false.into(),
+        }
+    }
+
+    /// Keeps the views and the state of the cluster's space current.
+    pub(super) async fn run(&self) -> Infallible {
+        tokio::select! {
+            never = self.view.run() => never,
+            never = self.datacenters.run(&self.client, &self.view) => never,
+            never = self.space.run(&self.client) => never,
+        }
+    }
+
+    /// Returns the stored keys, with the agent's token.
+    pub(super) fn keys(&self) -> KeyStore {
+        KeyStore::new(self.client.clone())
+    }
+}
+
+/// Returns a snapshot with only the indexes that the enabled protocols use.
+fn empty_snapshot(config: &Config) -> Snapshot {
+    let adapters = [
+        config.serves(Protocol::Zookeeper).then_some(Adapter::Zookeeper),
+        config.serves(Protocol::Redis).then_some(Adapter::RedisHash),
+    ];
+    let paths = PathIndex::new(config.mounts.clone(), adapters.into_iter().flatten());
+    // The data directory may have alias checks, which look up nodes.
+    Snapshot::new(
+        paths,
+        NodeIndex::new(config.serves_consul_or_dns() || config.data_dir.is_some()),
+    )
+}

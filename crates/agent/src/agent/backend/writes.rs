@@ -1,0 +1,215 @@
+//! Writes records and leases. A write returns once it is visible in the agent's view.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use futures_util::{TryStreamExt as _, stream};
+use roster_api::time::duration_to_proto;
+use roster_client::new_incarnation;
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    Backend,
+    renewal::{Renewal, renew},
+};
+use crate::{
+    agent::{
+        consul_model::has_annotation,
+        copy::snapshot::Snapshot,
+        error::{Error, Result},
+    },
+    model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Ttl},
+    mount::{needs_annotations, requests},
+    wire::{Reason, instance::key_from_proto, v1},
+};
+
+/// The maximum number of attempts for a write that keeps conflicting with other writes.
+const ATTEMPTS_MAX: usize = 8;
+/// The number of concurrent writes for one request.
+pub(in crate::agent) const WRITE_CONCURRENCY: usize = 32;
+
+impl Backend {
+    /// Runs `attempt` on an up-to-date snapshot. Retries if the attempt fails because a record or a lease has changed
+    /// since the snapshot was taken.
+    pub(in crate::agent) async fn retry_on_conflict<T, F>(&self, attempt: impl Fn(Arc<Snapshot>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        for _ in 1..ATTEMPTS_MAX {
+            match attempt(self.view.sync().await?).await {
+                Err(error) if error.is_conflict() => {}
+                result => return result,
+            }
+        }
+        attempt(self.view.sync().await?).await
+    }
+
+    async fn has_second_format(&self) -> Result<bool> {
+        if !self.is_upgraded.load(Ordering::Relaxed) && self.accepts_second_format().await? {
+            self.is_upgraded.store(true, Ordering::Relaxed);
+        }
+        Ok(self.is_upgraded.load(Ordering::Relaxed))
+    }
+
+    async fn accepts_second_format(&self) -> Result<bool> {
+        match self.client.settings().await {
+            // Only a token for all services may read the format. A node that knows datacenters also knows format 2,
+            // so it rejects a write that the cluster can't store yet.
+            Err(error) if error.reason() == Some(Reason::NotAllowed) => match self.client.datacenters().await {
+                Err(error) if error.code() == tonic::Code::Unimplemented => Ok(false),
+                result => Ok(result.map(|_| true)?),
+            },
+            result => Ok(result?.format >= 2),
+        }
+    }
+
+    /// Fails unless all nodes know the additions of format 2, which an older node would ignore.
+    pub(in crate::agent) async fn require_second_format(&self, features: &str) -> Result<()> {
+        if self.has_second_format().await? {
+            return Ok(());
+        }
+        Err(Error::Failed(format!(
+            "{features} need log format 2, which becomes active a minute after all nodes have been upgraded, unless the \
+             format-max setting is lower"
+        )))
+    }
+
+    /// Like [`Self::put`], for a record that a mount has parsed. In format 1, it does without annotations if it can.
+    pub(in crate::agent) async fn put_mounted(
+        &self,
+        snapshot: &Snapshot,
+        spec: &InstanceSpec,
+        lease: LeaseMode,
+    ) -> Result<()> {
+        if spec.annotations.is_empty() || self.has_second_format().await? {
+            match self.put(snapshot, spec, lease).await {
+                Err(Error::OldFormat) => {}
+                result => return result,
+            }
+        }
+        if needs_annotations(spec) {
+            return Err(Error::Invalid(Error::OldFormat.to_string()));
+        }
+        let plain = InstanceSpec {
+            annotations: Default::default(),
+            ..spec.clone()
+        };
+        self.put(snapshot, &plain, lease).await
+    }
+
+    /// Writes a record. Fails if the stored record has changed since `snapshot`.
+    pub(in crate::agent) async fn put(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
+        let current = snapshot.instance(&spec.key).map(Arc::as_ref);
+        let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));
+        let result = put(new_incarnation()).await;
+        let result = match result.as_ref().err().and_then(Error::next_incarnation) {
+            Some(incarnation) if current.is_none() => put(incarnation).await,
+            _ => result,
+        };
+        result.map_err(fenced_to_conflict)
+    }
+
+    pub(in crate::agent) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
+        if let Ok(key) = key_from_proto(request.instance.as_ref().and_then(|instance| instance.key.clone())) {
+            self.view.import().require_instance(&key)?;
+        }
+        let is_annotated = request.instance.as_ref().is_some_and(has_annotation);
+        let response = match self.client.register(request).await {
+            Err(error) if error.reason() == Some(Reason::FormatNotActive) => return Err(Error::OldFormat),
+            result => result?,
+        };
+        let written = response.instance.unwrap_or_default();
+        // Wait for the record's own revision. If the write changed nothing, the header's revision may be later.
+        let revision = written.mod_revision;
+        self.wait_until_visible(response.header.map(|header| v1::Header { revision, ..header }))
+            .await?;
+        // A node of an earlier release drops annotations without an error.
+        if is_annotated && !written.address.is_empty() && !has_annotation(&written) {
+            return Err(Error::OldFormat);
+        }
+        Ok(())
+    }
+
+    /// Removes the record of a failed write, if a node of an earlier release has stored it without its annotation.
+    pub(in crate::agent) async fn remove_unannotated(&self, key: &InstanceKey) -> Result<()> {
+        let snapshot = self.view.snapshot()?;
+        let record = snapshot
+            .instance(key)
+            .filter(|record| record.spec.annotations.is_empty());
+        self.remove(record.cloned().as_slice()).await
+    }
+
+    /// Removes records. Each removal fails if its record has changed since it was read.
+    pub(in crate::agent) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
+        stream::iter((0..records.len()).map(Ok))
+            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| {
+                self.deregister(requests::delete(&records[index]))
+            })
+            .await
+            .map_err(fenced_to_conflict)
+    }
+
+    pub(in crate::agent) async fn deregister(&self, request: v1::DeregisterRequest) -> Result<()> {
+        self.wait_until_visible(self.client.deregister(request).await?.header)
+            .await
+    }
+
+    /// Grants a lease, or renews it if it exists.
+    pub(in crate::agent) async fn grant(&self, lease_id: LeaseId, ttl: Ttl) -> Result<()> {
+        let request = v1::GrantLeaseRequest {
+            lease_id: lease_id.as_i64(),
+            ttl: Some(duration_to_proto(ttl.as_duration())),
+            request_id: String::new(),
+        };
+        Ok(self.client.grant_lease(request).await.map(drop)?)
+    }
+
+    pub(in crate::agent) async fn revoke(&self, lease_id: LeaseId) -> Result<()> {
+        self.wait_until_visible(self.client.revoke_lease(lease_id.as_i64()).await?.header)
+            .await
+    }
+
+    /// Renews a lease. Returns `None` if it has ended.
+    pub(in crate::agent) async fn renew(&self, lease_id: LeaseId, timeout: Duration) -> Result<Option<Renewal>> {
+        let result = renew(&self.client.with_timeout(timeout), lease_id).await;
+        result.inspect_err(|error| tracing::debug!(target: "roster::agent::backend", %error, "renewal failed"))
+    }
+
+    async fn wait_until_visible(&self, header: Option<v1::Header>) -> Result<()> {
+        let header = header.unwrap_or_default();
+        self.view
+            .wait_for_revision(&header.cluster_id, header.revision)
+            .await
+            .map(drop)
+    }
+}
+
+/// Converts `FENCED` to a conflict, so that the write is retried. A write through a mount reuses the incarnation of the
+/// record that it read, so being fenced means that the record has changed.
+fn fenced_to_conflict(error: Error) -> Error {
+    match error.reason() {
+        Some(Reason::Fenced) => Error::Conflict,
+        _ => error,
+    }
+}
+
+/// Derives the id of a shared lease from a name. All agents must derive the same id, so the algorithm must never
+/// change.
+pub(in crate::agent) fn lease_id_for(name: &[u8]) -> LeaseId {
+    let digest = Sha256::digest(name);
+    let bits = u64::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes"));
+    LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 | bits >> 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_lease_ids_never_change() {
+        // The SHA-256 of "abc" starts with ba7816bf8f01cfea.
+        assert_eq!(lease_id_for(b"abc"), LeaseId(0x6e9e_05af_e3c0_73fa));
+    }
+}

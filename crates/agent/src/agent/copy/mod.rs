@@ -1,0 +1,8 @@
+//! The agent's copy of the registry, and those of other datacenters. A watch keeps each of them current.
+
+pub(super) mod datacenters;
+pub(super) mod node_index;
+pub(super) mod path_index;
+pub(super) mod snapshot;
+mod subscription;
+pub(super) mod view;

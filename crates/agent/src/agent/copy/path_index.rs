@@ -1,0 +1,119 @@
+//! An index for looking up the record at a path, or the path's children, without scanning all instances of the service.
+
+use std::{iter, ptr, sync::Arc};
+
+use imbl::OrdMap;
+
+use crate::{
+    model::{Instance, InstanceKey, Revision},
+    mount::{Adapter, Mount, Mounts},
+};
+
+/// Holds the path of the stored ZooKeeper node that a record follows. Clients see that node there, and not the record.
+pub(in crate::agent) const STORED_NODE_ANNOTATION: &str = "zookeeper.node";
+
+/// An index of the visible records by path. It can cover ZooKeeper mounts, and Redis hashes that publish messages.
+/// Lookups in other mounts find nothing, and `PathIndex::default()` covers no mounts.
+#[derive(Clone, Debug, Default)]
+pub(in crate::agent) struct PathIndex {
+    mounts: Option<Mounts>,
+    adapters: Arc<[Adapter]>,
+    records: OrdMap<Key, Arc<Instance>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    /// The memory address of the mount. It identifies the mount, because clones of [`Mounts`] share one allocation.
+    mount: usize,
+    path: Arc<str>,
+    /// The record's rank among the records at the same path. Clients see the highest-ranked record, as in
+    /// [`crate::mount::PathRecords::visible`]. The rank is `None` only in keys that are used as range bounds.
+    rank: Option<(Revision, InstanceKey)>,
+}
+
+impl Key {
+    /// Returns a key that sorts before all records at `path`.
+    fn before(mount: &Mount, path: &str) -> Self {
+        Self {
+            mount: ptr::from_ref(mount).addr(),
+            path: path.into(),
+            rank: None,
+        }
+    }
+
+    /// Returns a key that sorts after all records at `path`, and before all longer paths.
+    fn after(mount: &Mount, path: &str) -> Self {
+        Self::before(mount, &format!("{path}\0"))
+    }
+
+    /// Returns a key that sorts after all paths below `path`.
+    fn after_descendants(mount: &Mount, path: &str) -> Self {
+        // `0` is the next ASCII character after `/`.
+        Self::before(mount, &format!("{path}0"))
+    }
+}
+
+impl PathIndex {
+    pub(in crate::agent) fn new(mounts: Mounts, adapters: impl IntoIterator<Item = Adapter>) -> Self {
+        Self {
+            mounts: Some(mounts),
+            adapters: adapters.into_iter().collect(),
+            records: OrdMap::new(),
+        }
+    }
+
+    pub(in crate::agent) fn clear(&mut self) {
+        self.records.clear();
+    }
+
+    pub(in crate::agent) fn update(&mut self, record: &Arc<Instance>, exists: bool) {
+        let Some(mounts) = self.mounts.as_ref() else {
+            return;
+        };
+        let stored_at = record.spec.annotations.get(STORED_NODE_ANNOTATION);
+        let mounts = self.adapters.iter().flat_map(|adapter| mounts.for_adapter(*adapter));
+        for mount in mounts.filter(|mount| mount.adapter() == Adapter::Zookeeper || mount.publishes()) {
+            let path = mount.path_of(&record.spec).filter(|_| mount.shows(record));
+            let Some(path) = path.filter(|path| stored_at.is_none_or(|stored_at| stored_at != path)) else {
+                continue;
+            };
+            let key = Key {
+                rank: Some((record.mod_revision, record.key().clone())),
+                ..Key::before(mount, &path)
+            };
+            if exists {
+                self.records.insert(key, Arc::clone(record));
+            } else {
+                self.records.remove(&key);
+            }
+        }
+    }
+
+    /// Returns the record that clients see at `path`.
+    pub(in crate::agent) fn visible(&self, mount: &Mount, path: &str) -> Option<&Arc<Instance>> {
+        let mut records = self.records.range(Key::before(mount, path)..Key::after(mount, path));
+        records.next_back().map(|(_, record)| record)
+    }
+
+    /// Returns the names of the children of `parent` that have a record at or below them. Visits at most two records
+    /// per child.
+    pub(in crate::agent) fn children<'a>(&'a self, mount: &Mount, parent: &str) -> impl Iterator<Item = &'a str> {
+        let seek = move |start: Key| self.records.range(start..Key::after_descendants(mount, parent));
+        let (mut records, mut previous) = (seek(Key::before(mount, &format!("{parent}/"))), None);
+        iter::from_fn(move || {
+            loop {
+                let path: &'a str = &records.next()?.0.path;
+                let rest = &path[parent.len() + 1..];
+                let child = rest.split('/').next()?;
+                if previous.replace(child) != Some(child) {
+                    return Some(child);
+                }
+                records = seek(if child == rest {
+                    Key::after(mount, path)
+                } else {
+                    Key::after_descendants(mount, &format!("{parent}/{child}"))
+                });
+            }
+        })
+    }
+}

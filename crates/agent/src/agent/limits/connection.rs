@@ -1,0 +1,178 @@
+//! Accepts an adapter's TCP connections and reads requests from them, enforcing size limits and timeouts.
+//!
+//! Connection pools open connections long before they use them, so this module doesn't close idle connections. Instead,
+//! at the connection limit, a new connection evicts the oldest one that has never sent a valid request.
+
+use std::{collections::BTreeMap, convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use rustix::net::sockopt;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{Instant, timeout, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::memory;
+use crate::{file_limit, listen, throttle::Throttle};
+
+pub(in crate::agent) const REQUEST_MAX_BYTES: usize = 256 << 10;
+/// The maximum time from the first byte of a request to its last.
+pub(in crate::agent) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The idle time after which the kernel checks that the client still exists.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+/// The maximum time that transmitted data may remain unacknowledged (`TCP_USER_TIMEOUT`).
+const TCP_USER_TIMEOUT_MS: u32 = 300_000;
+/// The maximum number of connections per adapter. The effective maximum may be lower, depending on the file descriptor
+/// limit.
+const CONNECTIONS_MAX: usize = 4_096;
+const READ_CHUNK_BYTES: usize = 1 << 10;
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The cancellation tokens of the connections that haven't sent a valid request yet, oldest first.
+type EvictionQueue = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
+
+/// Keeps a connection in the eviction queue. Once the guard is dropped, the connection can't be evicted.
+pub(in crate::agent) struct EvictionGuard {
+    queue: EvictionQueue,
+    id: u64,
+}
+
+impl Drop for EvictionGuard {
+    fn drop(&mut self) {
+        self.queue.lock().remove(&self.id);
+    }
+}
+
+pub(in crate::agent) struct Connection {
+    pub(in crate::agent) stream: TcpStream,
+    pub(in crate::agent) peer: IpAddr,
+    pub(in crate::agent) eviction_guard: Option<EvictionGuard>,
+    pub(in crate::agent) request_max_bytes: usize,
+    buffer: BytesMut,
+    /// The time by which the request in the buffer must be complete.
+    deadline: Option<Instant>,
+}
+
+impl Connection {
+    /// Reads the next request. `decode` must consume one request from the buffer, or return `None` if the buffer
+    /// doesn't contain a complete request yet. Cancel-safe.
+    pub(in crate::agent) async fn read<T>(
+        &mut self,
+        decode: impl Fn(&mut BytesMut) -> io::Result<Option<T>>,
+    ) -> io::Result<T> {
+        loop {
+            if let Some(request) = decode(&mut self.buffer)? {
+                (self.deadline, self.eviction_guard) = (None, None);
+                return Ok(request);
+            }
+            if self.buffer.len() > self.request_max_bytes {
+                return Err(malformed("the request is too large"));
+            }
+            if self.buffer.is_empty() {
+                // Free the buffer, so that an idle connection doesn't retain memory allocated for an earlier large
+                // request.
+                self.buffer = BytesMut::new();
+            } else {
+                self.deadline.get_or_insert_with(|| Instant::now() + READ_TIMEOUT);
+            }
+            let _reservation = memory::reserve_response(self.buffer.len().saturating_sub(REQUEST_MAX_BYTES))?;
+            self.buffer.reserve(READ_CHUNK_BYTES);
+            let read = self.stream.read_buf(&mut self.buffer);
+            let count = match self.deadline {
+                Some(deadline) => timeout_at(deadline, read).await??,
+                None => read.await?,
+            };
+            if count == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+
+    pub(in crate::agent) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let _reservation = memory::reserve_response(bytes.len())?;
+        timeout(WRITE_TIMEOUT, self.stream.write_all(bytes)).await??;
+        // The next request may already be in the buffer. Let other connections have their turn.
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+}
+
+/// Returns the error for bytes that violate the protocol.
+pub(in crate::agent) fn malformed(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+/// Returns the connection limit per adapter, given the number of adapters.
+pub(in crate::agent) fn limit(adapters: usize) -> usize {
+    file_limit::max_clients(adapters * CONNECTIONS_MAX) / adapters.max(1)
+}
+
+/// Runs `handle` for each connection. Dropping the future closes all connections.
+pub(in crate::agent) async fn serve<F>(
+    adapter: &str,
+    limit: usize,
+    listener: TcpListener,
+    handle: impl Fn(Connection) -> F,
+) -> Infallible
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let (candidates, warnings) = (EvictionQueue::default(), Throttle::new(WARNING_INTERVAL));
+    let (mut tasks, mut count) = (JoinSet::new(), 0);
+    let log_error = |error| {
+        if warnings.allow() {
+            tracing::warn!(target: "roster::agent::connection", adapter, %error, "cannot accept a connection");
+        }
+    };
+    loop {
+        let (stream, peer) = listen::accept(&listener, configure, log_error).await;
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() >= limit {
+            let Some((_, oldest)) = candidates.lock().pop_first() else {
+                if warnings.allow() {
+                    tracing::warn!(
+                        target: "roster::agent::connection",
+                        adapter,
+                        limit,
+                        "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
+                    );
+                }
+                continue;
+            };
+            oldest.cancel();
+            tasks.join_next().await;
+        }
+        count += 1;
+        let eviction = CancellationToken::new();
+        candidates.lock().insert(count, eviction.clone());
+        let session = handle(Connection {
+            stream,
+            peer: peer.ip().to_canonical(),
+            eviction_guard: Some(EvictionGuard {
+                queue: Arc::clone(&candidates),
+                id: count,
+            }),
+            request_max_bytes: REQUEST_MAX_BYTES,
+            buffer: BytesMut::new(),
+            deadline: None,
+        });
+        tasks.spawn(async move {
+            if let Some(Err(error)) = eviction.run_until_cancelled(session).await {
+                tracing::debug!(target: "roster::agent::connection", %peer, %error, "connection closed");
+            }
+        });
+    }
+}
+
+fn configure(stream: TcpStream) -> io::Result<TcpStream> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&stream, true)?;
+    sockopt::set_tcp_keepidle(&stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS)?;
+    Ok(stream)
+}

@@ -1,0 +1,5 @@
+//! The clients' connections, and the limits on the resources that they hold.
+
+pub(super) mod budgets;
+pub(super) mod connection;
+pub(super) mod memory;

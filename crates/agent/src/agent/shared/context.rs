@@ -1,0 +1,28 @@
+//! The state that the adapters share.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::counts::Counts;
+use crate::{
+    agent::{backend::Backend, config::Config, error, local::LocalState},
+    blocking::SerialQueue,
+};
+
+/// The state that all connections share.
+pub(in crate::agent) struct Context {
+    pub(in crate::agent) config: Config,
+    pub(in crate::agent) backend: Arc<Backend>,
+    pub(in crate::agent) local: LocalState,
+    pub(in crate::agent) counts: Counts,
+    /// The runtime that runs the tasks for the view and the local services.
+    pub(in crate::agent) main_runtime: Handle,
+}
+
+/// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they
+/// don't block the protocol adapters.
+pub(in crate::agent) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> error::Result<T> {
+    static SCANS: SerialQueue = SerialQueue::new();
+    Ok(SCANS.run(work).await?)
+}

@@ -1,0 +1,115 @@
+//! The agent's metrics.
+
+use std::time::SystemTime;
+
+use serde_json::{Value as Json, json};
+
+use super::context::Context;
+use crate::{
+    agent::{consul_model::CheckStatus, limits::budgets},
+    metrics::{Page, add_process_metrics},
+};
+
+/// Returns the name, the description and the value of each gauge without labels.
+fn gauges(context: &Context) -> Vec<(&'static str, &'static str, u64)> {
+    let backend = &context.backend;
+    let (services, statuses) = context.local.census();
+    let checks = |status| statuses.iter().filter(|it| **it == status).count() as u64;
+    let mut gauges = vec![
+        (
+            "agent_ready",
+            "1 if the agent's copy of the registry is recent",
+            context.backend.ensure_ready().is_ok().into(),
+        ),
+        (
+            "agent_cluster_full",
+            "1 while the cluster lacks the disk space or the key quota for new data",
+            context.backend.is_full().into(),
+        ),
+        (
+            "agent_services",
+            "Services that this agent keeps registered",
+            services as u64,
+        ),
+        (
+            "agent_checks_passing",
+            "Local checks that pass",
+            checks(CheckStatus::Passing),
+        ),
+        (
+            "agent_checks_warning",
+            "Local checks with a warning",
+            checks(CheckStatus::Warning),
+        ),
+        (
+            "agent_checks_critical",
+            "Local checks that fail",
+            checks(CheckStatus::Critical),
+        ),
+    ];
+    if let Ok(snapshot) = backend.snapshot() {
+        gauges.push(("agent_revision", "Revision of the agent's copy", snapshot.revision.0));
+        gauges.push((
+            "agent_instances",
+            "Instances in the agent's copy",
+            snapshot.instance_count as u64,
+        ));
+    }
+    gauges
+}
+
+pub(in crate::agent) fn page(context: &Context) -> Page {
+    let (mut page, counts) = (Page::default(), &context.counts);
+    for (name, help, value) in gauges(context) {
+        page.gauge(name, help, value);
+    }
+    if let Some(age) = context.backend.snapshot().ok().and_then(|snapshot| snapshot.age()) {
+        page.gauge(
+            "agent_age_seconds",
+            "Time since the agent's copy was last known to be current",
+            age.as_secs_f64(),
+        );
+    }
+    let protocols = context
+        .config
+        .listeners
+        .iter()
+        .map(|(protocol, _)| ([("protocol", protocol.name())], *protocol));
+    let open = protocols
+        .clone()
+        .map(|(labels, protocol)| (labels, counts.open_connections(protocol)));
+    page.gauges("agent_connections", "Open TCP connections", open);
+    let accepted = protocols.map(|(labels, protocol)| (labels, counts.accepted_connections(protocol)));
+    page.counters("agent_accepted_connections", "Accepted TCP connections", accepted);
+    page.counters(
+        "agent_consul_responses",
+        "Responses on Consul's port, by status class",
+        counts.consul_responses.samples(),
+    );
+    page.counters(
+        "agent_eureka_responses",
+        "Responses on Eureka's port, by status class",
+        counts.eureka_responses.samples(),
+    );
+    page.counter("agent_dns_queries", "DNS queries", counts.dns_queries.value());
+    page.gauge("agent_tasks", "Asynchronous tasks that have not ended", counts.tasks());
+    let budgets = budgets::usage().map(|(name, used)| ([("budget", name)], used as u64));
+    page.gauges(
+        "agent_budget_used",
+        "The amount of a limited resource that clients hold",
+        budgets,
+    );
+    add_process_metrics(&mut page, counts.started_at);
+    page
+}
+
+/// Returns the gauges in the form of Consul's `agent/metrics`.
+pub(in crate::agent) fn consul_summary(context: &Context) -> Json {
+    let gauge = |(name, _, value)| json!({ "Name": format!("roster_{name}"), "Value": value, "Labels": {} });
+    let now = humantime::format_rfc3339_seconds(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
+    json!({
+        "Timestamp": now.replace('T', " ").replace('Z', " +0000 UTC"),
+        "Gauges": Json::from_iter(gauges(context).into_iter().map(gauge)),
+        "Points": [], "Counters": [], "Samples": [],
+    })
+}

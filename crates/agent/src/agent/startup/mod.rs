@@ -1,0 +1,135 @@
+//! Starts the agent, and runs its tasks.
+
+mod listener;
+mod threads;
+
+use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+
+use roster_client::{Client, Options};
+use tokio::runtime::Handle;
+
+use self::{listener::Listener, threads::BackgroundRuntime};
+use super::{
+    adapters::Adapters,
+    backend::Backend,
+    config::Config,
+    error::StartError,
+    limits::connection,
+    local::LocalState,
+    protocol::Protocol,
+    shared::{context::Context, counts::Counts},
+};
+
+const THREADS_PER_ADAPTER: usize = 2;
+
+/// An agent whose ports are bound.
+pub struct Agent {
+    /// For the renewals of local services, which need connections of their own.
+    client: Client,
+    context: Arc<Context>,
+    listeners: Vec<Listener>,
+    renewal_thread: BackgroundRuntime,
+}
+
+impl Agent {
+    /// Binds the ports, and loads the registrations of the previous run.
+    pub async fn start(config: Config, mut client: Client) -> Result<Self, StartError> {
+        if let Some(address) = config.wildcard_address() {
+            tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
+        }
+        let mut listeners = Vec::new();
+        for &(protocol, address) in &config.listeners {
+            let threads =
+                BackgroundRuntime::start(protocol.name(), THREADS_PER_ADAPTER).map_err(StartError::Threads)?;
+            let listener = Listener::bind(protocol, address, threads);
+            listeners.push(listener.map_err(|error| StartError::Listen {
+                protocol,
+                address,
+                error,
+            })?);
+        }
+        let renewal_thread = BackgroundRuntime::start("renewals", 1).map_err(StartError::Threads)?;
+        if config.only_endpoints {
+            let options = Options {
+                discover_members: false,
+                ..client.options().clone()
+            };
+            client = Client::new(client.endpoints().clone(), options);
+        }
+        let client = client.with_runtime(Handle::current());
+        let backend = Arc::new(Backend::new(&config, client.clone()));
+        let local = LocalState::open(&config, Arc::clone(&backend)).await?;
+        let threads = listeners
+            .iter()
+            .map(|listener| &listener.threads)
+            .chain([&renewal_thread]);
+        let runtimes = threads
+            .map(|it| it.handle().clone())
+            .chain([Handle::current()])
+            .collect();
+        let context = Arc::new(Context {
+            config,
+            backend,
+            local,
+            counts: Counts::new(runtimes),
+            main_runtime: Handle::current(),
+        });
+        Ok(Self {
+            client,
+            context,
+            listeners,
+            renewal_thread,
+        })
+    }
+
+    pub fn addresses(&self) -> Vec<(Protocol, SocketAddr)> {
+        let listeners = self.listeners.iter();
+        listeners
+            .map(|listener| (listener.protocol, listener.address))
+            .collect()
+    }
+
+    /// Returns a future that completes once the running agent has loaded the registry.
+    pub fn ready(&self) -> impl Future<Output = ()> + use<> {
+        let context = Arc::clone(&self.context);
+        async move { drop(context.backend.wait_until_ready().await) }
+    }
+
+    /// Serves clients until the future is dropped. The agent's instances then remain registered until their leases
+    /// expire, so that they don't disappear while the agent restarts.
+    pub async fn run(self) -> Infallible {
+        let Self {
+            client,
+            context,
+            listeners,
+            renewal_thread,
+        } = self;
+        let adapters = Arc::new(Adapters::new(Arc::clone(&context)));
+        let limit = connection::limit(listeners.len());
+        let spawn = |listener: Listener| listener.spawn(Arc::clone(&adapters), limit);
+        let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
+        renewal_thread
+            .handle()
+            .spawn(renew_leases(Arc::clone(&context), client));
+        if context.config.keys {
+            renewal_thread.handle().spawn(Arc::clone(&adapters).keep_sessions());
+        }
+        tokio::select! {
+            never = context.local.run() => never,
+            never = adapters.run() => never,
+            never = context.backend.run() => never,
+            never = log_readiness(&context) => never,
+        }
+    }
+}
+
+async fn renew_leases(context: Arc<Context>, client: Client) -> Infallible {
+    let client = client.with_runtime(Handle::current());
+    context.local.renew_leases(&client).await
+}
+
+async fn log_readiness(context: &Context) -> Infallible {
+    let revision = context.backend.wait_until_ready().await.revision;
+    tracing::info!(target: "roster::agent", name = context.config.name, %revision, "ready");
+    std::future::pending().await
+}
