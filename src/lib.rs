@@ -24,7 +24,6 @@ pub mod transport {
 }
 
 pub use roster_agent::agent;
-use roster_agent::health_check;
 pub use roster_core::{lease_clock, model, mount, registry, watch, wire};
 #[cfg(feature = "server")]
 pub use roster_raft::{peer, raft, storage, transport};

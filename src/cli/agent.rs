@@ -7,10 +7,10 @@ use std::{
 };
 
 use clap::Args;
+use roster_cli::cli::{failure::Failure, session::Session, signals::Signals};
 use roster_client::{Client, Endpoints, Options};
 use rustix::process::Signal;
 
-use super::{failure::Failure, session::Session, signals::Signals};
 use crate::{
     agent::{Agent, Settings},
     file_limit,

@@ -4,10 +4,10 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use roster_api::{input::address::normalize_host, time::parse_duration_with_unit};
+use roster_cli::cli::{failure::Failure, output::Output, values::parse_nonzero_duration};
 use rustls::pki_types::DnsName;
 use serde_json::json;
 
-use super::{failure::Failure, output::Output, values::parse_nonzero_duration};
 use crate::{
     model::{NodeName, TokenName},
     transport::{Authority, CA_FILE, CLIENT_CA_FILE, NODE_VALIDITY, TlsError},
@@ -41,10 +41,8 @@ pub(super) struct CertArgs {
     valid_for: Option<Duration>,
 }
 
-impl From<TlsError> for Failure {
-    fn from(error: TlsError) -> Self {
-        Self::Other(error.to_string())
-    }
+fn tls_failure(error: &TlsError) -> Failure {
+    Failure::Other(error.to_string())
 }
 
 impl CertArgs {
@@ -59,13 +57,15 @@ impl CertArgs {
     }
 
     fn issue_for_clients(&self, output: &mut Output) -> Result<(), Failure> {
-        let authority = Authority::open_for_clients(&self.directory)?;
+        let authority = Authority::open_for_clients(&self.directory).map_err(|error| tls_failure(&error))?;
         let ca = self.directory.join(CLIENT_CA_FILE);
         if authority.is_new {
             output.print_note(&format!("created a client CA; nodes need --client-ca {}", ca.display()));
         }
         for name in &self.clients {
-            let directory = authority.issue_client(name, self.valid_for.unwrap_or(NODE_VALIDITY))?;
+            let directory = authority
+                .issue_client(name, self.valid_for.unwrap_or(NODE_VALIDITY))
+                .map_err(|error| tls_failure(&error))?;
             let directory = directory.to_string_lossy();
             output.print_line(&if output.is_json() {
                 json!({ "client": name.as_str(), "directory": directory, "ca": ca.to_string_lossy() }).to_string()
@@ -77,13 +77,15 @@ impl CertArgs {
     }
 
     fn issue_for_nodes(&self, output: &mut Output) -> Result<(), Failure> {
-        let authority = Authority::open(&self.directory)?;
+        let authority = Authority::open(&self.directory).map_err(|error| tls_failure(&error))?;
         let ca = self.directory.join(CA_FILE);
         if authority.is_new {
             output.print_note(&format!("created a CA; clients need --ca {}", ca.display()));
         }
         for (name, hosts) in &self.nodes {
-            let directory = authority.issue(name, hosts, self.valid_for.unwrap_or(NODE_VALIDITY))?;
+            let directory = authority
+                .issue(name, hosts, self.valid_for.unwrap_or(NODE_VALIDITY))
+                .map_err(|error| tls_failure(&error))?;
             let (directory, ca) = (directory.to_string_lossy(), ca.to_string_lossy());
             output.print_line(&if output.is_json() {
                 json!({ "node": name.as_str(), "directory": directory, "ca": ca }).to_string()

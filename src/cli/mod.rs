@@ -1,76 +1,29 @@
-//! The command-line interface, with one module per command or group of commands.
+//! The entry point of the command line, and the commands that start a node or an agent or need the server's code.
 //!
-//! Commands print through the `output` module, which handles closed pipes. They generally leave retries to the client
-//! library, which decides what is safe to retry.
-//!
-//! The `failure` module defines the exit codes, and `roster --help` documents them.
+//! The `roster-cli` crate has the other commands.
 
 mod agent;
-mod auth;
-#[doc(hidden)]
-pub mod bench;
 #[cfg(feature = "server")]
 mod cert;
-mod check;
-mod cluster;
-mod cluster_summary;
-mod datacenters;
-mod drain;
-mod edit;
-mod etcd;
-mod explain;
-mod failure;
-mod health;
-mod import;
-mod init;
-mod instance;
-mod kv;
-mod lease;
-mod list;
-mod lock;
-mod members;
-mod output;
-mod process;
-mod register;
-mod resolve;
-mod run;
-mod runtime;
-mod select;
 #[cfg(feature = "server")]
 mod server;
-mod session;
-mod settings;
-mod signals;
 #[cfg(feature = "server")]
 mod snapshot;
-mod spellings;
-mod table;
-mod values;
-mod wait;
-mod watch;
 
 use std::{env, ffi::OsString, io, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
-use tokio::runtime::Builder;
-
-use self::{
-    cluster::ClusterCommand,
-    drain::{DrainArgs, DrainsArgs, UndrainArgs},
-    edit::{DeregisterArgs, GetArgs, UpdateArgs},
+#[doc(hidden)]
+pub use roster_cli::cli::bench;
+use roster_cli::cli::{
+    command::{ClientCommand, DiagnosticCommand},
     failure::Failure,
-    health::HealthArgs,
-    lease::LeaseCommand,
-    list::{ListArgs, NamespacesArgs, ServicesArgs},
+    init, lock,
     output::Output,
-    register::RegisterArgs,
-    resolve::ResolveArgs,
-    run::RunArgs,
-    runtime::{block_on, build_runtime},
+    runtime::block_on,
     session::{GlobalArgs, Session},
-    wait::WaitArgs,
-    watch::WatchArgs,
+    spellings,
 };
 
 /// The top-level command-line arguments.
@@ -111,46 +64,8 @@ enum Command {
     #[cfg(feature = "server")]
     Dev(crate::server::DevOptions),
     Agent(Box<agent::AgentArgs>),
-    Register(Box<RegisterArgs>),
-    Run(Box<RunArgs>),
-    Deregister(DeregisterArgs),
-    Update(UpdateArgs),
-    Drain(DrainArgs),
-    Undrain(UndrainArgs),
-    Drains(DrainsArgs),
-    Get(GetArgs),
-    Explain(explain::ExplainArgs),
-    List(ListArgs),
-    Watch(WatchArgs),
-    Services(ServicesArgs),
-    Namespaces(NamespacesArgs),
-    Datacenters(datacenters::DatacentersArgs),
-    Resolve(ResolveArgs),
-    Wait(WaitArgs),
-    /// Reads, writes and watches keys
-    ///
-    /// These are the same keys that etcd clients see. They don't belong to any namespace.
-    #[command(subcommand)]
-    Kv(kv::KvCommand),
-    Lock(lock::LockArgs),
-    Elect(lock::ElectArgs),
-    /// Manages leases
-    #[command(subcommand)]
-    Lease(LeaseCommand),
-    /// Inspects the cluster, and manages its members and settings
-    #[command(subcommand)]
-    Cluster(ClusterCommand),
-    /// Manages tokens and anonymous access
-    ///
-    /// Commands authenticate with the token from --token-file, ROSTER_TOKEN_FILE or ROSTER_TOKEN.
-    #[command(subcommand)]
-    Auth(auth::AuthCommand),
-    /// Copies keys and services from etcd, Consul, ZooKeeper or Eureka
-    ///
-    /// An import only reads the source, and ends with a comparison. It can be interrupted and repeated, and by default
-    /// changes nothing in Roster that others have written. It needs an admin token if the cluster requires tokens.
-    #[command(subcommand)]
-    Import(Box<import::ImportCommand>),
+    #[command(flatten)]
+    Client(ClientCommand),
     /// Saves and inspects backups
     ///
     /// To restore a backup, start a new cluster with empty data directories and `roster server --restore FILE`.
@@ -159,10 +74,8 @@ enum Command {
     Snapshot(snapshot::SnapshotCommand),
     #[cfg(feature = "server")]
     Cert(cert::CertArgs),
-    Health(HealthArgs),
-    /// Measures the performance of a cluster
-    #[command(subcommand)]
-    Bench(Box<roster_bench::Workload>),
+    #[command(flatten)]
+    Diagnostic(DiagnosticCommand),
     /// Generates a shell completion script
     #[command(after_help = "\
 Examples:
@@ -179,7 +92,10 @@ Examples:
 pub fn main() -> ExitCode {
     if init::is_pid_1()
         && let Ok(Arguments { global, command }) = parse(env::args_os())
-        && matches!(command, Command::Run(_) | Command::Lock(_) | Command::Elect(_))
+        && matches!(
+            command,
+            Command::Client(ClientCommand::Run(_) | ClientCommand::Lock(_) | ClientCommand::Elect(_))
+        )
     {
         match init::run() {
             Ok(code) => return code,
@@ -278,34 +194,8 @@ impl Command {
                 clap_complete::generate(shell, &mut Arguments::command(), "roster", &mut script);
                 session.output.print_bytes(&script)
             }
-            Self::Run(args) => return block_on(args.run(session)),
-            Self::Lock(args) => return block_on(args.run(session)),
-            Self::Elect(args) => return block_on(args.run(session)),
-            Self::Kv(command) => block_on(command.run(session)),
-            Self::Register(args) => block_on(args.run(session)),
-            Self::Deregister(args) => block_on(args.run(session)),
-            Self::Update(args) => block_on(args.run(session)),
-            Self::Drain(args) => block_on(args.run(session)),
-            Self::Undrain(args) => block_on(args.run(session)),
-            Self::Drains(args) => block_on(args.run(session)),
-            Self::Get(args) => block_on(args.run(session)),
-            Self::Explain(args) => block_on(args.run(session)),
-            Self::List(args) => block_on(args.run(session)),
-            Self::Watch(args) => block_on(args.run(session)),
-            Self::Services(args) => block_on(args.run(session)),
-            Self::Namespaces(args) => block_on(args.run(session)),
-            Self::Datacenters(args) => block_on(args.run(session)),
-            Self::Resolve(args) => block_on(args.run(session)),
-            Self::Wait(args) => block_on(args.run(session)),
-            Self::Lease(args) => block_on(args.run(session)),
-            Self::Cluster(args) => block_on(args.run(session)),
-            Self::Auth(command) => block_on(command.run(session)),
-            Self::Import(command) => block_on(command.run(session)),
-            Self::Health(args) => block_on(args.run(session)),
-            // Benchmarks use one thread per CPU.
-            Self::Bench(workload) => {
-                build_runtime(&mut Builder::new_multi_thread())?.block_on(bench::run(*workload, session))
-            }
+            Self::Client(command) => return command.run(session),
+            Self::Diagnostic(command) => command.run(session),
         }?;
         Ok(ExitCode::SUCCESS)
     }
@@ -313,7 +203,9 @@ impl Command {
 
 #[cfg(test)]
 mod tests {
-    use super::{output::Format, *};
+    use roster_cli::cli::output::Format;
+
+    use super::*;
 
     #[test]
     fn command_definition_is_valid() {

@@ -1,22 +1,20 @@
 //! `roster server` and `roster dev`. The `server` module defines their options and runs the nodes.
 
+use roster_cli::cli::{failure::Failure, output::Output};
 use serde_json::json;
 
-use super::{failure::Failure, output::Output};
 use crate::server::{self, DevCluster, DevOptions, ServerError, ServerOptions};
 
-impl From<ServerError> for Failure {
-    fn from(error: ServerError) -> Self {
-        match error {
-            ServerError::Config(error) => Self::Usage(error.to_string()),
-            error => Self::Other(error.to_string()),
-        }
+fn server_failure(error: ServerError) -> Failure {
+    match error {
+        ServerError::Config(error) => Failure::Usage(error.to_string()),
+        error => Failure::Other(error.to_string()),
     }
 }
 
 pub(super) fn run(options: ServerOptions, output: &mut Output) -> Result<(), Failure> {
     let check = options.check;
-    server::run(options)?;
+    server::run(options).map_err(server_failure)?;
     if check {
         output.print_line("the configuration is valid")?;
     }
@@ -25,7 +23,7 @@ pub(super) fn run(options: ServerOptions, output: &mut Output) -> Result<(), Fai
 
 pub(super) fn run_dev(options: &DevOptions, output: &mut Output) -> Result<(), Failure> {
     let mut print_result = Ok(());
-    server::run_dev(options, |cluster| print_result = print_endpoints(output, cluster))?;
+    server::run_dev(options, |cluster| print_result = print_endpoints(output, cluster)).map_err(server_failure)?;
     print_result
 }
 

@@ -9,11 +9,11 @@ use std::{
 };
 
 use clap::Subcommand;
+use roster_cli::cli::{failure::Failure, instance, session::Session, signals::Signals, table::ColumnAligner};
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
-use super::{failure::Failure, instance, session::Session, signals::Signals, table::ColumnAligner};
 use crate::{
     files,
     raft::{Backup, BackupError},
@@ -69,14 +69,12 @@ Examples:
     Restore { _files: Vec<PathBuf> },
 }
 
-impl From<BackupError> for Failure {
-    fn from(error: BackupError) -> Self {
-        match error {
-            BackupError::Open(OpenError::InUse { path, .. }) => {
-                Self::Other(format!("{} is in use: stop its node first", path.display()))
-            }
-            error => Self::Other(error.to_string()),
+fn backup_failure(error: BackupError) -> Failure {
+    match error {
+        BackupError::Open(OpenError::InUse { path, .. }) => {
+            Failure::Other(format!("{} is in use: stop its node first", path.display()))
         }
+        error => Failure::Other(error.to_string()),
     }
 }
 
@@ -104,11 +102,13 @@ impl SnapshotCommand {
             )),
             Self::Inspect { path, list } => {
                 let (backup, checksum) = if path.is_dir() {
-                    let backup = Backup::from_data_dir(&path)?;
+                    let backup = Backup::from_data_dir(&path).map_err(backup_failure)?;
                     print_quarantine(&path, session);
                     (backup, None)
                 } else {
-                    Backup::read(&path).map(|(backup, checksum)| (backup, Some(checksum)))?
+                    Backup::read(&path)
+                        .map(|(backup, checksum)| (backup, Some(checksum)))
+                        .map_err(backup_failure)?
                 };
                 if list {
                     return print_instances(&backup, session);
@@ -145,7 +145,7 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
     let directory = path.parent().filter(|parent| *parent != Path::new(""));
     let directory = directory.unwrap_or(Path::new("."));
     let file = write_temp_file(directory, session, to_failure).await?;
-    let (backup, checksum) = Backup::read(file.path())?;
+    let (backup, checksum) = Backup::read(file.path()).map_err(backup_failure)?;
     files::persist(file.as_file(), file.path(), path).map_err(to_failure)?;
     if session.output.is_json() {
         return print_summary(&backup, Some(checksum), session);
@@ -164,7 +164,7 @@ async fn save_to_stdout(session: &mut Session) -> Result<(), Failure> {
     let directory = env::temp_dir();
     let to_failure = |error: io::Error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
     let file = write_temp_file(&directory, session, to_failure).await?;
-    let contents = describe_contents(&Backup::read(file.path())?.0);
+    let contents = describe_contents(&Backup::read(file.path()).map_err(backup_failure)?.0);
     let mut reader = file.reopen().map_err(to_failure)?;
     drop(file);
     // A slow reader must not keep the command from handling signals.
@@ -194,7 +194,10 @@ async fn write_temp_file(
             download(file.as_file(), session, to_failure).await?;
         }
         Some(backup) => {
-            backup?.write(BufWriter::new(file.as_file())).map_err(to_failure)?;
+            backup
+                .map_err(backup_failure)?
+                .write(BufWriter::new(file.as_file()))
+                .map_err(to_failure)?;
             let note = "the node is stopped, so this backup only includes the writes that reached its Raft log";
             session.output.print_note(note);
         }

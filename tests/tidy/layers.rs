@@ -1,7 +1,13 @@
 //! The import rules for each layer. See ARCHITECTURE.md for a diagram.
 
 /// The crates that hold the lower layers of `roster`.
-pub(crate) const PART_CRATES: [&str; 4] = ["roster_runtime", "roster_core", "roster_raft", "roster_agent"];
+pub(crate) const PART_CRATES: [&str; 5] = [
+    "roster_runtime",
+    "roster_core",
+    "roster_raft",
+    "roster_agent",
+    "roster_cli",
+];
 
 /// The submodules of a module, in rows from the bottom up. Each may only import from lower rows.
 pub(crate) type Order = &'static [&'static [&'static str]];

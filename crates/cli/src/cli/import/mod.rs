@@ -1,0 +1,376 @@
+//! `roster import`: copies keys, leases and services from another system (ADR 41).
+//!
+//! A `source` reads the other system, and knows nothing of the copying. `run` orders the steps of an import. `keys` and
+//! `instances` write to Roster what `verdict` allows, based on the `journal` of the import's own writes.
+
+mod copier;
+mod instances;
+mod journal;
+mod keys;
+mod leases;
+mod report;
+mod run;
+mod source;
+mod target;
+mod verdict;
+
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, path::PathBuf, sync::Arc, time::Duration};
+
+use clap::{Args, Subcommand};
+use roster_api::time::parse_duration_with_unit;
+
+use self::{
+    instances::ALL_NAMESPACES,
+    journal::Journal,
+    run::{Import, Options},
+    source::{
+        Source,
+        connection::{Connections, ServerArgs, read_login, read_secret},
+        consul::Consul,
+        etcd::Etcd,
+        eureka::Eureka,
+        zookeeper::Zookeeper,
+    },
+    target::Target,
+};
+use super::{etcd::NAMESPACE_FLAG_ERROR, failure::Failure, session::Session};
+use crate::{
+    agent::Settings,
+    model::Namespace,
+    mount::{MountConfig, Mounts},
+};
+
+const SERVICE_TTL_MAX: Duration = Duration::from_hours(24);
+
+#[derive(Subcommand, Debug)]
+pub enum ImportCommand {
+    Etcd(EtcdArgs),
+    Consul(ConsulArgs),
+    Zookeeper(ZookeeperArgs),
+    Eureka(EurekaArgs),
+}
+
+/// Copies the keys and leases of an etcd cluster
+///
+/// Leases keep their ids and TTLs, and locks keep their owners. Keys under Roster's mounts become instances. Roster's
+/// revision ends above etcd's, so that watches can resume.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster import etcd etcd-1:2379 --dry-run
+  roster import etcd etcd-1,etcd-2,etcd-3 --follow
+  roster import etcd etcd-1 --source-ca ca.crt --source-cert client.crt --source-key client.key")]
+pub struct EtcdArgs {
+    #[command(flatten)]
+    keys: KeyArgs,
+    #[command(flatten)]
+    copy: CopyArgs,
+    /// Don't compact Roster's history; a watch that resumes from before the import may then miss changes silently
+    #[arg(long)]
+    keep_history: bool,
+    #[command(flatten)]
+    servers: ServerArgs,
+    /// User name for etcd
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    source_user: Option<String>,
+    /// File with the user's password [default: the password in ETCDCTL_PASSWORD]
+    #[arg(long, value_name = "FILE", requires = "source_user")]
+    source_password_file: Option<PathBuf>,
+}
+
+/// Copies the keys and services of a Consul datacenter
+///
+/// Keys keep their flags. Sessions, held locks and the definitions of checks don't move. A service keeps its last
+/// status until its program registers with a Roster agent, or until --service-ttl has passed after the import.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster import consul consul-1:8500 --dry-run
+  roster import consul consul-1:8500 --follow --source-token-file consul.token
+  roster import consul consul-1:8500 --prefix config/ --no-services")]
+pub struct ConsulArgs {
+    #[command(flatten)]
+    keys: KeyArgs,
+    #[command(flatten)]
+    copy: CopyArgs,
+    /// Copy only keys
+    #[arg(long)]
+    no_services: bool,
+    #[command(flatten)]
+    services: ServiceArgs,
+    #[command(flatten)]
+    servers: ServerArgs,
+    /// File with a Consul ACL token [default: the token in CONSUL_HTTP_TOKEN, if any]
+    #[arg(long, value_name = "FILE")]
+    source_token_file: Option<PathBuf>,
+}
+
+/// Copies the nodes of a ZooKeeper ensemble
+///
+/// Nodes that fit one of the agent's mounts become instances. Other persistent nodes are stored for agents with --keys,
+/// and keep their versions and sequence numbers. Sessions, held locks and ACLs don't move.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster import zookeeper zk-1:2181 --dry-run
+  roster import zookeeper zk-1,zk-2,zk-3 --follow --agent-config /etc/roster-agent.toml
+  roster import zookeeper zk-1 --path /services --path /config")]
+pub struct ZookeeperArgs {
+    /// Copy only this subtree and its ancestors; can be repeated
+    #[arg(long, default_value = "/", value_parser = parse_node_path)]
+    path: Vec<String>,
+    /// Leave out this subtree; can be repeated
+    #[arg(long, value_name = "PATH", value_parser = parse_node_path)]
+    exclude: Vec<String>,
+    /// The agents' TOML file, for its mounts [default: the default mounts]
+    #[arg(long, value_name = "FILE")]
+    agent_config: Option<PathBuf>,
+    /// Also copy nodes that an ACL protects, although any client can then read and change them
+    #[arg(long)]
+    drop_acls: bool,
+    /// Delete the stored nodes in the copied subtrees that only Roster has
+    #[arg(long, conflicts_with = "follow")]
+    prune: bool,
+    #[command(flatten)]
+    copy: CopyArgs,
+    #[command(flatten)]
+    services: ServiceArgs,
+    #[command(flatten)]
+    servers: ServerArgs,
+    #[command(flatten)]
+    login: LoginArgs,
+}
+
+/// Copies the instances of a Eureka server
+///
+/// An instance keeps its last status until its program registers with a Roster agent or sends it a heartbeat, or until
+/// --service-ttl has passed after the import.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster import eureka eureka-1:8761 --dry-run
+  roster import eureka http://eureka-1:8080/eureka/v2 --follow")]
+pub struct EurekaArgs {
+    #[command(flatten)]
+    copy: CopyArgs,
+    #[command(flatten)]
+    services: ServiceArgs,
+    #[command(flatten)]
+    servers: ServerArgs,
+    #[command(flatten)]
+    login: LoginArgs,
+}
+
+#[derive(Args, Debug)]
+struct LoginArgs {
+    /// User name for the source
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    source_user: Option<String>,
+    /// File with the user's password [default: the password in ROSTER_SOURCE_PASSWORD]
+    #[arg(long, value_name = "FILE", requires = "source_user")]
+    source_password_file: Option<PathBuf>,
+}
+
+#[derive(Args, Debug)]
+struct ServiceArgs {
+    /// Time for which a copied service outlives the import, from 1s to 24h
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_service_ttl)]
+    service_ttl: Duration,
+}
+
+#[derive(Args, Debug)]
+struct KeyArgs {
+    /// Copy only the keys that start with this text
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<OsString>,
+    /// Delete the stored keys under the prefix that only Roster has
+    #[arg(long, conflicts_with = "follow")]
+    prune: bool,
+}
+
+/// The options that all sources have.
+#[derive(Args, Debug)]
+struct CopyArgs {
+    /// Compare both sides and print what would change, but write nothing
+    #[arg(long, conflicts_with = "follow")]
+    dry_run: bool,
+    /// Keep copying changes until Ctrl-C or SIGTERM
+    #[arg(long)]
+    follow: bool,
+    /// Replace what others have written to Roster; with --follow, only during the first copy
+    #[arg(long)]
+    overwrite: bool,
+    /// File in which the import records its own writes [default: a file in ~/.local/state/roster]
+    #[arg(long, value_name = "FILE")]
+    journal: Option<PathBuf>,
+}
+
+impl ImportCommand {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        match self {
+            Self::Etcd(args) => args.run(session).await,
+            Self::Consul(args) => args.run(session).await,
+            Self::Zookeeper(args) => args.run(session).await,
+            Self::Eureka(args) => args.run(session).await,
+        }
+    }
+}
+
+impl EtcdArgs {
+    async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        session.reject_namespace_flag(NAMESPACE_FLAG_ERROR)?;
+        let options = Options {
+            compact: !self.keep_history,
+            ..self.keys.options(&self.copy)
+        };
+        let connections = Connections::new(&self.servers, &Etcd::PROTOCOL)?;
+        let login = read_login(
+            self.source_user.as_deref(),
+            self.source_password_file.as_deref(),
+            "ETCDCTL_PASSWORD",
+        )?;
+        let source = Etcd::new(connections, login, &options.prefix);
+        self.copy.run(session, Arc::new(source), options).await
+    }
+}
+
+impl ConsulArgs {
+    async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let namespace = session.namespace.as_deref().unwrap_or("default");
+        let mut options = Options {
+            namespace: (!self.no_services).then(|| namespace.into()),
+            service_ttl: self.services.service_ttl,
+            ..self.keys.options(&self.copy)
+        };
+        // `consul kv` also accepts a slash before a key.
+        if options.prefix.starts_with(b"/") {
+            options.prefix.remove(0);
+        }
+        let connections = Connections::new(&self.servers, &Consul::PROTOCOL)?;
+        let token = read_secret(self.source_token_file.as_deref(), "CONSUL_HTTP_TOKEN")?;
+        let source = Consul::new(
+            connections,
+            token.as_deref(),
+            &options.prefix,
+            options.namespace.clone(),
+        )?;
+        self.copy.run(session, Arc::new(source), options).await
+    }
+}
+
+impl ZookeeperArgs {
+    async fn run(mut self, session: &mut Session) -> Result<(), Failure> {
+        session.reject_namespace_flag("--namespace doesn't apply: the mounts determine the namespaces")?;
+        if let Some(path) = self.servers.take_path()? {
+            return Err(Failure::Usage(format!("a chroot is not supported: use --path /{path}")));
+        }
+        let mounts = match &self.agent_config {
+            Some(path) => Settings::default().with_file(path).map_err(Failure::Usage)?.mounts,
+            None => None,
+        };
+        let options = Options {
+            prefix: Zookeeper::KEY_PREFIX.into(),
+            prune: self.prune,
+            namespace: Some(ALL_NAMESPACES.into()),
+            service_ttl: self.services.service_ttl,
+            ..self.copy.options()
+        };
+        self.path.sort();
+        self.exclude.sort();
+        let source = Zookeeper {
+            connections: Connections::new(&self.servers, &Zookeeper::PROTOCOL)?,
+            login: self.login.read()?,
+            mounts: Mounts::new(mounts.unwrap_or_else(MountConfig::agent_defaults)).map_err(Failure::Usage)?,
+            included: self.path,
+            excluded: self.exclude,
+            drop_acls: self.drop_acls,
+        };
+        self.copy.run(session, Arc::new(source), options).await
+    }
+}
+
+impl EurekaArgs {
+    async fn run(mut self, session: &mut Session) -> Result<(), Failure> {
+        let namespace = Namespace::parse(session.namespace.as_deref().unwrap_or("default"));
+        let namespace = namespace.map_err(|error| Failure::Usage(format!("--namespace: {error}")))?;
+        let options = Options {
+            namespace: Some(namespace.to_string()),
+            service_ttl: self.services.service_ttl,
+            ..self.copy.options()
+        };
+        let path = self.servers.take_path()?;
+        let connections = Connections::new(&self.servers, &Eureka::PROTOCOL)?;
+        let source = Eureka::new(connections, path.as_deref(), self.login.read()?, namespace);
+        self.copy.run(session, Arc::new(source), options).await
+    }
+}
+
+impl LoginArgs {
+    fn read(&self) -> Result<Option<(String, String)>, Failure> {
+        read_login(
+            self.source_user.as_deref(),
+            self.source_password_file.as_deref(),
+            "ROSTER_SOURCE_PASSWORD",
+        )
+    }
+}
+
+impl KeyArgs {
+    fn options(&self, copy: &CopyArgs) -> Options {
+        Options {
+            prefix: self.prefix.as_deref().unwrap_or_default().as_bytes().into(),
+            prune: self.prune,
+            ..copy.options()
+        }
+    }
+}
+
+impl CopyArgs {
+    fn options(&self) -> Options {
+        Options {
+            dry_run: self.dry_run,
+            follow: self.follow,
+            overwrite: self.overwrite,
+            ..Options::default()
+        }
+    }
+
+    async fn run(self, session: &mut Session, source: Arc<dyn Source>, options: Options) -> Result<(), Failure> {
+        let target = Target::open(&session.client).await?;
+        let identity = source.identify().await?;
+        if identity.etcd_cluster_id == Some(target.cluster_id) {
+            return Err(Failure::Usage(
+                "the source is the Roster cluster itself: check the URL and --endpoints".into(),
+            ));
+        }
+        let subject = format!(
+            "{}, prefix \"{}\", into cluster {:x}",
+            identity.name,
+            options.prefix.escape_ascii(),
+            target.cluster_id
+        );
+        let path = match self.journal {
+            Some(path) => path,
+            None => journal::default_path(&subject, &identity.urls)?,
+        };
+        let journal = Journal::open(path, &subject, options.dry_run)?;
+        Import::new(source, target, journal, options, &mut session.output)
+            .run()
+            .await
+    }
+}
+
+fn parse_node_path(text: &str) -> Result<String, String> {
+    if !text.starts_with('/') || text.contains("//") {
+        return Err("expected an absolute path, such as /services".into());
+    }
+    Ok(format!("/{}", text.trim_matches('/')))
+}
+
+fn parse_service_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = parse_duration_with_unit(text, "m")?;
+    if ttl.is_zero() || ttl.subsec_nanos() != 0 || ttl > SERVICE_TTL_MAX {
+        return Err("expected whole seconds from 1s to 24h".into());
+    }
+    Ok(ttl)
+}

@@ -1,0 +1,142 @@
+//! `roster kv get`: prints the value of a key, or lists keys.
+
+use std::io::{self, IsTerminal as _};
+
+use clap::Args;
+use roster_client::{Client, Error};
+use serde_json::json;
+use tonic::Code;
+
+use super::{
+    format::{key_json, lease_id, terminal_lines, text, with_values},
+    keys::KeysArgs,
+};
+use crate::{
+    cli::{etcd, failure::Failure, output::Output, session::Session, table::Table},
+    wire::etcd::{KeyValue, RangeRequest},
+};
+
+const PAGE_KEYS: usize = 5_000;
+/// A page size that always fits in one response of release 967fb615, whose nodes don't shorten pages themselves.
+const SMALL_PAGE_KEYS: usize = 16;
+
+/// Prints the value of a key, or lists the keys with a prefix
+///
+/// A single key's value is printed exactly as it is stored. Exits with 1 if the key doesn't exist. A list shows the
+/// keys at a single revision. In either case, -o wide prints all columns and untruncated values.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster kv get config/color
+  roster kv get config/color --rev 42       # the value at an earlier revision
+  roster kv get --prefix config/
+  roster kv get --prefix '' --keys-only     # all keys")]
+pub struct GetArgs {
+    #[command(flatten)]
+    keys: KeysArgs,
+    /// Read the state at this revision, which must be in the node's history
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
+    rev: Option<i64>,
+    /// List at most this many keys
+    #[arg(long, value_name = "N", requires = "prefix", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
+    /// Print only the keys, one per line
+    #[arg(long)]
+    keys_only: bool,
+    /// Read the node's local copy, which works without a quorum but may be out of date
+    #[arg(long)]
+    stale: bool,
+}
+
+/// The keys of a range at one revision.
+#[derive(Default)]
+struct Listing {
+    revision: i64,
+    kvs: Vec<KeyValue>,
+    /// True if some keys were omitted because the limit was reached.
+    more: bool,
+}
+
+impl GetArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let request = RangeRequest {
+            revision: self.rev.unwrap_or(0),
+            serializable: self.stale,
+            keys_only: self.keys_only,
+            ..etcd::range_request(&self.keys.keys()?)
+        };
+        let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
+        let listing = read_pages(&session.client, request, limit).await?;
+        if listing.kvs.is_empty() && !self.keys.prefix {
+            let (key, revision) = (self.keys.key.display(), listing.revision);
+            return Err(Failure::Other(format!("key {key} not found at revision {revision}")));
+        }
+        self.print(&mut session.output, &listing)?;
+        session.output.flush()?;
+        if listing.more {
+            session
+                .output
+                .print_note("there are more keys; increase --limit to see them");
+        }
+        Ok(())
+    }
+
+    fn print(&self, output: &mut Output, Listing { revision, kvs, more }: &Listing) -> Result<(), Failure> {
+        let is_wide = output.is_wide();
+        if output.is_json() {
+            let keys: Vec<_> = kvs.iter().map(key_json).collect();
+            return output
+                .print_line(&json!({ "revision": revision.to_string(), "keys": keys, "more": more }).to_string());
+        }
+        if self.keys_only {
+            return output.print_lines(kvs.iter().map(|kv| text(&kv.key)));
+        }
+        if let ([kv], false) = (&kvs[..], self.keys.prefix || is_wide) {
+            return if io::stdout().is_terminal() {
+                output.print_lines(terminal_lines(&kv.value))
+            } else {
+                output.print_bytes(&kv.value)
+            };
+        }
+        let table = Table::new(kvs)
+            .column("KEY", |kv| text(&kv.key))
+            .column("REVISION", |kv| kv.mod_revision)
+            .column_if(is_wide, "CREATED", |kv| kv.create_revision)
+            .column_if(is_wide, "VERSION", |kv| kv.version)
+            .column_if(is_wide, "LEASE", |kv| lease_id(kv).unwrap_or_else(|| "-".into()));
+        output.print_lines(with_values(&table.lines(), kvs.iter().map(|kv| &kv.value[..]), is_wide))
+    }
+}
+
+/// Reads up to `limit` keys. All pages are read at the revision of the first one.
+async fn read_pages(client: &Client, mut request: RangeRequest, limit: usize) -> Result<Listing, Error> {
+    let (mut listing, mut page_keys) = (Listing::default(), PAGE_KEYS);
+    loop {
+        request.limit = page_keys
+            .min(limit - listing.kvs.len())
+            .try_into()
+            .expect("the page size fits in i64");
+        let page = match etcd::range(client, request.clone()).await {
+            // The response would be too large, so retry with a smaller page.
+            Err(error)
+                if error.code() == Code::ResourceExhausted
+                    && error.reason().is_none()
+                    && page_keys > SMALL_PAGE_KEYS =>
+            {
+                page_keys = (page_keys / 8).max(SMALL_PAGE_KEYS);
+                continue;
+            }
+            result => result?,
+        };
+        if request.revision == 0 {
+            request.revision = etcd::revision_of(&page);
+        }
+        let next_key = page.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
+        (listing.revision, listing.more) = (request.revision, page.more);
+        listing.kvs.extend(page.kvs);
+        match next_key {
+            Some(key) if listing.more && listing.kvs.len() < limit => request.key = key,
+            _ => return Ok(listing),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! `roster kv`: reads, writes and watches keys.
+
+pub(super) mod format;
+mod get;
+mod history;
+mod keys;
+mod watch;
+mod write;
+
+use clap::Subcommand;
+
+use super::{etcd, failure::Failure, session::Session};
+
+#[derive(Subcommand, Debug)]
+pub enum KvCommand {
+    Get(get::GetArgs),
+    Put(write::PutArgs),
+    #[command(alias = "del")]
+    Delete(write::DeleteArgs),
+    Watch(watch::WatchArgs),
+    History(history::HistoryArgs),
+}
+
+impl KvCommand {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        session.reject_namespace_flag(etcd::NAMESPACE_FLAG_ERROR)?;
+        match self {
+            Self::Get(args) => args.run(session).await,
+            Self::Put(args) => args.run(session).await,
+            Self::Delete(args) => args.run(session).await,
+            Self::Watch(args) => args.run(session).await,
+            Self::History(args) => args.run(session).await,
+        }
+    }
+}

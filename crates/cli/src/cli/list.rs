@@ -1,0 +1,133 @@
+//! `roster list`, `roster services` and `roster namespaces`.
+
+use std::time::SystemTime;
+
+use clap::Args;
+use roster_api::v1;
+
+use super::{
+    failure::Failure,
+    instance,
+    select::{ReadArgs, SelectArgs},
+    session::Session,
+    table::Table,
+};
+
+/// Lists instances
+///
+/// The result is a consistent snapshot at a single revision. A service without instances yields an empty list, not an
+/// error.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster list                              # all instances in the namespace
+  roster list web --serving --zone a       # instances in zone a that accept traffic
+  roster list --prefix pay. -o wide
+  roster list web --stale --max-age 5s     # also works without a quorum
+  roster list web -o json | jq -r '.instances[].address'")]
+pub struct ListArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+}
+
+impl ListArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let mut read = self.select.source.read().options()?;
+        if let Some(after) = &self.select.after {
+            read.min_revision = after.revision;
+        }
+        let request = v1::ListRequest {
+            selector: Some(self.select.selector(session)?),
+            read: Some(read),
+            ..Default::default()
+        };
+        let response = session.client.list_all(request).await?;
+        if let Some(hint) = self.select.metadata_hint().filter(|_| response.instances.is_empty()) {
+            session.output.print_note(&hint);
+        }
+        if let Some(cluster_id) = self.select.after.and_then(|after| after.cluster_id)
+            && let Some(header) = &response.header
+            && !header.cluster_id.eq_ignore_ascii_case(&cluster_id)
+        {
+            return Err(Failure::Other(format!(
+                "invalid --after: the revision is from cluster {cluster_id}, but this is cluster {}",
+                header.cluster_id
+            )));
+        }
+        let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
+        let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
+        session.output.print_instances(&response, render)
+    }
+}
+
+/// Lists services and their instance counts by status
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster services
+  roster services -A
+  roster services -o json | jq -r '.services[] | select(.up == 0) | .service'")]
+pub struct ServicesArgs {
+    /// Include all namespaces
+    #[arg(long, short = 'A')]
+    all_namespaces: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+impl ServicesArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let request = v1::ListServicesRequest {
+            namespace: session.namespace(),
+            all_namespaces: self.all_namespaces,
+            read: Some(self.read.options()?),
+            ..Default::default()
+        };
+        let response = session.client.list_all_services(request).await?;
+        let has_kept = response.services.iter().any(|summary| summary.kept > 0);
+        let wide = session.output.is_wide();
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), || {
+                Table::new(&response.services)
+                    .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
+                    .column("SERVICE", |summary| &summary.service)
+                    .column("UP", |summary| summary.up)
+                    .column("STARTING", |summary| summary.starting)
+                    .column("DRAINING", |summary| summary.draining)
+                    .column("DOWN", |summary| summary.down)
+                    .column_if(has_kept, "KEPT", |summary| summary.kept)
+                    .column_if(wide, "REVISION", |summary| summary.mod_revision)
+                    .lines()
+            })
+    }
+}
+
+/// Lists the namespaces that have instances
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster namespaces")]
+pub struct NamespacesArgs {
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+impl NamespacesArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let request = v1::ListNamespacesRequest {
+            read: Some(self.read.options()?),
+            ..Default::default()
+        };
+        let response = session.client.list_all_namespaces(request).await?;
+        session
+            .output
+            .print_read_response(&response, response.header.as_ref(), || {
+                Table::new(&response.namespaces)
+                    .column("NAMESPACE", |summary| &summary.namespace)
+                    .column("SERVICES", |summary| summary.services)
+                    .column("INSTANCES", |summary| summary.instances)
+                    .lines()
+            })
+    }
+}

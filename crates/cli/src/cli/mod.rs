@@ -1,0 +1,43 @@
+//! The command-line interface, with one module per command or group of commands.
+//!
+//! Commands print through the `output` module, which handles closed pipes. They generally leave retries to the client
+//! library, which decides what is safe to retry.
+//!
+//! The `failure` module defines the exit codes, and `roster --help` documents them.
+
+mod auth;
+pub mod bench;
+mod check;
+mod cluster;
+mod cluster_summary;
+pub mod command;
+mod datacenters;
+mod drain;
+mod edit;
+mod etcd;
+mod explain;
+pub mod failure;
+mod health;
+mod import;
+pub mod init;
+pub mod instance;
+mod kv;
+mod lease;
+mod list;
+pub mod lock;
+mod members;
+pub mod output;
+mod process;
+mod register;
+mod resolve;
+mod run;
+pub mod runtime;
+mod select;
+pub mod session;
+mod settings;
+pub mod signals;
+pub mod spellings;
+pub mod table;
+pub mod values;
+mod wait;
+mod watch;
