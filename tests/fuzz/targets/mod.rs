@@ -23,6 +23,7 @@ mod sample;
 mod selector;
 mod snapshot_body;
 mod storage;
+mod zookeeper_import;
 
 /// Indicates whether the code under test accepted an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +86,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "stored_value", run: storage::run_stored_value, seeds: storage::stored_value_seeds },
     Target { name: "write_ahead_log", run: storage::run_write_ahead_log, seeds: storage::write_ahead_log_seeds },
     Target { name: "zookeeper", run: agent::run_zookeeper, seeds: agent::zookeeper_seeds },
+    Target { name: "zookeeper_import", run: zookeeper_import::run, seeds: zookeeper_import::seeds },
 ];
 
 /// Returns the target with this name.
