@@ -51,7 +51,10 @@ const ADAPTER_ORDER: Order = &[&["consul", "dns", "eureka", "redis", "zookeeper"
 pub(crate) const BACKEND_USERS: &[&str] = &["agent::adapters", "agent::shared"];
 
 /// The modules and items with which they could go around it.
-pub(crate) const BEHIND_BACKEND: &[&str] = &["agent::copy", "roster_client::Client", "tonic::transport"];
+pub(crate) const BEHIND_BACKEND: &[&str] = &["agent::copy", "key_client", "roster_client::Client", "tonic::transport"];
+
+/// The layers that log under the name of another, because the log filters of a release know their code by that name.
+pub(crate) const LOG_TARGETS: &[(&str, &str)] = &[("key_client", "agent")];
 
 /// The rules of one layer.
 pub(crate) struct Layer {
@@ -106,6 +109,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         banned: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
     },
     Layer { name: "client", imports: &["wire"], banned: &["openraft", "rocksdb"] },
+    Layer { name: "key_client", imports: &["model", "wire"], banned: &["openraft", "rocksdb"] },
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
     Layer {
         name: "storage",
@@ -171,7 +175,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "agent",
         imports: &[
             "allowed_hosts", "blocking", "file_limit", "listen", "model", "throttle", "wire", "mount", "health_check",
-            "budget", "files", "query", "metrics",
+            "budget", "files", "query", "metrics", "key_client",
         ],
         banned: &["openraft", "rocksdb"],
     },
@@ -188,7 +192,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "cli",
         imports: &[
             "file_limit", "model", "wire", "mount", "health_check", "transport", "storage", "raft", "config",
-            "files", "telemetry", "throttle", "agent", "server",
+            "files", "telemetry", "throttle", "agent", "server", "key_client",
         ],
         banned: &["openraft", "rocksdb"],
     },

@@ -21,7 +21,7 @@ use std::{
     path::Path,
 };
 
-use layers::{LAYERS, MAIN_IMPORTS, PART_CRATES};
+use layers::{LAYERS, LOG_TARGETS, MAIN_IMPORTS, PART_CRATES};
 use source::{Source, UsedPath};
 
 /// The contents of all Rust files, keyed by path relative to the repository root.
@@ -101,7 +101,9 @@ fn split_path(path: &str) -> Option<(String, Vec<String>)> {
 /// Checks that the log calls outside `src/` name a target. The default target starts with the name of the crate, so a
 /// filter such as `roster::raft=debug` wouldn't match it.
 fn check_log_targets(path: &str, file: &SourceFile, text: &str) -> Vec<String> {
-    let target = format!("\"roster::{}", file.layer);
+    let released = LOG_TARGETS.iter().find(|(layer, _)| *layer == file.layer);
+    let name = released.map_or(file.layer.as_str(), |(_, name)| name);
+    let target = format!("\"roster::{name}");
     let check = |(start, prefix): (usize, &str)| {
         let rest = &text[start + prefix.len()..];
         // An import of a macro has no target either, so it is reported, too.

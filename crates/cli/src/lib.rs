@@ -5,4 +5,4 @@
 pub mod cli;
 
 use roster_agent::{agent, health_check};
-use roster_core::{model, mount, wire};
+use roster_core::{key_client, model, mount, wire};

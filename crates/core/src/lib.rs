@@ -1,7 +1,9 @@
-//! The registry's types, state machine, encodings and watches.
+//! The registry's types, state machine, encodings and watches, and the client for stored keys.
 //!
 //! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
 
+#[doc(hidden)]
+pub mod key_client;
 pub mod lease_clock;
 pub mod model;
 pub mod mount;

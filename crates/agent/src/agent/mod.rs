@@ -34,7 +34,7 @@ mod shared;
 mod startup;
 
 #[doc(hidden)]
-pub use self::{adapters::consul::instance_from_consul, backend::key_watch};
+pub use self::adapters::consul::instance_from_consul;
 pub use self::{
     adapters::{consul, dns, eureka, redis, zookeeper},
     config::{Config, Settings},
@@ -43,3 +43,5 @@ pub use self::{
     protocol::Protocol,
     startup::Agent,
 };
+#[doc(hidden)]
+pub use crate::key_client::watch as key_watch;

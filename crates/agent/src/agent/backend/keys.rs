@@ -1,16 +1,15 @@
-//! Reads and writes stored keys through the nodes' etcd API.
+//! Reads and writes stored keys, within the agent's limits.
 
 use std::time::Duration;
 
-use futures_util::stream;
 use prost::Message as _;
 use roster_client::{Client, Token};
 use tokio::runtime::Handle;
-use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
-use super::{
-    key_watch::{KeyWatch, WatchEnded},
-    renewal::{Renewal, renew},
+use super::renewal::{Renewal, renew};
+pub(in crate::agent) use crate::key_client::{
+    requests::{compare_mod_revision, put_operation},
+    watch::Update,
 };
 use crate::{
     agent::{
@@ -20,21 +19,16 @@ use crate::{
             memory::{self, Reservation},
         },
     },
+    key_client::{
+        KeyClient, Pages, requests,
+        watch::{KeyWatch, WatchEnded},
+    },
     model::{KeyRange, LeaseId},
     mount::etcd::lease_from_etcd,
-    wire::{
-        etcd::{
-            Compare, KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
-            TxnResponse, WatchCreateRequest, WatchRequest, compare::CompareTarget, kv_client::KvClient,
-            lease_client::LeaseClient, request_op, watch_client::WatchClient, watch_request::RequestUnion,
-        },
-        etcd_errors::mark_definite_errors,
-    },
+    wire::etcd::{KeyValue, LeaseGrantRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse},
 };
 
-/// The size limit for decoding a response. It exceeds the size of any response that a node sends.
-const DECODE_MAX_BYTES: usize = 64 << 20;
-const PAGE_KEYS: i64 = 2_000;
+const PAGE_KEYS: usize = 2_000;
 /// The maximum size of a listing. As JSON, it still fits into a response.
 const LISTING_MAX_BYTES: usize = 64 << 20;
 
@@ -54,42 +48,18 @@ pub(in crate::agent) struct Listing {
 
 pub(in crate::agent) fn range_request(range: &KeyRange) -> RangeRequest {
     RangeRequest {
-        key: range.start.clone(),
-        range_end: range.end.clone(),
         skip_count: true,
-        ..Default::default()
+        ..requests::range_request(range)
     }
-}
-
-/// Returns a comparison that holds if `key` last changed at `revision`, or is missing and `revision` is 0.
-pub(in crate::agent) fn compare_mod_revision(key: &str, mod_revision: i64) -> Compare {
-    Compare {
-        key: key.into(),
-        target: CompareTarget::Mod.into(),
-        mod_revision,
-        ..Default::default()
-    }
-}
-
-pub(in crate::agent) fn put_operation(key: &str, value: impl Into<Vec<u8>>, lease: i64) -> RequestOp {
-    let put = PutRequest {
-        key: key.into(),
-        value: value.into(),
-        lease,
-        ..Default::default()
-    };
-    RequestOp {
-        request: Some(request_op::Request::RequestPut(put)),
-    }
-}
-
-fn stub(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(DECODE_MAX_BYTES)
 }
 
 impl KeyStore {
     pub(super) fn new(client: Client) -> Self {
         Self { client }
+    }
+
+    fn keys(&self) -> KeyClient<'_> {
+        KeyClient::new(&self.client)
     }
 
     /// Returns the keys that a caller's token can access.
@@ -144,24 +114,13 @@ impl KeyStore {
         mut admit: impl FnMut(&RangeResponse) -> Result<()>,
     ) -> Result<(Vec<KeyValue>, i64)> {
         let (mut kvs, mut revision) = (Vec::new(), 0);
-        for mut request in requests {
-            loop {
-                (request.revision, request.limit) = (revision, PAGE_KEYS);
-                let send = |channel, request| mark_definite_errors(async move { stub(channel).range(request).await });
-                let (page, _) = self.client.call_idempotent(request.clone(), send).await?;
-                if revision == 0 {
-                    revision = page.header.unwrap_or_default().revision;
-                }
+        for request in requests {
+            let mut pages = Pages::at_one_revision(self.keys(), RangeRequest { revision, ..request });
+            while let Some(page) = pages.next(PAGE_KEYS).await? {
                 admit(&page)?;
-                let next = page
-                    .kvs
-                    .last()
-                    .filter(|_| page.more)
-                    .map(|last| [&last.key[..], &[0]].concat());
                 kvs.extend(page.kvs);
-                let Some(next) = next else { break };
-                request.key = next;
             }
+            revision = pages.revision();
         }
         Ok((kvs, revision))
     }
@@ -173,27 +132,18 @@ impl KeyStore {
 
     /// Runs a transaction that is safe to repeat.
     pub(in crate::agent) async fn run_idempotent(&self, txn: TxnRequest) -> Result<TxnResponse> {
-        let send = |channel, request| mark_definite_errors(async move { stub(channel).txn(request).await });
-        Ok(self.client.call_idempotent(txn, send).await?.0)
+        Ok(self.keys().txn_idempotent(txn).await?)
     }
 
     /// Runs a transaction at most once, even if it has to be sent again after a failover.
-    pub(in crate::agent) async fn run_once(&self, mut txn: TxnRequest) -> Result<TxnResponse> {
-        txn.request_id = roster_client::request_id();
-        let send = |channel, request| mark_definite_errors(async move { stub(channel).txn(request).await });
-        Ok(self.client.call_deduplicated(txn, send).await?)
+    pub(in crate::agent) async fn run_once(&self, txn: TxnRequest) -> Result<TxnResponse> {
+        Ok(self.keys().txn_deduplicated(txn).await?)
     }
 
     /// Grants a lease, whose TTL may exceed a day. A retry may leave an unused lease behind.
     pub(in crate::agent) async fn grant(&self, ttl: Duration) -> Result<LeaseId> {
         let ttl = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
-        let send = |channel, request| {
-            mark_definite_errors(async move { LeaseClient::new(channel).lease_grant(request).await })
-        };
-        let (response, _) = self
-            .client
-            .call_idempotent(LeaseGrantRequest { ttl, id: 0 }, send)
-            .await?;
+        let response = self.keys().grant(LeaseGrantRequest { ttl, id: 0 }).await?;
         lease_from_etcd(response.id).ok_or_else(|| Error::Failed("the cluster granted no lease".into()))
     }
 
@@ -215,38 +165,9 @@ impl KeyStore {
     /// `None` if the watch fails.
     pub(in crate::agent) async fn wait_for_change(&self, ranges: &[KeyRange], revision: i64) -> Option<()> {
         let _share = KEY_WATCHES.try_acquire(None, 1).ok()?;
-        let create = |range: &KeyRange| WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-                key: range.start.clone(),
-                range_end: range.end.clone(),
-                start_revision: revision + 1,
-                ..Default::default()
-            })),
-        };
-        let send = |channel, mut request: Request<Vec<WatchRequest>>| {
-            request.metadata_mut().remove("grpc-timeout");
-            // This makes the node end the stream when it loses the quorum.
-            request
-                .metadata_mut()
-                .insert("hasleader", MetadataValue::from_static("true"));
-            // The requests must end. Until they do, HTTP/2 keeps the stream open even if its responses are dropped. A
-            // node goes on serving the watches after the last request.
-            let request = request.map(stream::iter);
-            mark_definite_errors(async move { WatchClient::new(channel).watch(request).await })
-        };
         // The adapter's runtime has its own connection, so watches can't use up the streams that other calls need.
         let client = self.client.with_runtime(Handle::current());
-        let creates: Vec<_> = ranges.iter().map(create).collect();
-        let (mut responses, _) = client.call_idempotent(creates, send).await.ok()?;
-        loop {
-            let response = responses.message().await.ok()??;
-            if !response.events.is_empty() || response.compact_revision > 0 {
-                return Some(());
-            }
-            if response.canceled {
-                return None;
-            }
-        }
+        KeyClient::new(&client).wait_for_change(ranges, revision).await
     }
 }
 

@@ -4,7 +4,6 @@
 //! The client and the views are private, so every read and write of an adapter starts at a method of [`Backend`].
 
 pub(super) mod caller_grants;
-pub mod key_watch;
 pub(super) mod keys;
 mod reads;
 pub(super) mod renewal;

@@ -7,7 +7,7 @@ use super::{
     journal::Kind,
     report::Report,
     source::{Change, Snapshot},
-    target::{Slot, Write, is_rejection, rejection_reason},
+    target::{PAGE_KEYS, Slot, Write, is_rejection, rejection_reason},
     verdict::{Current, Entry, Verdict, Version, decide, digest},
 };
 use crate::{
@@ -93,18 +93,13 @@ impl Copier<'_> {
 
     /// Returns a deletion for each stored key under `prefix` that neither the source nor the import has written.
     pub(super) async fn extra_keys(&self, snapshot: &Snapshot, prefix: &[u8]) -> Result<Vec<Change>, Failure> {
-        let mut range = KeyRange::with_prefix(prefix);
+        let mut pages = self.target.list(&KeyRange::with_prefix(prefix));
         let mut unknown = Vec::new();
-        loop {
-            let page = self.target.list(&range).await?;
+        while let Some(page) = pages.next(PAGE_KEYS).await? {
             let keys = page.kvs.iter().map(|kv| &kv.key).filter(|key| {
                 !snapshot.has_key(key) && !is_rosters_own(key) && self.journal.entry(Kind::Key, key).is_none()
             });
             unknown.extend(keys.map(|key| deletion(key, snapshot)));
-            match page.kvs.last() {
-                Some(last) if page.more => range.start = [&last.key[..], &[0]].concat(),
-                _ => break,
-            }
         }
         let mut extra = Vec::new();
         for batch in batches(&Vec::from_iter(&unknown)) {

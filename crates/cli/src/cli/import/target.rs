@@ -8,18 +8,17 @@ use tonic::Code;
 
 use super::source::Change;
 use crate::{
-    cli::{
-        etcd::{self, key_only_request, one_key, operation, range_request},
-        failure::Failure,
+    cli::failure::Failure,
+    key_client::{
+        KeyClient, Pages,
+        requests::{key_only_request, one_key, operation, range_request},
     },
     model::KeyRange,
     wire::{
         etcd::{
             CompactionRequest, Compare, DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest,
-            LeaseTimeToLiveResponse, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest,
-            TxnResponse,
+            LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
             compare::{CompareResult, CompareTarget},
-            lease_client::LeaseClient,
             request_op::Request,
             response_op::Response,
         },
@@ -31,7 +30,7 @@ use crate::{
 const FORMAT_MIN: u32 = 2;
 /// A key that no mount can contain.
 const STORED_KEY: &[u8] = &[0];
-const PAGE_KEYS: i64 = 10_000;
+pub(super) const PAGE_KEYS: usize = 10_000;
 
 #[derive(Clone)]
 pub(super) struct Target {
@@ -63,7 +62,8 @@ impl Target {
             )));
         }
         let key_bytes_max = response.settings.unwrap_or_default().max_total_key_bytes();
-        let read = etcd::range(client, key_only_request(STORED_KEY))
+        let read = KeyClient::new(client)
+            .range(key_only_request(STORED_KEY))
             .await
             .map_err(explain_denial)?;
         Ok(Self {
@@ -83,8 +83,7 @@ impl Target {
         let request = CompactionRequest {
             revision: revision.saturating_add(1),
         };
-        let call = etcd::call_idempotent(&self.client, request, |mut kv, it| async move { kv.compact(it).await });
-        match call.await {
+        match self.keys().compact(request).await {
             Err(error) if !has_message(&error, etcd_errors::COMPACTED) => Err(error),
             _ => Ok(()),
         }
@@ -113,7 +112,7 @@ impl Target {
                     is_mounted: false,
                 })),
                 (Err(error), [change]) if error.code() == Code::InvalidArgument => slots.push(Slot {
-                    kv: etcd::range(&self.client, request(change)).await?.kvs.pop(),
+                    kv: self.keys().range(request(change)).await?.kvs.pop(),
                     is_mounted: true,
                 }),
                 (Err(error), [_, _, ..]) if is_rejection(&error) => {
@@ -126,15 +125,14 @@ impl Target {
         Ok(slots)
     }
 
-    /// Reads the first page of a range, without the values.
-    pub(super) async fn list(&self, keys: &KeyRange) -> Result<RangeResponse, Error> {
+    /// Returns the pages of a range, without the values.
+    pub(super) fn list(&self, keys: &KeyRange) -> Pages<'_> {
         let request = RangeRequest {
             keys_only: true,
-            limit: PAGE_KEYS,
             skip_count: true,
             ..range_request(keys)
         };
-        etcd::range(&self.client, request).await
+        Pages::latest(self.keys(), request)
     }
 
     /// Writes stored keys, or one mounted key, above their revisions at the source. Returns their new `mod_revision`,
@@ -173,24 +171,16 @@ impl Target {
     }
 
     pub(super) async fn lease(&self, id: i64) -> Result<Option<LeaseTimeToLiveResponse>, Error> {
-        let send = |channel, request| {
-            etcd_errors::mark_definite_errors(
-                async move { LeaseClient::new(channel).lease_time_to_live(request).await },
-            )
-        };
-        let (lease, _) = self
-            .client
-            .call_idempotent(LeaseTimeToLiveRequest { id, keys: false }, send)
+        let lease = self
+            .keys()
+            .time_to_live(LeaseTimeToLiveRequest { id, keys: false })
             .await?;
         Ok((lease.granted_ttl > 0).then_some(lease))
     }
 
     /// Grants a lease, unless it exists.
     pub(super) async fn grant(&self, id: i64, ttl: i64) -> Result<(), Error> {
-        let send = |channel, request| {
-            etcd_errors::mark_definite_errors(async move { LeaseClient::new(channel).lease_grant(request).await })
-        };
-        match self.client.call_idempotent(LeaseGrantRequest { ttl, id }, send).await {
+        match self.keys().grant(LeaseGrantRequest { ttl, id }).await {
             Err(error) if error.code() != Code::FailedPrecondition => Err(error),
             _ => Ok(()),
         }
@@ -206,7 +196,11 @@ impl Target {
     }
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
-        etcd::call_idempotent(&self.client, txn, |mut kv, txn| async move { kv.txn(txn).await }).await
+        self.keys().txn_idempotent(txn).await
+    }
+
+    fn keys(&self) -> KeyClient<'_> {
+        KeyClient::new(&self.client)
     }
 }
 

@@ -12,7 +12,8 @@ use super::{
     keys::KeysArgs,
 };
 use crate::{
-    cli::{etcd, failure::Failure, output::Output, session::Session, table::Table},
+    cli::{failure::Failure, output::Output, session::Session, table::Table},
+    key_client::{KeyClient, Pages, requests::range_request},
     wire::etcd::{KeyValue, RangeRequest},
 };
 
@@ -63,7 +64,7 @@ impl GetArgs {
             revision: self.rev.unwrap_or(0),
             serializable: self.stale,
             keys_only: self.keys_only,
-            ..etcd::range_request(&self.keys.keys()?)
+            ..range_request(&self.keys.keys()?)
         };
         let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
         let listing = read_pages(&session.client, request, limit).await?;
@@ -109,14 +110,11 @@ impl GetArgs {
 }
 
 /// Reads up to `limit` keys. All pages are read at the revision of the first one.
-async fn read_pages(client: &Client, mut request: RangeRequest, limit: usize) -> Result<Listing, Error> {
+async fn read_pages(client: &Client, request: RangeRequest, limit: usize) -> Result<Listing, Error> {
+    let mut pages = Pages::at_one_revision(KeyClient::new(client), request);
     let (mut listing, mut page_keys) = (Listing::default(), PAGE_KEYS);
-    loop {
-        request.limit = page_keys
-            .min(limit - listing.kvs.len())
-            .try_into()
-            .expect("the page size fits in i64");
-        let page = match etcd::range(client, request.clone()).await {
+    while listing.kvs.len() < limit {
+        let page = match pages.next(page_keys.min(limit - listing.kvs.len())).await {
             // The response would be too large, so retry with a smaller page.
             Err(error)
                 if error.code() == Code::ResourceExhausted
@@ -128,15 +126,9 @@ async fn read_pages(client: &Client, mut request: RangeRequest, limit: usize) ->
             }
             result => result?,
         };
-        if request.revision == 0 {
-            request.revision = etcd::revision_of(&page);
-        }
-        let next_key = page.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
-        (listing.revision, listing.more) = (request.revision, page.more);
+        let Some(page) = page else { break };
+        (listing.revision, listing.more) = (pages.revision(), page.more);
         listing.kvs.extend(page.kvs);
-        match next_key {
-            Some(key) if listing.more && listing.kvs.len() < limit => request.key = key,
-            _ => return Ok(listing),
-        }
     }
+    Ok(listing)
 }

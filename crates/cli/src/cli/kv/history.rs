@@ -11,12 +11,11 @@ use super::{
     keys::nonempty_key,
 };
 use crate::{
-    cli::{
-        etcd::{self, KeyWatch, Update},
-        failure::Failure,
-        output::Output,
-        session::Session,
-        table::Table,
+    cli::{failure::Failure, output::Output, session::Session, table::Table},
+    key_client::{
+        KeyClient,
+        requests::{one_key, range_request, revision_of},
+        watch::{KeyWatch, Update},
     },
     model::KeyRange,
     wire::etcd::{KeyValue, event::EventType},
@@ -53,9 +52,9 @@ struct History {
 
 impl HistoryArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let keys = etcd::one_key(nonempty_key(&self.key)?);
-        let mut current = etcd::range(&session.client, etcd::range_request(&keys)).await?;
-        let revision = etcd::revision_of(&current);
+        let keys = one_key(nonempty_key(&self.key)?);
+        let mut current = KeyClient::new(&session.client).range(range_request(&keys)).await?;
+        let revision = revision_of(&current);
         let mut history = self.replay(&session.client, &keys, revision).await?;
         if history.changes.is_empty() {
             history.changes.extend(current.kvs.pop().map(put));

@@ -4,10 +4,7 @@ use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use clap::Args;
 
-use crate::{
-    cli::{etcd, failure::Failure},
-    model::KeyRange,
-};
+use crate::{cli::failure::Failure, key_client::requests::one_key, model::KeyRange};
 
 /// Selects one key, or all keys with a prefix.
 #[derive(Args, Debug)]
@@ -24,7 +21,7 @@ impl KeysArgs {
         if self.prefix {
             return Ok(KeyRange::with_prefix(self.key.as_bytes()));
         }
-        nonempty_key(&self.key).map(etcd::one_key)
+        nonempty_key(&self.key).map(one_key)
     }
 }
 

@@ -6,12 +6,14 @@ use super::{
     format::{Change, append_value_column, text},
     keys::KeysArgs,
 };
-use crate::cli::{
-    etcd::{KeyWatch, Update},
-    failure::Failure,
-    output::{Output, wait_for_closed_pipe},
-    session::Session,
-    signals::Signals,
+use crate::{
+    cli::{
+        failure::Failure,
+        output::{Output, wait_for_closed_pipe},
+        session::Session,
+        signals::Signals,
+    },
+    key_client::watch::{KeyWatch, Update},
 };
 
 /// Watches a key or a key prefix, and prints the changes

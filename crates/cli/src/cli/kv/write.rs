@@ -18,12 +18,16 @@ use super::{
 };
 use crate::{
     cli::{
-        etcd::{self, compare_create_revision, etcd_lease_id, operation},
+        etcd::etcd_lease_id,
         failure::Failure,
         lease::grant_lease,
         lock::{FENCING_TOKEN_VARIABLE, KEY_VARIABLE},
         session::Session,
         values::{parse_duration, parse_lease_id},
+    },
+    key_client::{
+        KeyClient,
+        requests::{compare_create_revision, key_only_request, operation},
     },
     model::limits::VALUE_MAX_BYTES,
     wire::etcd::{
@@ -162,10 +166,7 @@ impl DeleteArgs {
             prev_kv: false,
         };
         let DeleteRangeResponse { header, deleted, .. } = if compares.is_empty() {
-            etcd::write(client, key, request, |mut kv, request| async move {
-                kv.delete_range(request).await
-            })
-            .await?
+            KeyClient::new(client).delete_once(request).await?
         } else {
             let write = self
                 .conditions
@@ -237,20 +238,14 @@ impl ConditionArgs {
         compare: Vec<Compare>,
         write: Request,
     ) -> Result<TxnResponse, Failure> {
-        let read = |_| operation(Request::RequestRange(etcd::key_only_request(key)));
+        let read = |_| operation(Request::RequestRange(key_only_request(key)));
         let request = TxnRequest {
             compare,
             success: vec![operation(write)],
             failure: Vec::from_iter(self.if_revision.map(read)),
             ..Default::default()
         };
-        let mut response = etcd::write(
-            client,
-            key,
-            request,
-            |mut kv, request| async move { kv.txn(request).await },
-        )
-        .await?;
+        let mut response = KeyClient::new(client).txn_once(key, request).await?;
         if response.succeeded {
             return Ok(response);
         }

@@ -11,9 +11,11 @@ use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    cli::{
-        etcd::{self, KeyWatch, Update, compare_create_revision, etcd_lease_id, operation},
-        failure::Failure,
+    cli::{etcd::etcd_lease_id, failure::Failure},
+    key_client::{
+        KeyClient,
+        requests::{compare_create_revision, key_only_request, one_key, operation, range_request, revision_of},
+        watch::{KeyWatch, Update},
     },
     model::KeyRange,
     wire::etcd::{
@@ -96,9 +98,9 @@ impl Candidate {
             sort_order: SortOrder::Descend.into(),
             limit: 2,
             keys_only: true,
-            ..etcd::range_request(&self.queue)
+            ..range_request(&self.queue)
         };
-        let mut kvs = etcd::range(&self.client, request).await?.kvs.into_iter();
+        let mut kvs = KeyClient::new(&self.client).range(request).await?.kvs.into_iter();
         match kvs.next() {
             Some(own) if own.key == self.key.as_bytes() && own.create_revision == self.fencing_token => Ok(kvs.next()),
             _ => Err(Failure::LockLost(KEY_GONE.into())),
@@ -133,12 +135,11 @@ impl Candidate {
 async fn create(client: &Client, put: PutRequest) -> Result<i64, Failure> {
     let request = TxnRequest {
         compare: vec![compare_create_revision(&put.key, 0)],
-        failure: vec![operation(Request::RequestRange(etcd::key_only_request(&put.key)))],
+        failure: vec![operation(Request::RequestRange(key_only_request(&put.key)))],
         success: vec![operation(Request::RequestPut(put))],
         ..Default::default()
     };
-    let mut response =
-        etcd::call_idempotent(client, request, |mut kv, request| async move { kv.txn(request).await }).await?;
+    let mut response = KeyClient::new(client).txn_idempotent(request).await?;
     let revision = match response.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseRange(read)) => read.kvs.first().map(|kv| kv.create_revision),
         _ => response.header.map(|header| header.revision),
@@ -152,10 +153,7 @@ pub(super) async fn delete(client: &Client, key: String) -> Result<(), roster_cl
         key: key.into(),
         ..Default::default()
     };
-    let delete = etcd::call_idempotent(client, request, |mut kv, request| async move {
-        kv.delete_range(request).await
-    });
-    delete.await.map(drop)
+    KeyClient::new(client).delete_idempotent(request).await.map(drop)
 }
 
 /// Updates `status` after each lease renewal. When the lease or the key is lost, sets `status` to an error and returns.
@@ -188,13 +186,13 @@ async fn monitor(
 
 /// Waits until the key that was created at `create_revision` no longer exists.
 async fn wait_for_deletion(client: &Client, key: &[u8], create_revision: i64) -> Result<(), Failure> {
-    let keys = &etcd::one_key(key);
+    let keys = &one_key(key);
     loop {
-        let read = retry(|| async { Ok(etcd::range(client, etcd::key_only_request(key)).await?) }).await?;
+        let read = retry(|| async { Ok(KeyClient::new(client).range(key_only_request(key)).await?) }).await?;
         if read.kvs.first().is_none_or(|kv| kv.create_revision != create_revision) {
             return Ok(());
         }
-        let start = etcd::revision_of(&read).saturating_add(1);
+        let start = revision_of(&read).saturating_add(1);
         let mut watch = retry(|| async { Ok(KeyWatch::open(client, keys, start, false).await?) }).await?;
         loop {
             match watch.next().await.map_err(Failure::from) {

@@ -16,7 +16,10 @@ use tokio::{
 use super::glob::matches_glob;
 use crate::{
     agent::{
-        backend::{Backend, key_watch::Update, keys::put_operation},
+        backend::{
+            Backend,
+            keys::{Update, put_operation},
+        },
         error::{Error, Result},
     },
     model::KeyRange,

@@ -16,8 +16,7 @@ use crate::{
     agent::{
         backend::{
             CATCH_UP_TIMEOUT,
-            key_watch::Update,
-            keys::{KeyStore, range_request},
+            keys::{KeyStore, Update, range_request},
         },
         error::{Error, Result},
     },

@@ -23,10 +23,8 @@ use super::{
     connection::{Connections, Protocol, connection_failure},
 };
 use crate::{
-    cli::{
-        etcd::{key_only_request, range_request, revision_of},
-        failure::Failure,
-    },
+    cli::failure::Failure,
+    key_client::requests::{key_only_request, range_request, revision_of},
     model::KeyRange,
     wire::{
         etcd::{

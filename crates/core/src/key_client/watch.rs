@@ -82,7 +82,7 @@ impl KeyWatch {
     }
 
     /// Makes the watch also ask for the node's progress whenever `wants_progress` is notified.
-    pub(in crate::agent) fn with_progress_on_demand(self, wants_progress: Arc<Notify>) -> Self {
+    pub fn with_progress_on_demand(self, wants_progress: Arc<Notify>) -> Self {
         Self { wants_progress, ..self }
     }
 
