@@ -6,7 +6,7 @@ use roster::wire::{
 };
 use rustix::process::Signal;
 
-use crate::{
+use crate::client::{
     block_until, endpoints,
     node::{Mode, Node},
     registry::Registry,

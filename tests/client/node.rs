@@ -27,7 +27,7 @@ use tokio::{net::TcpListener, runtime::Runtime, sync::mpsc};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-use crate::{
+use crate::client::{
     loopback::free_address,
     registry::{CLUSTER_ID, Registry, invalid_field, matches_selector, rejection},
 };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use roster::wire::{error::Reason, v1};
 use roster_client::{KeepAlive, KeepAliveEvent, Registration, RegistrationState};
 
-use crate::{
+use crate::client::{
     new_client,
     node::{Mode, Node},
     registry::Registry,

@@ -21,7 +21,7 @@ use roster::{
 };
 use tempfile::TempDir;
 
-use crate::{TIMEOUT, subprocess::RunningCommand, with_timeout};
+use crate::client::{TIMEOUT, subprocess::RunningCommand, with_timeout};
 
 const TTL: Duration = Duration::from_secs(600);
 

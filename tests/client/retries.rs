@@ -8,7 +8,7 @@ use roster::wire::{
 };
 use roster_client::{Client, ErrorKind, Options};
 
-use crate::{
+use crate::client::{
     new_client,
     node::{Mode, Node},
     registry::Registry,

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use roster::wire::v1::instance::Status;
 use rustix::process::Signal;
 
-use crate::{
+use crate::client::{
     block_until,
     loopback::free_address,
     registry::Registry,

@@ -6,9 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use roster_harness::processes::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::TIMEOUT;
 
 /// The exit code and output of a command.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use roster::wire::{
 };
 use roster_client::{ErrorKind, WatchEvent, Watcher};
 
-use crate::{
+use crate::client::{
     new_client,
     node::{Mode, Node, WatchScript},
     registry::{CLUSTER_ID, Registry},

@@ -25,7 +25,7 @@ use roster::{
 use tokio::{net::TcpListener, sync::Notify};
 use tonic::Status;
 
-use crate::{
+use crate::cluster::{
     harness::in_process::{Cluster, eventually, identity, peer_service},
     writes::registration_entry,
 };

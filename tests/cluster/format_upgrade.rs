@@ -15,7 +15,7 @@ use roster::{
     },
 };
 
-use crate::{
+use crate::cluster::{
     harness::in_process::{Cluster, Settings, TIMEOUT, eventually},
     writes::validated_write,
 };
@@ -187,7 +187,7 @@ async fn format_is_upgraded_once_all_nodes_support_it() {
     cluster.settings.format = FORMAT;
     cluster.start(follower).await;
     let mut nodes: Vec<Node> = (0..3)
-        .map(|node_index| crate::start_registry_node(cluster.node(node_index), FORMAT_UPGRADE_DELAY))
+        .map(|node_index| crate::cluster::start_registry_node(cluster.node(node_index), FORMAT_UPGRADE_DELAY))
         .collect();
     wait_for_format_checks(&cluster).await;
     assert_eq!(
@@ -201,7 +201,10 @@ async fn format_is_upgraded_once_all_nodes_support_it() {
     cluster.kill(follower);
     cluster.settings.format = NEWER_FORMAT;
     cluster.start(follower).await;
-    nodes.push(crate::start_registry_node(cluster.node(follower), FORMAT_UPGRADE_DELAY));
+    nodes.push(crate::cluster::start_registry_node(
+        cluster.node(follower),
+        FORMAT_UPGRADE_DELAY,
+    ));
     // While `format_max` blocks the upgrade, the leader doesn't ask the nodes for their supported formats. The test
     // therefore has no event to wait for, and sleeps instead.
     tokio::time::sleep(3 * FORMAT_UPGRADE_DELAY).await;

@@ -36,7 +36,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use crate::harness::loopback;
+use crate::cluster::harness::loopback;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);

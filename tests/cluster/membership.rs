@@ -5,7 +5,7 @@ use std::time::Duration;
 use roster::raft::MembershipError;
 use tokio::time::Instant;
 
-use crate::{
+use crate::cluster::{
     harness::in_process::{Cluster, eventually},
     writes::registration_entry,
 };

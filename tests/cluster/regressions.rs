@@ -19,7 +19,7 @@ use roster::{
     wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
 };
 
-use crate::{
+use crate::cluster::{
     harness::{
         in_process::{Cluster, Settings, eventually},
         seeded_rng,

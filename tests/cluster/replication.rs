@@ -19,7 +19,7 @@ use roster::{
     raft::{DiskSpace, ProposeError, ReadIndexError, Role},
 };
 
-use crate::{
+use crate::cluster::{
     harness::{
         copy_dir,
         in_process::{Cluster, Settings, eventually},

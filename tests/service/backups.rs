@@ -15,9 +15,11 @@ use roster::wire::{
 use roster_client::{Client, Options, Registration};
 
 use crate::{
-    harness::{in_process::eventually, processes::Cluster},
-    subprocess::{RunningCommand, run_roster},
-    support::{error_detail, new_instance, proto_duration, put},
+    client::subprocess::{RunningCommand, run_roster},
+    service::{
+        harness::{in_process::eventually, processes::Cluster},
+        support::{error_detail, new_instance, proto_duration, put},
+    },
 };
 
 fn path_str(path: &Path) -> &str {

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::time::{Duration, Instant};
 
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, TIMEOUT},
     support::list_all_request,
 };

@@ -14,7 +14,7 @@ use tonic_health::{
     server::HealthReporter,
 };
 
-use crate::{
+use crate::service::{
     TIMEOUT,
     harness::{loopback::free_address, processes::Cluster},
     support::{key, new_instance},

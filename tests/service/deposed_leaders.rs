@@ -13,7 +13,7 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, Node, TIMEOUT},
     support::{list_all_request, next_message, proto_duration, register_request},
 };

@@ -4,9 +4,11 @@ use roster::wire::v1::{GetRequest, Instance, instance::Status};
 use rustix::process::Signal;
 
 use crate::{
-    harness::processes::{Cluster, Node},
-    subprocess::{RunningCommand, run_roster},
-    support::{View, key, new_instance, next_message, put, watch_service_request},
+    client::subprocess::{RunningCommand, run_roster},
+    service::{
+        harness::processes::{Cluster, Node},
+        support::{View, key, new_instance, next_message, put, watch_service_request},
+    },
 };
 
 async fn get_instance(node: &Node) -> Instance {

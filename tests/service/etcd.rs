@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tonic::{Code, Request, client::Grpc, transport::Endpoint};
 use tonic_prost::ProstCodec;
 
-use crate::{TIMEOUT, harness::processes::Cluster, support::new_instance};
+use crate::service::{TIMEOUT, harness::processes::Cluster, support::new_instance};
 
 const PREFIX: &str = "/roster/default/web/";
 const VALUE: &str = r#"{"address": "10.0.0.7"}"#;

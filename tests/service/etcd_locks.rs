@@ -9,7 +9,7 @@ use etcd_client::{Client, ConnectOptions, GetOptions, ProclaimOptions, ResignOpt
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::{TIMEOUT, harness::processes::Cluster};
+use crate::service::{TIMEOUT, harness::processes::Cluster};
 
 const NAME: &str = "jobs";
 

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use crate::{
-    TIMEOUT,
-    harness::{poll, processes::Cluster},
-    subprocess::run_roster,
+    client::subprocess::run_roster,
+    service::{
+        TIMEOUT,
+        harness::{poll, processes::Cluster},
+    },
 };
 
 #[tokio::test(flavor = "multi_thread")]

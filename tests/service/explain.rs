@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use crate::{
-    TIMEOUT,
-    harness::{poll, processes::Cluster},
-    observability::metric,
-    subprocess::{CommandOutput, run_roster},
-    support::{new_instance, put},
+    client::subprocess::{CommandOutput, run_roster},
+    service::{
+        TIMEOUT,
+        harness::{poll, processes::Cluster},
+        observability::metric,
+        support::{new_instance, put},
+    },
 };
 
 fn explain(endpoints: &str, key: &str) -> CommandOutput {

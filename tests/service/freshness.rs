@@ -10,7 +10,7 @@ use roster::wire::v1::{
 use tokio::time::Instant;
 use tonic::{Request, transport::Channel};
 
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, TIMEOUT},
     support::{View, key, list_all_request, new_instance, next_message, put, service_selector},
 };

@@ -15,10 +15,8 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use crate::{
-    TIMEOUT,
-    harness::processes::Cluster,
-    subprocess::{RunningCommand, run_roster},
-    support::key,
+    client::subprocess::{RunningCommand, run_roster},
+    service::{TIMEOUT, harness::processes::Cluster, support::key},
 };
 
 /// A single-node cluster, and an instance whose health check passes as long as a marker file exists.
@@ -300,7 +298,7 @@ fn invalid_check_does_not_start_the_command() {
 #[tokio::test(flavor = "multi_thread")]
 async fn open_port_does_not_undo_a_drain() {
     let cluster = Cluster::start(1).await;
-    let (endpoint, address) = (cluster.endpoints(), crate::harness::loopback::free_address());
+    let (endpoint, address) = (cluster.endpoints(), crate::service::harness::loopback::free_address());
     let (host, port) = (address.ip().to_string(), address.port().to_string());
     let run = RunningCommand::start(
         &endpoint,

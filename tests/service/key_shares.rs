@@ -6,7 +6,7 @@ use etcd_client::{ConnectOptions, DeleteOptions, GetOptions, Txn, TxnOp};
 use futures_util::future::join_all;
 use tonic::Code;
 
-use crate::{shares::change_settings, tokens::SecuredCluster};
+use crate::service::{shares::change_settings, tokens::SecuredCluster};
 
 async fn connect_etcd(secured: &SecuredCluster, name: &str) -> etcd_client::Client {
     let secret = secured.create_token(name, &[&format!("--write-keys={name}/*")]);

@@ -13,9 +13,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    harness::processes::Cluster,
-    subprocess::run_roster,
-    support::{error_detail, next_message, proto_duration},
+    client::subprocess::run_roster,
+    service::{
+        harness::processes::Cluster,
+        support::{error_detail, next_message, proto_duration},
+    },
 };
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ use roster::wire::{
 };
 use tonic::transport::Channel;
 
-use crate::{
+use crate::service::{
     harness::processes::Cluster,
     support::{error_detail, new_instance, proto_duration, put, service_selector},
 };

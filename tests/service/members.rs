@@ -12,15 +12,17 @@ use roster_client::{Client, Options};
 use tokio::{net::TcpListener, runtime::Handle};
 
 use crate::{
-    harness::{
-        copy_dir,
-        in_process::{eventually, peer_service},
-        loopback::free_address,
-        processes::{Addresses, Cluster, Node},
+    client::subprocess::{CommandOutput, run_roster},
+    service::{
+        harness::{
+            copy_dir,
+            in_process::{eventually, peer_service},
+            loopback::free_address,
+            processes::{Addresses, Cluster, Node},
+        },
+        support::register_request,
+        writer::Writer,
     },
-    subprocess::{CommandOutput, run_roster},
-    support::register_request,
-    writer::Writer,
 };
 
 fn client(endpoints: &str) -> Client {

@@ -7,13 +7,15 @@ use roster::wire::v1::{GetRequest, RenewRequest};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    TIMEOUT,
-    harness::{
-        poll,
-        processes::{Cluster, Node},
+    client::subprocess::run_roster,
+    service::{
+        TIMEOUT,
+        harness::{
+            poll,
+            processes::{Cluster, Node},
+        },
+        support::{fetch_page, key, new_instance, put, register_request, watch_service_request},
     },
-    subprocess::run_roster,
-    support::{fetch_page, key, new_instance, put, register_request, watch_service_request},
 };
 
 /// Returns a page from the node's admin socket, or nothing if the node doesn't listen.

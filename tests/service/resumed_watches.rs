@@ -6,13 +6,15 @@ use etcd_client::{Client, WatchOptions};
 use tokio::time::timeout;
 
 use crate::{
-    TIMEOUT,
-    harness::{
-        in_process::eventually,
-        processes::{Cluster, Node},
+    client::subprocess::run_roster,
+    service::{
+        TIMEOUT,
+        harness::{
+            in_process::eventually,
+            processes::{Cluster, Node},
+        },
+        observability::metric,
     },
-    observability::metric,
-    subprocess::run_roster,
 };
 
 /// A directory of stored keys, and one in the built-in mount.

@@ -3,9 +3,11 @@
 use std::process::{Command, Output};
 
 use crate::{
-    harness::processes::{Cluster, Node},
-    subprocess::run_roster,
-    support::{new_instance, put},
+    client::subprocess::run_roster,
+    service::{
+        harness::processes::{Cluster, Node},
+        support::{new_instance, put},
+    },
 };
 
 fn run_settings_command(node: &Node, changes: &[&str]) -> Output {

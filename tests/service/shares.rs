@@ -12,7 +12,7 @@ use roster_api::limits::{WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
 use roster_client::{Client, Token};
 use tonic::Request;
 
-use crate::{
+use crate::service::{
     harness::in_process::eventually,
     support::{create_watch_request, proto_duration, register_request, watch_service_request},
     tokens::SecuredCluster,

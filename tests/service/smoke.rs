@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, Node, TIMEOUT},
     support::{list_all_request, register_request},
 };

@@ -14,9 +14,8 @@ use roster::wire::{
         registry_client::RegistryClient, selector::Scope, watch_many_request::Request, watch_response::Kind,
     },
 };
+use roster_harness::in_process::TIMEOUT;
 use tonic::{Status, Streaming, transport::Channel};
-
-use crate::TIMEOUT;
 
 /// Requests a page on a new connection, and returns the body of the response.
 pub(crate) fn fetch_page(mut connection: impl Read + Write, path: &str) -> String {

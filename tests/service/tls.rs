@@ -30,10 +30,12 @@ use tonic::{
 };
 
 use crate::{
-    harness::{in_process::eventually, processes::Cluster},
-    subprocess::run_roster,
-    support::{list_all_request, register_request},
-    writer::Writer,
+    client::subprocess::run_roster,
+    service::{
+        harness::{in_process::eventually, processes::Cluster},
+        support::{list_all_request, register_request},
+        writer::Writer,
+    },
 };
 
 /// The level (`fatal`) and description (`protocol_version`) bytes of the TLS alert for an unsupported version.
@@ -95,7 +97,7 @@ fn new_key() -> KeyPair {
 }
 
 fn node_params() -> CertificateParams {
-    let host = crate::harness::loopback::free_address().ip().to_string();
+    let host = crate::service::harness::loopback::free_address().ip().to_string();
     let mut params = CertificateParams::new([host]).expect("a valid host");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params
@@ -180,7 +182,7 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
 }
 
 fn metric(cluster: &Cluster, index: usize, name: &str) -> Option<f64> {
-    let page = crate::observability::http_get(&cluster.nodes[index], "/metrics");
+    let page = crate::service::observability::http_get(&cluster.nodes[index], "/metrics");
     let value = page
         .lines()
         .find_map(|line| line.strip_prefix(&format!("roster_{name} ")));

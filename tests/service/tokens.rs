@@ -18,11 +18,14 @@ use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Endpoint}
 use tonic_prost::ProstCodec;
 
 use crate::{
-    TIMEOUT,
-    harness::{in_process::eventually, processes::Cluster},
-    subprocess::run_roster,
-    support::{
-        create_watch_request, error_detail, key, new_instance, proto_duration, register_request, watch_service_request,
+    client::subprocess::run_roster,
+    service::{
+        TIMEOUT,
+        harness::{in_process::eventually, processes::Cluster},
+        support::{
+            create_watch_request, error_detail, key, new_instance, proto_duration, register_request,
+            watch_service_request,
+        },
     },
 };
 
@@ -64,7 +67,7 @@ impl SecuredCluster {
 
     fn metrics(&self) -> String {
         let connection = std::net::TcpStream::connect(self.cluster.nodes[0].addresses.client);
-        let page = crate::support::fetch_page(connection.expect("the node listens"), "/metrics");
+        let page = crate::service::support::fetch_page(connection.expect("the node listens"), "/metrics");
         assert!(page.contains("roster_"), "{page}");
         page
     }

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, Node, TIMEOUT},
     support::{
         error_detail, key, new_instance, next_message, proto_duration, put, register_request, service_selector,

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, Node},
     support::{
         cancel_watch_request, create_watch_request, error_detail, new_instance, next_message, next_skipping_progress,

@@ -15,7 +15,7 @@ use roster::{
 };
 use tokio::time::Instant;
 
-use crate::{
+use crate::service::{
     harness::processes::Cluster,
     support::{
         View, error_detail, key, new_instance, next_message, next_skipping_progress, proto_duration, put,

@@ -7,7 +7,7 @@ use roster_client::Client;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{list_all_request, register_request};
+use crate::service::support::{list_all_request, register_request};
 
 pub(crate) struct Writer {
     client: Client,

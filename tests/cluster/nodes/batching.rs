@@ -7,7 +7,7 @@ use roster::{node::NodeError, watch::HubLimits};
 use tokio::time::Instant;
 
 use super::fixture::{TIMEOUT, deadline_in, grant_lease, run_test};
-use crate::writes::{instance, register};
+use crate::cluster::writes::{instance, register};
 
 #[test]
 fn write_queue_is_limited_by_total_size() {

@@ -30,8 +30,8 @@ use roster::{
 };
 use tokio::{runtime::Builder, time::Instant};
 
-pub(crate) use crate::harness::in_process::TIMEOUT;
-use crate::{
+pub(crate) use crate::cluster::harness::in_process::TIMEOUT;
+use crate::cluster::{
     harness::in_process::{Cluster, eventually},
     writes::{grant, instance, register, validated_write},
 };
@@ -75,7 +75,7 @@ impl TestCluster {
         for index in 0..cluster.members().len() {
             let interceptor = Interceptor::default();
             cluster.start_with(index, |_raft| Arc::new(interceptor.clone())).await;
-            let node = crate::start_registry_node(cluster.node(index), FORMAT_UPGRADE_DELAY);
+            let node = crate::cluster::start_registry_node(cluster.node(index), FORMAT_UPGRADE_DELAY);
             interceptor.attach(node.clone());
             nodes.push(node);
             interceptors.push(interceptor);

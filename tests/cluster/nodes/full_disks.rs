@@ -7,7 +7,7 @@ use roster::{
 };
 
 use super::fixture::{TIMEOUT, deadline_in, put, run_test};
-use crate::{
+use crate::cluster::{
     harness::in_process::eventually,
     writes::{instance, register},
 };

@@ -6,7 +6,7 @@ use roster::{node::NodeError, watch::HubLimits, wire::request::ReadOptions};
 use tokio::time::Instant;
 
 use super::fixture::{TIMEOUT, TestCluster, deadline_in, run_test};
-use crate::harness::in_process::eventually;
+use crate::cluster::harness::in_process::eventually;
 
 /// The client's read timeout. Shorter than the read index timeout (1 s, plus a 0.5 s grace period for forwarding).
 const READ_TIMEOUT: Duration = Duration::from_millis(200);

@@ -3,7 +3,7 @@
 use roster::{registry::RenewalOutcome, watch::HubLimits};
 
 use super::fixture::{TIMEOUT, grant_lease, run_test};
-use crate::harness::in_process::eventually;
+use crate::cluster::harness::in_process::eventually;
 
 #[test]
 fn pending_renewal_switches_to_new_leader() {

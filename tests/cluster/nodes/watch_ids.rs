@@ -9,7 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::fixture::{TestCluster, in_process_client, put, run_test};
-use crate::support::{cancel_watch_request, create_watch_request, next_message, service_selector};
+use crate::service::support::{cancel_watch_request, create_watch_request, next_message, service_selector};
 
 /// The number of times the watch id is reused. Creating the new watch races with cleaning up the old one, so repeat
 /// often enough to hit both orders.

@@ -17,7 +17,7 @@ use roster::{
 use tonic::Streaming;
 
 use super::fixture::{deregister, in_process_client, put, put_many, run_test};
-use crate::support::{View, next_message, proto_duration, service_selector};
+use crate::service::support::{View, next_message, proto_duration, service_selector};
 
 /// The time for which the client stops reading. A healthy node verifies about every 0.5 s that its state is up to date,
 /// so several checks happen during the stall.

@@ -10,7 +10,7 @@ use tokio::{task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use crate::{
+use crate::service::{
     harness::processes::Cluster,
     support::{register_request, service_selector},
 };

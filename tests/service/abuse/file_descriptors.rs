@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{canary::Canary, frames::RawConnection};
-use crate::{
+use crate::service::{
     harness::{
         poll,
         processes::{Cluster, Node, TIMEOUT},

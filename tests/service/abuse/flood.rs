@@ -15,7 +15,7 @@ use super::{
         header_field, headers, initial_window_settings, ping, ping_ack, request_headers, rst_stream, settings,
     },
 };
-use crate::harness::processes::{Cluster, TIMEOUT};
+use crate::service::harness::processes::{Cluster, TIMEOUT};
 
 /// The number of connections that flood at the same time.
 const FLOOD_CONNECTIONS: usize = 4;

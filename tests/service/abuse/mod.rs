@@ -26,7 +26,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use self::canary::{Canary, CanaryStats};
-use crate::harness::processes::{Cluster, Node, TIMEOUT, resident_kib};
+use crate::service::harness::processes::{Cluster, Node, TIMEOUT, resident_kib};
 
 /// The maximum number of lines that a node may log per second.
 const LOG_LINES_PER_S_MAX: f64 = 20.0;

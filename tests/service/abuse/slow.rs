@@ -16,7 +16,7 @@ use super::{
         initial_window_settings, request_headers, window_update,
     },
 };
-use crate::support::list_all_request;
+use crate::service::support::list_all_request;
 
 /// The time within which the node must close a connection that never finishes its headers. HTTP/2 forbids other frames
 /// inside a header block, so the client can't answer the node's keepalive ping.

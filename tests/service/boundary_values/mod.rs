@@ -22,7 +22,7 @@ use roster::{
 use tonic::{Code, Status, metadata::MetadataMap, transport::Channel};
 
 use self::variants::{Variant, variants};
-use crate::{
+use crate::service::{
     harness::processes::{Cluster, Node},
     support::{key, list_all_request, new_instance, proto_duration, put, service_selector},
 };

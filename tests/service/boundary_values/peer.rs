@@ -18,7 +18,7 @@ use super::{
     raw, to_dynamic,
     variants::{Variant, variants},
 };
-use crate::harness::processes::Cluster;
+use crate::service::harness::processes::Cluster;
 
 /// The gRPC metadata of a peer call: the ids of the cluster, the sender and the receiver.
 #[derive(Clone)]

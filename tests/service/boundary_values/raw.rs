@@ -12,7 +12,7 @@ use tonic::{
     transport::Channel,
 };
 
-use crate::harness::processes::TIMEOUT;
+use crate::service::harness::processes::TIMEOUT;
 
 /// The timeout of a call.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);

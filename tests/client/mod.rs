@@ -8,7 +8,7 @@ mod registry;
 mod release_9021821;
 mod retries;
 mod run_command;
-mod subprocess;
+pub(crate) mod subprocess;
 mod watching;
 
 use std::{future::Future, time::Duration};

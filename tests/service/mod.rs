@@ -1,5 +1,4 @@
 //! Tests of the API against real server processes: streams, pages, errors and shutdown.
-#![cfg(feature = "server")]
 
 mod abuse;
 mod backups;
@@ -27,10 +26,7 @@ mod resumed_watches;
 mod settings;
 mod shares;
 mod smoke;
-#[path = "../client/subprocess.rs"]
-#[allow(dead_code, reason = "the client tests use the rest")]
-mod subprocess;
-mod support;
+pub(crate) mod support;
 mod tls;
 mod tokens;
 mod unavailability;

@@ -1,5 +1,4 @@
 //! Tests of clusters whose nodes run in this process, with real sockets and disks.
-#![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![allow(clippy::print_stderr, reason = "the output helps debug failures")]
 
@@ -10,9 +9,6 @@ mod membership;
 mod nodes;
 mod regressions;
 mod replication;
-#[allow(dead_code, reason = "some helpers are only used by the `service` tests")]
-#[path = "../service/support.rs"]
-mod support;
 
 use std::{sync::Arc, time::Duration};
 
