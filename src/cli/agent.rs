@@ -29,7 +29,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// served directly by the nodes.
 ///
 /// The file passed to --config can contain the options below, `[[mounts]]` that describe a program's keys and values,
-/// and `[[services]]` to register and health-check. See docs/agent.md.
+/// and `[[services]]` to register and health-check. See docs/use/agent.md.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

@@ -4,8 +4,8 @@
 //! a request or a change arrives, the session rebuilds the affected resources from the current state, and the stream
 //! sends those that differ from what the client has. A busy node therefore skips intermediate states.
 //!
-//! Without a quorum, a stream serves the last known state until [`failover`] ends it. `docs/xds.md` is the guide for
-//! users.
+//! Without a quorum, a stream serves the last known state until [`failover`] ends it. `docs/use/xds.md` is the guide
+//! for users.
 
 mod endpoints;
 mod failover;

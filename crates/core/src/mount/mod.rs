@@ -1,8 +1,8 @@
 //! Mounts expose instances as etcd, ZooKeeper or Redis keys and values, in the format that a client application
 //! expects.
 //!
-//! A [`Mount`] translates between records and (path, value) pairs. It stores nothing and does no I/O. `docs/mounts.md`
-//! is the user guide, and ADR 23 gives the rationale.
+//! A [`Mount`] translates between records and (path, value) pairs. It stores nothing and does no I/O.
+//! `docs/use/mounts.md` is the user guide, and ADR 23 gives the rationale.
 
 mod config;
 pub mod etcd;
