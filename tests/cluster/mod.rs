@@ -13,11 +13,7 @@ mod replication;
 use std::{sync::Arc, time::Duration};
 
 use roster::node::{Node, SystemClock};
-use roster_harness::{
-    self as harness,
-    in_process::{RaftNode, TIMEOUT},
-    writes,
-};
+use roster_harness::{self as harness, in_process::RaftNode, writes};
 
 /// Starts a [`Node`] on top of a running Raft node.
 fn start_registry_node(raft_node: &RaftNode, format_delay: Duration) -> Node {
