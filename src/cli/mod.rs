@@ -58,6 +58,7 @@ pub struct Arguments {
 }
 
 #[derive(Subcommand, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a process parses one command")]
 enum Command {
     #[cfg(feature = "server")]
     Server(Box<crate::server::ServerOptions>),
