@@ -7,7 +7,7 @@ import re
 import grpc
 import pytest
 
-from releases.interface import names
+from releases.interface import names, python_library
 
 
 @pytest.fixture(scope="module")
@@ -17,7 +17,7 @@ def binary():
 
 @pytest.fixture(scope="module")
 def addresses(binary):
-    with names.dev_cluster(binary, "--agent") as addresses:
+    with names.dev_cluster(binary, "--agent", "--eureka") as addresses:
         yield addresses
 
 
@@ -41,6 +41,11 @@ def test_released_names_are_listed(binary, kind):
     assert not missing, names.render(missing)
 
 
+def test_python_library_has_its_released_signatures():
+    assert python_library.recorded()
+    assert sorted(python_library.recorded() - set(python_library.describe_library())) == []
+
+
 def test_hidden_commands_exist(binary):
     assert_all_exist("hidden", lambda *command: names.run(binary, *command, "--help").returncode == 0)
 
@@ -50,7 +55,23 @@ def test_pages_are_served(addresses):
 
 
 def test_consul_routes_are_served(addresses):
-    assert_all_exist("consul", lambda *route: "is not supported" not in names.request(addresses["consul"], *route)[1])
+    def exists(method, path):
+        status, body = names.request(addresses["consul"], method, path)
+        return status != 405 and "is not supported" not in body
+
+    assert_all_exist("consul", exists)
+
+
+def test_eureka_routes_are_served(addresses):
+    assert_all_exist("eureka", lambda *route: "is not supported" not in names.request(addresses["eureka"], *route)[1])
+
+
+def test_etcd_gateway_routes_are_served(addresses):
+    def exists(prefix, path):
+        # The body is malformed, so that no call changes anything or keeps a stream open.
+        return names.request(addresses["endpoints"], "POST", prefix + path, "]")[0] not in (404, 501)
+
+    assert_all_exist("gateway", exists)
 
 
 def test_grpc_methods_are_served(addresses):

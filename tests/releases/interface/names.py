@@ -25,6 +25,7 @@ Entry = tuple[str, str]
 # The error for each of these files lists the keys or values that are valid in the place of `unknown`.
 CONFIG_PROBES = {
     "server": "unknown = 1",
+    "server remote": "remote = [{unknown = 1}]",
     "agent": "unknown = 1",
     "agent services": "services = [{unknown = 1}]",
     "agent mounts": "mounts = [{unknown = 1}]",
@@ -127,11 +128,20 @@ def metrics(binary: str) -> Iterator[Entry]:
     yield from ((f"metrics {kind}", name) for name, kind in re.findall(r"(?m)^# TYPE (\S+) (\S+)", page))
 
 
+def agent_metrics(binary: str) -> Iterator[Entry]:
+    with dev_cluster(binary, "--agent") as addresses:
+        # A counter with labels appears with its first sample.
+        request(addresses["consul"], "GET", "/")
+        _, page = request(addresses["consul"], "GET", "/metrics")
+    yield from ((f"agent-metrics {kind}", name) for name, kind in re.findall(r"(?m)^# TYPE (\S+) (\S+)", page))
+
+
 OBSERVERS: dict[str, Callable[[str], Iterator[Entry]]] = {
     "roster": command_line,
     "config": config_keys,
     "http": routes,
     "metrics": metrics,
+    "agent-metrics": agent_metrics,
 }
 
 

@@ -19,6 +19,8 @@ Item = dict[str, Any]
 Entry = tuple[str, str, str]
 # Programs only name the modules of these crates through `roster`, which re-exports them.
 PART_CRATES = ("roster_runtime", "roster_core", "roster_raft", "roster_agent")
+# Only the binary uses this crate.
+PRIVATE_CRATE = "roster_cli"
 
 
 def is_generic(definition: Item) -> bool:
@@ -30,6 +32,11 @@ class Crate:
         document = json.loads(file.read_text())
         self.index: dict[str, Item] = document["index"]
         self.root = self.index[str(document["root"])]
+        self.paths: dict[str, Item] = document["paths"]
+
+    def defined_at(self, number: int) -> str:
+        """Returns the path of an item's definition, which may be in a private module or in another crate."""
+        return "::".join(self.paths[str(number)]["path"])
 
     def find(self, ids: list[int]) -> list[Item]:
         """Returns the items that are public and belong to this crate."""
@@ -90,4 +97,5 @@ if __name__ == "__main__":
     if len(sys.argv) < 2:
         sys.exit(__doc__)
     crates = [Crate(Path(argument)) for argument in sys.argv[1:]]
+    crates = [crate for crate in crates if crate.root["name"] != PRIVATE_CRATE]
     print(render(public_paths({crate.root["name"]: crate for crate in crates}) - set(recorded())))
