@@ -8,6 +8,7 @@
 
 mod cycles;
 mod descriptor;
+mod frozen_types;
 mod layers;
 mod released_paths;
 mod reliability;
