@@ -3,12 +3,13 @@
 A fixture is an archive of data directories. Its `expected.json` holds what the release itself reported about them.
 """
 
+import fnmatch
 import hashlib
 import json
 import socket
 import tarfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from google.protobuf.json_format import MessageToDict
 from prove.checks import http_get, poll, require
 from prove.client import NodeClient, list_all
 from prove.cluster import START_TIMEOUT_S, Cluster, Process, Server, child_env, free_port, run_cli
+from prove.runner import Harness
 from prove.stubs import generate_stubs, pb
 
 DATA = Path(__file__).parent / "data"
@@ -28,6 +30,7 @@ PORT_LOCK_TIMEOUT_S = 900
 SNAPSHOT_FOOTER_BYTES = 24
 # `StateItem.max_remembered_requests = 250000`, the only part of the state that release 9021821 doesn't have.
 DEDUP_LIMIT_FIELD = bytes.fromhex("5090a10f")
+UPGRADE_LOGS = {"alarm raised kind=UPGRADE_INCOMPLETE": "the cluster has an old node or an old log format"}
 
 
 def try_lock_ports(lock: socket.socket) -> bool:
@@ -44,11 +47,14 @@ def load_stubs(directory: Path) -> None:
 
 
 @contextmanager
-def fixture_cluster(binary: str, root: Path, size: int) -> Iterator[Cluster]:
-    """Yields a stopped cluster with the fixtures' ports, once no other test uses them."""
-    load_stubs(root)
-    with socket.socket(socket.AF_UNIX) as lock, closing(Cluster(binary, root, size)) as cluster:
+def fixture_cluster(harness: Harness, size: int) -> Iterator[Cluster]:
+    """Yields a stopped cluster with the fixtures' ports, once no other test uses them.
+
+    Stops all processes of the harness before it gives up the ports, so that no agent calls another test's nodes.
+    """
+    with socket.socket(socket.AF_UNIX) as lock, closing(harness):
         poll("other tests release the fixtures' ports", lambda: try_lock_ports(lock), PORT_LOCK_TIMEOUT_S)
+        cluster = harness.new_cluster("fixture", size=size)
         for number, server in enumerate(cluster.servers.values()):
             server.client_port = FIRST_CLIENT_PORT + number
             server.peer_port = server.advertised_port = FIRST_PEER_PORT + number
@@ -57,15 +63,23 @@ def fixture_cluster(binary: str, root: Path, size: int) -> Iterator[Cluster]:
 
 
 @contextmanager
-def open_fixture(binary: str, name: str, root: Path) -> Iterator[tuple[Cluster, dict[str, Any]]]:
-    """Unpacks a fixture into `root`. Yields its stopped cluster, and the contents of `expected.json`."""
-    with tarfile.open(DATA / f"{name}.tar.xz") as archive:
+def released_cluster(harness: Harness, name: str) -> Iterator[tuple[Cluster, dict[str, Any]]]:
+    """Unpacks a fixture. Yields its stopped cluster, and the contents of `expected.json`."""
+    with (
+        tarfile.open(DATA / f"{name}.tar.xz") as archive,
+        fixture_cluster(harness, len(fnmatch.filter(archive.getnames(), "n?"))) as cluster,
+    ):
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)
-        archive.extractall(root)
-    expected = json.loads((root / "expected.json").read_text())
-    with fixture_cluster(binary, root, len(list(root.glob("n?")))) as cluster:
+        archive.extractall(cluster.root)
+        expected = json.loads((cluster.root / "expected.json").read_text())
         cluster.token = expected.get("admin_token")
         yield cluster, expected
+
+
+def open_fixture(binary: str, name: str, root: Path) -> AbstractContextManager[tuple[Cluster, dict[str, Any]]]:
+    """Like `released_cluster`, for a test without a harness. Nothing scans the logs."""
+    load_stubs(root)
+    return released_cluster(Harness(binary, root, seed=1), name)
 
 
 @contextmanager

@@ -1,18 +1,15 @@
 """A new agent keeps its Consul services while their cluster moves from release 967fb615 to log format 2."""
 
-import os
-from contextlib import closing
-
 import pytest
 
 from clients.consul.support import instances
 from programs.consul_support import PASSING, eventually, start_agent
-from prove.runner import Harness
-from stored_data import load_stubs
+from stored_data import UPGRADE_LOGS
 from write_data import release_binary
 
-BINARY = os.environ["ROSTER_BIN"]
 FORMAT_SWITCH_TIMEOUT_S = 180
+
+pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
 
 
 def assert_only_plain_services_work(api, name):
@@ -37,23 +34,21 @@ def assert_only_plain_services_work(api, name):
 
 
 @pytest.mark.full
-def test_services_gain_their_details_with_format_2(tmp_path):
-    load_stubs(tmp_path)
-    with closing(Harness(BINARY, tmp_path, seed=1)) as harness:
-        cluster = harness.new_cluster("upgraded", size=1)
-        cluster.binary = release_binary("967fb615")
-        api = start_agent(harness, cluster.start())
-        assert_only_plain_services_work(api, "old")
-        cluster.cli("update", "old/old:host1", "--weight", "700")
+def test_services_gain_their_details_with_format_2(harness):
+    cluster = harness.new_cluster("upgraded", size=1)
+    cluster.binary = release_binary("967fb615")
+    api = start_agent(harness, cluster.start())
+    assert_only_plain_services_work(api, "old")
+    cluster.cli("update", "old/old:host1", "--weight", "700")
 
-        cluster["n1"].terminate()
-        cluster.binary = BINARY
-        cluster.heal()
-        assert_only_plain_services_work(api, "new")
-        eventually(
-            lambda: api.get("catalog/service/old")[0]["ServiceTags"],
-            ["z", "a"],
-            FORMAT_SWITCH_TIMEOUT_S,
-        )
-        assert instances(cluster, "old")["old:host1"]["weight"] == 700
-        api.register("odd", ID="a/b")
+    cluster["n1"].terminate()
+    cluster.binary = harness.binary
+    cluster.heal()
+    assert_only_plain_services_work(api, "new")
+    eventually(
+        lambda: api.get("catalog/service/old")[0]["ServiceTags"],
+        ["z", "a"],
+        FORMAT_SWITCH_TIMEOUT_S,
+    )
+    assert instances(cluster, "old")["old:host1"]["weight"] == 700
+    api.register("odd", ID="a/b")

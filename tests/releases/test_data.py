@@ -1,17 +1,31 @@
 """Opens the data that earlier releases wrote."""
 
-import os
 import shutil
 
 import pytest
 
+import second_format
+from agent_clients import zookeeper_client
+from programs.consul_kv.client import Client as ConsulKeys
+from programs.etcd.client import error_of
 from prove.checks import poll
 from prove.client import expect_error, list_all, new_instance, register, select_services
+from prove.logs import REJECTED_CALL_LOGS
 from prove.stubs import pb
-from stored_data import DATA, agent_services, data_files, open_fixture, registry_contents, running_agent, stored_state
+from stored_data import (
+    DATA,
+    UPGRADE_LOGS,
+    agent_services,
+    data_files,
+    registry_contents,
+    released_cluster,
+    running_agent,
+    stored_state,
+)
 
-BINARY = os.environ["ROSTER_BIN"]
 FIXTURES = sorted(str(path.relative_to(DATA)).removesuffix(".tar.xz") for path in DATA.glob("*/*.tar.xz"))
+
+pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
 
 
 def assert_fences_and_leases_work(node, contents):
@@ -35,9 +49,37 @@ def assert_keys_tokens_and_drains_work(cluster, expected):
         expect_error(lambda token=token: list_all(node.with_token(token)), "UNAUTHENTICATED", "TOKEN_INVALID")
 
 
+def assert_backup_is_restored(cluster, expected):
+    for server in cluster:
+        shutil.rmtree(server.data_dir)
+    cluster["n1"].flags["restore"] = cluster.root / "roster.backup"
+    node = cluster.start().leader().node
+    contents = registry_contents(node)
+    assert contents["instances"] == expected["contents"]["instances"]
+    assert contents["leases"] == expected["contents"]["leases"]
+    assert_fences_and_leases_work(node, contents)
+    assert_keys_tokens_and_drains_work(cluster, expected)
+
+
+def assert_second_format_works(harness, cluster, expected):
+    assert cluster["n1"].node.cluster.GetSettings(pb.GetSettingsRequest()).format == 2
+    assert second_format.read_keys(cluster) == expected["keys"]
+    with second_format.agent_with_keys(harness, cluster) as agent:
+        assert second_format.read_through_agent(agent) == expected["agent"]
+        consul = ConsulKeys(agent.address("consul"))
+        for key in ("consul/first/release", "consul/first/delete"):
+            assert not consul.put(f"{key}?acquire={consul.session()}")
+            consul.destroy(consul.entry(key)["Session"])
+        assert "Session" not in consul.entry("consul/first/release")
+        assert consul.entry("consul/first/delete") is None
+        with zookeeper_client(agent) as zookeeper:
+            assert zookeeper.create("/queue/item-", sequence=True) > "/queue/" + max(expected["agent"]["zookeeper"])
+    cluster.assert_same_state()
+
+
 @pytest.mark.parametrize("name", FIXTURES)
-def test_offline_backup_has_the_exact_state(name, tmp_path):
-    with open_fixture(BINARY, name, tmp_path) as (cluster, expected):
+def test_offline_backup_has_the_exact_state(name, harness):
+    with released_cluster(harness, name) as (cluster, expected):
         for node, state in expected["states"].items():
             before = data_files(cluster[node].data_dir)
             assert stored_state(cluster[node], name.split("/")[0]) == state
@@ -45,8 +87,8 @@ def test_offline_backup_has_the_exact_state(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["log", "snapshot", "snapshot-and-log"])
-def test_node_of_9021821_is_migrated_once(name, tmp_path):
-    with open_fixture(BINARY, f"9021821/{name}", tmp_path) as (cluster, expected):
+def test_node_of_9021821_is_migrated_once(name, harness):
+    with released_cluster(harness, f"9021821/{name}") as (cluster, expected):
         server = cluster.start()["n1"]
         assert registry_contents(server.node) == expected["contents"]
         assert_fences_and_leases_work(server.node, expected["contents"])
@@ -63,8 +105,8 @@ def test_node_of_9021821_is_migrated_once(name, tmp_path):
 
 
 @pytest.mark.parametrize("leader", ["with_log", "with_snapshot"])
-def test_diverged_nodes_of_9021821_reach_the_same_state(leader, tmp_path):
-    with open_fixture(BINARY, "9021821/three-nodes", tmp_path) as (cluster, expected):
+def test_diverged_nodes_of_9021821_reach_the_same_state(leader, harness):
+    with released_cluster(harness, "9021821/three-nodes") as (cluster, expected):
         assert "uncommitted" in cluster.cli("snapshot", "inspect", cluster[expected["behind"]].data_dir, "--list")
         majority = [expected["behind"], expected[leader]]
         for name in majority:
@@ -77,8 +119,9 @@ def test_diverged_nodes_of_9021821_reach_the_same_state(leader, tmp_path):
         cluster.assert_same_state()
 
 
-def test_cluster_and_agent_of_967fb615_open_without_migration(tmp_path):
-    with open_fixture(BINARY, "967fb615/three-nodes", tmp_path) as (cluster, expected):
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_cluster_and_agent_of_967fb615_open_without_migration(harness):
+    with released_cluster(harness, "967fb615/three-nodes") as (cluster, expected):
         for server in cluster.start():
             assert registry_contents(server.node) == expected["contents"]
             assert "migrating" not in server.output()
@@ -92,14 +135,27 @@ def test_cluster_and_agent_of_967fb615_open_without_migration(tmp_path):
         cluster.assert_same_state()
 
 
-def test_backup_of_967fb615_is_restored(tmp_path):
-    with open_fixture(BINARY, "967fb615/three-nodes", tmp_path) as (cluster, expected):
-        for server in cluster:
-            shutil.rmtree(server.data_dir)
-        cluster["n1"].flags["restore"] = tmp_path / "roster.backup"
-        node = cluster.start().leader().node
-        contents = registry_contents(node)
-        assert contents["instances"] == expected["contents"]["instances"]
-        assert contents["leases"] == expected["contents"]["leases"]
-        assert_fences_and_leases_work(node, contents)
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_backup_of_967fb615_is_restored(harness):
+    with released_cluster(harness, "967fb615/three-nodes") as (cluster, expected):
+        assert_backup_is_restored(cluster, expected)
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_cluster_and_agent_of_21ca797e_open_without_migration(harness):
+    with released_cluster(harness, "21ca797e/three-nodes") as (cluster, expected):
+        for server in cluster.start():
+            assert registry_contents(server.node) == expected["contents"]
+            assert "migrating" not in server.output()
+        code, _ = error_of(second_format.call_etcd, cluster, "Range", key=b"large", revision=expected["compacted"] - 1)
+        assert code == "OUT_OF_RANGE"
+        assert_fences_and_leases_work(cluster.leader().node, expected["contents"])
         assert_keys_tokens_and_drains_work(cluster, expected)
+        assert_second_format_works(harness, cluster, expected)
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_backup_of_21ca797e_is_restored(harness):
+    with released_cluster(harness, "21ca797e/three-nodes") as (cluster, expected):
+        assert_backup_is_restored(cluster, expected)
+        assert_second_format_works(harness, cluster, expected)

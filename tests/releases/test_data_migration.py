@@ -1,6 +1,5 @@
 """Interrupts the migration of a data directory of release 9021821, and makes it fail."""
 
-import os
 import shutil
 import signal
 from collections import Counter
@@ -11,15 +10,16 @@ from prove.checks import poll
 from prove.client import new_instance, register
 from prove.cluster import START_TIMEOUT_S
 from prove.stubs import pb
-from stored_data import data_files, open_fixture, registry_contents, stored_state
+from stored_data import UPGRADE_LOGS, data_files, registry_contents, released_cluster, stored_state
 from write_data import record_and_stop, release_binary
 
-BINARY = os.environ["ROSTER_BIN"]
 FIXTURE = "9021821/snapshot-and-log"
 STAGING = "log-migration"
 CALLS_THAT_CHANGE_FILES = "/^(mkdir|rename|unlink|rmdir|open|write|pwrite|ftruncate|fallocate|fsync|fdatasync)"
 
 needs_strace = pytest.mark.skipif(not shutil.which("strace"), reason="strace isn't installed")
+
+pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
 
 
 def start_traced(server, *options):
@@ -29,9 +29,9 @@ def start_traced(server, *options):
     return trace
 
 
-def migration_calls(root, calls):
+def migration_calls(harness, calls):
     """Returns the migration's system calls, each as its name, its number among those of that name, and its text."""
-    with open_fixture(BINARY, FIXTURE, root / "traced") as (cluster, _):
+    with released_cluster(harness, FIXTURE) as (cluster, _):
         trace = start_traced(cluster["n1"], f"--trace={calls}")
         poll("the migration ends", lambda: "data directory migrated" in cluster["n1"].output(), START_TIMEOUT_S)
     counts = Counter()
@@ -44,9 +44,9 @@ def migration_calls(root, calls):
     return found
 
 
-def swap_calls(root):
+def swap_calls(harness):
     """Returns the four renames that swap the files, and the first deletion of an old file."""
-    calls = migration_calls(root, "/^(rename|unlink)")
+    calls = migration_calls(harness, "/^(rename|unlink)")
     renames = [call for call in calls if call[0].startswith("rename")]
     return [*renames[-4:], next(call for call in calls if call[0].startswith("unlink") and "/old-" in call[2])]
 
@@ -67,30 +67,30 @@ def assert_opens_whole(cluster, expected):
     assert not (server.data_dir / STAGING).exists()
 
 
-def assert_survives_kills(root, calls):
+def assert_survives_kills(harness, calls):
     assert calls
-    for number, call in enumerate(calls):
-        with open_fixture(BINARY, FIXTURE, root / str(number)) as (cluster, expected):
+    for call in calls:
+        with released_cluster(harness, FIXTURE) as (cluster, expected):
             kill_before(cluster["n1"], call)
             assert_opens_whole(cluster, expected)
-        shutil.rmtree(cluster.root)
+        shutil.rmtree(cluster["n1"].data_dir)
 
 
 @needs_strace
-def test_migration_survives_kill_during_the_swap(tmp_path):
-    assert_survives_kills(tmp_path, swap_calls(tmp_path))
+def test_migration_survives_kill_during_the_swap(harness):
+    assert_survives_kills(harness, swap_calls(harness))
 
 
 @pytest.mark.full
-def test_migration_survives_kill_at_every_system_call(tmp_path):
-    assert_survives_kills(tmp_path, migration_calls(tmp_path, CALLS_THAT_CHANGE_FILES))
+def test_migration_survives_kill_at_every_system_call(harness):
+    assert_survives_kills(harness, migration_calls(harness, CALLS_THAT_CHANGE_FILES))
 
 
 @pytest.mark.full
-def test_old_release_only_starts_before_the_commit(tmp_path):
+def test_old_release_only_starts_before_the_commit(harness):
     old_binary = release_binary("9021821")
-    for number, call in enumerate(swap_calls(tmp_path)):
-        with open_fixture(BINARY, FIXTURE, tmp_path / str(number)) as (cluster, expected):
+    for number, call in enumerate(swap_calls(harness)):
+        with released_cluster(harness, FIXTURE) as (cluster, expected):
             server = cluster["n1"]
             kill_before(server, call)
             cluster.binary = old_binary
@@ -99,15 +99,15 @@ def test_old_release_only_starts_before_the_commit(tmp_path):
                 expected = record_and_stop([server])
             else:
                 assert server.start().wait(START_TIMEOUT_S) > 0
-            cluster.binary = BINARY
+            cluster.binary = harness.binary
             cluster.start()
             assert registry_contents(server.node) == expected["contents"]
 
 
 @needs_strace
-def test_full_disk_leaves_the_old_files(tmp_path):
-    name, number, _ = [call for call in migration_calls(tmp_path, "fdatasync") if ".log>" in call[2]][-1]
-    with open_fixture(BINARY, FIXTURE, tmp_path) as (cluster, expected):
+def test_full_disk_leaves_the_old_files(harness):
+    name, number, _ = [call for call in migration_calls(harness, "fdatasync") if ".log>" in call[2]][-1]
+    with released_cluster(harness, FIXTURE) as (cluster, expected):
         server = cluster["n1"]
         before = data_files(server.data_dir)
         start_traced(server, f"--trace={name}", f"--inject={name}:error=ENOSPC:when={number}")
@@ -136,8 +136,8 @@ def misname_node(server):
     ("prepare", "cause"),
     [(damage_snapshot, "checksum mismatch"), (link_log, "symbolic link"), (misname_node, "belongs to node n1")],
 )
-def test_refused_migration_leaves_the_old_files(prepare, cause, tmp_path):
-    with open_fixture(BINARY, FIXTURE, tmp_path) as (cluster, _):
+def test_refused_migration_leaves_the_old_files(prepare, cause, harness):
+    with released_cluster(harness, FIXTURE) as (cluster, _):
         server = cluster["n1"]
         prepare(server)
         before = data_files(server.data_dir)
@@ -145,8 +145,8 @@ def test_refused_migration_leaves_the_old_files(prepare, cause, tmp_path):
         assert data_files(server.data_dir) == before
 
 
-def test_missing_snapshot_is_not_migrated(tmp_path):
-    with open_fixture(BINARY, "9021821/three-nodes", tmp_path) as (cluster, expected):
+def test_missing_snapshot_is_not_migrated(harness):
+    with released_cluster(harness, "9021821/three-nodes") as (cluster, expected):
         server = cluster[expected["with_snapshot"]]
         shutil.rmtree(server.data_dir / "snapshots")
         server.expect_start_failure("no snapshot covers it")

@@ -1,19 +1,14 @@
 """A cluster of release 967fb615 uses nothing of log format 2 before that is active."""
 
-import os
-from contextlib import closing
-
 import pytest
 
 from programs.consul_kv.client import start_agent
 from programs.etcd.client import Client, error_of
 from prove.checks import poll
 from prove.client import expect_error, new_instance, register
-from prove.runner import Harness
 from prove.stubs import pb
-from stored_data import open_fixture
+from stored_data import UPGRADE_LOGS, released_cluster
 
-BINARY = os.environ["ROSTER_BIN"]
 DAY_S = 86400
 NEW_CALLS = [
     ("Put", {"key": b"large", "value": bytes(1 << 20)}),
@@ -24,14 +19,13 @@ NEW_CALLS = [
     ("LeaseGrant", {"id": 0x694D_0000_0000_0001, "ttl": 600}),
 ]
 
+pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
+
 
 @pytest.fixture
-def upgraded(tmp_path):
+def upgraded(harness):
     """Yields the cluster, pinned to format 1, with a client for etcd's API and one for Consul's."""
-    with (
-        open_fixture(BINARY, "967fb615/three-nodes", tmp_path) as (cluster, _),
-        closing(Harness(BINARY, tmp_path / "harness", seed=1)) as harness,
-    ):
+    with released_cluster(harness, "967fb615/three-nodes") as (cluster, _):
         cluster.start().cli("cluster", "settings", "format-max=1")
         cluster.cli("auth", "anonymous", "admin")
         cluster.assert_same_state()

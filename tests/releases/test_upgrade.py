@@ -1,21 +1,22 @@
-"""Upgrades a cluster of release 967fb615 node by node under load, and rolls one node back."""
+"""Upgrades a cluster of an earlier release node by node under load, and rolls one node back."""
 
 import os
 import re
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import pytest
 
 from prove.checks import poll
 from prove.client import list_all, new_instance, register, select_services
-from prove.cluster import Cluster
+from prove.stubs import pb
 from prove.workload import Workload
-from stored_data import load_stubs
+from stored_data import UPGRADE_LOGS
 from write_data import release_binary
 
-BINARY = os.environ["ROSTER_BIN"]
 KEPT_ENTRIES = 100
 TTL_S = 10
+
+pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
 
 
 def snapshot_index(server):
@@ -25,6 +26,8 @@ def snapshot_index(server):
 def purge_logs(servers, index):
     """Rewrites a large record, which grows the log but not the state, until `index` is purged on all `servers`."""
     filler = new_instance("filler", "a", metadata={"padding": "x" * 4000})
+    if servers[0].node.cluster.GetSettings(pb.GetSettingsRequest()).format >= 2:
+        filler.annotations["test"] = "needs format 2"
 
     def is_purged():
         register(servers[0].node, filler, permanent=True)
@@ -52,20 +55,22 @@ def replace_binary(server, binary, workload):
 
 
 @pytest.mark.full
-def test_rolling_upgrade_and_rollback_lose_nothing(tmp_path):
-    old_binary = release_binary("967fb615")
-    load_stubs(tmp_path)
-    with closing(Cluster(old_binary, tmp_path)) as cluster, ExitStack() as cleanup:
+@pytest.mark.parametrize(("release", "log_format"), [("967fb615", 1), ("21ca797e", 2)])
+def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format):
+    cluster = harness.new_cluster("upgraded")
+    cluster.binary = old_binary = release_binary(release)
+    with ExitStack() as cleanup:
         for server in cluster:
             server.flags.update(snapshot_after_bytes=4096, log_kept_entries=KEPT_ENTRIES)
-        cluster.start().cli("cluster", "settings", "format-max=1")
+        cluster.start().cli("cluster", "settings", f"format-max={log_format}")
+        assert cluster.leader().node.cluster.GetSettings(pb.GetSettingsRequest()).format == log_format
         workload = Workload(cluster, TTL_S)
         cleanup.callback(workload.stop)
         workload.start().wait_for_writes(20)
         register(cluster["n1"].node, new_instance("unrenewed", "a"), ttl=TTL_S)
 
         for server in cluster:
-            replace_binary(server, BINARY, workload)
+            replace_binary(server, harness.binary, workload)
         replace_binary(cluster.leader(), old_binary, workload)
 
         # This expiry shows that the workload's leases only survived because of their renewals.

@@ -7,6 +7,7 @@ Add fixtures for each release. Existing ones must keep opening, so never rewrite
 
 import argparse
 import json
+import shutil
 import subprocess
 import tarfile
 import tempfile
@@ -15,11 +16,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import second_format
 from prove.checks import poll, require
 from prove.client import NodeClient, batch_register, expect_error, grant_lease, new_instance, register
 from prove.cluster import Cluster, Server
+from prove.runner import Harness
 from prove.stubs import pb
-from stored_data import DATA, agent_services, fixture_cluster, registry_contents, running_agent
+from stored_data import DATA, agent_services, fixture_cluster, load_stubs, registry_contents, running_agent
 
 BUILD_RELEASE = Path(__file__).parents[2] / "scripts" / "build-release"
 TTL_S = 3600.25
@@ -75,8 +78,11 @@ def lease_ids(node: NodeClient) -> list[int]:
     return [lease.lease_id for lease in node.leases.ListLeases(pb.ListLeasesRequest()).leases]
 
 
-def take_snapshot(server: Server, **flags: int) -> None:
-    """Renews leases until a snapshot allows purging all commands. The node takes no further snapshots."""
+def take_snapshot(server: Server, grow_log: Callable[[Cluster], None] | None = None, **flags: int) -> None:
+    """Renews leases until a snapshot allows purging all commands. The node takes no further snapshots.
+
+    A large state needs `grow_log`, because a node waits until its log has outgrown the last snapshot.
+    """
     cluster = server.cluster
     node = client(server)
     goal = node.status().log_index + KEPT_ENTRIES + 5
@@ -86,6 +92,8 @@ def take_snapshot(server: Server, **flags: int) -> None:
 
     def is_covered() -> bool:
         node.leases.Renew(pb.RenewRequest(lease_ids=lease_ids(node)[:1]))
+        if grow_log and node.status().log_index > goal:
+            grow_log(cluster)
         return any(int(file.name[:20]) > goal for file in server.data_dir.glob("snapshots/*.snapshot"))
 
     poll("a snapshot covers all commands", is_covered, TIMEOUT_S, 0)
@@ -177,8 +185,8 @@ def write_inherited_snapshot(cluster: Cluster) -> Expected:
     return record_and_stop([server])
 
 
-def write_all_features(cluster: Cluster) -> Expected:
-    """Three nodes with keys, tokens, drains and settings in both a snapshot and a log, a backup, and an agent."""
+def write_keys_tokens_and_drains(cluster: Cluster) -> Expected:
+    """Returns the secrets of the tokens."""
     cluster.create_admin_token()
     cluster.cli("auth", "anonymous", "none")
     secrets = {
@@ -194,6 +202,12 @@ def write_all_features(cluster: Cluster) -> Expected:
     cluster.cli("drain", "web/permanent", "--namespace", "first")
     cluster.cli("deregister", "web/permanent", "--namespace", "first")
     grant_lease(client(cluster["n1"]).with_token(secrets["web_token"]), TTL_S)
+    return secrets
+
+
+def write_all_features(cluster: Cluster) -> Expected:
+    """Three nodes with keys, tokens, drains and settings in both a snapshot and a log, a backup, and an agent."""
+    secrets = write_keys_tokens_and_drains(cluster)
     agent = write_agent(cluster)
     take_snapshot(cluster["n2"], log_kept_entries=KEPT_ENTRIES)
     write_commands(client(cluster["n2"]), "second")
@@ -216,6 +230,31 @@ def write_agent(cluster: Cluster) -> Expected:
     return services
 
 
+def write_second_format(cluster: Cluster) -> Expected:
+    """Like `write_all_features`, with the additions of format 2 both before and after the snapshot."""
+    expected = write_keys_tokens_and_drains(cluster)
+    with second_format.agent_with_keys(Harness(cluster.binary, cluster.root.parent, seed=1), cluster) as agent:
+        second_format.write_etcd(cluster, "first")
+        second_format.write_through_agent(agent, "first")
+        take_snapshot(cluster["n2"], second_format.write_large_value, log_kept_entries=KEPT_ENTRIES)
+        write_commands(client(cluster["n2"]), "second")
+        cluster.cli("kv", "put", "config/color", "green")
+        expected["compacted"] = second_format.write_etcd(cluster, "second")
+        second_format.write_through_agent(agent, "second")
+        second_format.write_local_services(agent, cluster)
+        expected["agent"] = second_format.read_through_agent(agent)
+    shutil.copytree(agent.data_dir, cluster.root / "agent")
+
+    def has_only_long_leases() -> bool:
+        leases = client(cluster["n1"]).leases.ListLeases(pb.ListLeasesRequest()).leases
+        return all(lease.ttl.seconds > TIMEOUT_S for lease in leases)
+
+    poll("the agent's leases expire", has_only_long_leases, TIMEOUT_S, 0.5)
+    expected["keys"] = second_format.read_keys(cluster)
+    cluster.cli("snapshot", "save", cluster.root / "roster.backup")
+    return record_and_stop(list(cluster.servers.values())) | expected
+
+
 # For each fixture: the release that creates the cluster, the number of nodes, and the steps after the first commands.
 FIXTURES = {
     "9021821/log": ("9021821", 1, write_log),
@@ -225,13 +264,14 @@ FIXTURES = {
     "9021821/received-snapshot": ("9021821", 3, write_received_snapshot),
     "967fb615/inherited-snapshot": ("9021821", 1, write_inherited_snapshot),
     "967fb615/three-nodes": ("967fb615", 3, write_all_features),
+    "21ca797e/three-nodes": ("21ca797e", 3, write_second_format),
 }
 
 
 def archive_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """Omits the test's own files, RocksDB's diagnostic logs, and reserved space."""
     name = Path(member.name).name
-    if name in ("logs", "stubs", "reserve") or name.startswith("LOG"):
+    if name in ("logs", "reserve") or name.startswith("LOG"):
         return None
     member.uid = member.gid = 0
     member.uname = member.gname = ""
@@ -240,13 +280,14 @@ def archive_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 def write_fixture(name: str, root: Path) -> None:
     release, size, write = FIXTURES[name]
-    with fixture_cluster(release_binary(release), root, size) as cluster:
+    load_stubs(root)
+    with fixture_cluster(Harness(release_binary(release), root, seed=1), size) as cluster:
         write_commands(client(cluster.start().leader()), "first")
-        (root / "expected.json").write_text(json.dumps(write(cluster), indent=1))
+        (cluster.root / "expected.json").write_text(json.dumps(write(cluster), indent=1))
     path = DATA / f"{name}.tar.xz"
     path.parent.mkdir(exist_ok=True)
     with tarfile.open(path, "w:xz") as archive:
-        for child in sorted(root.iterdir()):
+        for child in sorted(cluster.root.iterdir()):
             archive.add(child, child.name, filter=archive_member)
 
 
