@@ -11,6 +11,7 @@ mod descriptor;
 mod frozen_types;
 mod layers;
 mod released_paths;
+mod released_programs;
 mod reliability;
 mod source;
 mod submodules;

@@ -1,0 +1,128 @@
+"""Sets up agents as the manual of each release says. Release 9021821 has no agent.
+
+The flags, grants and configuration are those of `docs/agent.md` in 967fb615 and of `docs/use/agent.md` in 21ca797e.
+Only ports and paths differ. Never add a flag or a grant to make a test pass.
+"""
+
+import json
+
+import pytest
+from kazoo.exceptions import NoAuthError
+from kazoo.security import make_digest_acl
+from redis.exceptions import NoPermissionError
+
+from agent_clients import TIMEOUT_S, redis_client, zookeeper_client
+from clients.agent import Agent
+from programs.consul_support import Api, Backend, eventually
+from prove.logs import REJECTED_CALL_LOGS
+
+GRANTS = ["--read", "*", "--write", "payments-*"]
+KEY_GRANTS_OF_21CA797E = ["--write-keys", "/zookeeper/*", "--write-keys", "/redis/message"]
+CONFIG = """
+dns = "127.0.0.1:8600"
+data-dir = "/var/lib/roster-agent"
+
+[[services]]
+name = "web"                     # optional: id, address, weight, metadata
+port = 8080
+tags = ["blue"]
+check = "http://:8080/health"    # as in `roster run --check`
+check-interval = "5s"
+"""
+LOCAL_MESSAGE_LOGS = REJECTED_CALL_LOGS | {"messages stay within this agent": "the token has no grant for messages"}
+
+
+@pytest.fixture
+def cluster(harness):
+    cluster = harness.new_cluster("tokens", size=1).start()
+    cluster.create_admin_token()
+    cluster.cli("auth", "anonymous", "none")
+    return cluster
+
+
+def agent_with_token(harness, cluster, grants, *flags, name="host-7"):
+    token_file = harness.new_dir("token") / "roster-agent.token"
+    token_file.write_text(cluster.create_token(name, *grants))
+    return Agent(harness, cluster.endpoints, "--all", "--token-file", token_file, *flags, name=name).start()
+
+
+def record(host):
+    return json.dumps({"host": host, "port": 8080}).encode()
+
+
+def subscribe(client, channel):
+    subscriber = client.pubsub()
+    subscriber.subscribe(channel)
+    assert subscriber.get_message(timeout=TIMEOUT_S)["type"] == "subscribe"
+    return subscriber
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a ZooKeeper": "the token may not write the service"})
+@pytest.mark.parametrize(
+    ("grants", "flags"), [(GRANTS, []), (GRANTS + KEY_GRANTS_OF_21CA797E, ["--keys"])], ids=["967fb615", "21ca797e"]
+)
+def test_all_protocols_write_only_the_granted_services(harness, cluster, grants, flags):
+    agent = agent_with_token(harness, cluster, grants, *flags)
+    consul = Api.of(agent)
+    with redis_client(agent) as redis, zookeeper_client(agent) as zookeeper:
+        consul.register("payments-a", Address="10.0.0.1")
+        redis.hset("service:payments-a", "10.0.0.2:8080", record("10.0.0.2"))
+        zookeeper.create("/services/payments-a/10.0.0.3:8080", record("10.0.0.3"), ephemeral=True, makepath=True)
+
+        hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+        addresses = [f"{host}:8080" for host in hosts]
+        assert sorted(entry["Service"]["Address"] for entry in consul.get("health/service/payments-a?passing")) == hosts
+        assert sorted(consul.resolve("payments-a.service.consul")) == hosts
+        assert sorted(redis.hkeys("service:payments-a")) == addresses
+        assert sorted(zookeeper.get_children("/services/payments-a")) == addresses
+
+        assert consul.call("PUT", "agent/service/register", {"Name": "web", "Port": 8080}).status == 403
+        with pytest.raises(NoPermissionError):
+            redis.hset("service:web", "10.0.0.2:8080", record("10.0.0.2"))
+        with pytest.raises(NoAuthError):
+            zookeeper.create("/services/web/10.0.0.3:8080", record("10.0.0.3"), ephemeral=True, makepath=True)
+
+
+def test_configured_service_is_registered_and_checked(harness):
+    cluster = harness.new_cluster("open", size=1).start()
+    with Backend() as backend:
+        # The agent's flags override the file's DNS address and data directory.
+        agent = Agent(harness, cluster.endpoints, config=CONFIG.replace("8080", str(backend.server_port))).start()
+        eventually(lambda: Api.of(agent).resolve("blue.web.service.consul"), ["127.0.0.1"])
+        assert "/health" in backend.requests
+        agent.close()
+
+
+@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
+def test_token_of_967fb615_may_publish(harness, cluster):
+    with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
+        assert redis.publish("registry-events", "hello") == 0
+
+
+@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
+def test_token_of_967fb615_may_subscribe(harness, cluster):
+    with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
+        subscribe(redis, "registry-events").close()
+        with subscribe(redis, "service:register:payments-a") as subscriber:
+            redis.hset("service:payments-a", "10.0.0.2:8080", record("10.0.0.2"))
+            assert json.loads(subscriber.get_message(timeout=TIMEOUT_S)["data"])["host"] == "10.0.0.2"
+
+
+@pytest.mark.expected_logs({"ACL isn't enforced": "the client sets an ACL"})
+def test_setup_of_967fb615_accepts_an_acl(harness, cluster):
+    acl = [make_digest_acl("user", "password", all=True)]
+    with zookeeper_client(agent_with_token(harness, cluster, GRANTS)) as zookeeper:
+        zookeeper.create("/services/payments-b/10.0.0.3:8080", record("10.0.0.3"), acl, ephemeral=True)
+        assert cluster.cli("resolve", "payments-b") == "10.0.0.3:8080"
+
+
+@pytest.mark.expected_logs({"/consul/sessions/": "the agent looks for Consul's sessions, which these grants omit"})
+def test_agents_of_21ca797e_share_messages_and_locks(harness, cluster):
+    grants = GRANTS + KEY_GRANTS_OF_21CA797E
+    first = agent_with_token(harness, cluster, grants, "--keys")
+    second = agent_with_token(harness, cluster, grants, "--keys", name="host-8")
+    with redis_client(first) as sender, redis_client(second) as receiver, subscribe(receiver, "events") as subscriber:
+        sender.publish("events", "hello")
+        assert subscriber.get_message(timeout=TIMEOUT_S)["data"] == "hello"
+    with zookeeper_client(first) as holder, zookeeper_client(second) as contender, holder.Lock("/locks/job"):
+        assert not contender.Lock("/locks/job").acquire(blocking=False)
