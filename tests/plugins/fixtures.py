@@ -1,9 +1,11 @@
 """The harnesses that own the tests' processes, and the scan of those processes' logs after each test."""
 
+import fcntl
 import os
 import shutil
 import signal
-from contextlib import contextmanager
+import termios
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -24,10 +26,14 @@ def pytest_addoption(parser):
 
 
 def pytest_configure():
-    # Nodes run in sessions of their own, so only the fixtures can end them. A shell's background job ignores SIGINT,
-    # and would pass that on to the programs under test.
+    # Nodes run in process groups of their own, so only the fixtures can end them. A shell's background job ignores
+    # SIGINT, and would pass that on to the programs under test.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    # Programs under test, such as `roster lock`, must not find the developer's terminal.
+    if os.getsid(0) != os.getpid():
+        with suppress(OSError), open("/dev/tty") as terminal:
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)
 
 
 @pytest.fixture(scope="session", autouse=True)

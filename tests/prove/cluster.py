@@ -64,7 +64,8 @@ class Process:
                 stdout=out,
                 stderr=self.stderr,
                 env=child_env() if env is None else env,
-                start_new_session=True,
+                # Not a new session: Linux would give it as much CPU time as all tests together, whatever its priority.
+                process_group=0,
                 cwd=cwd,
             )
 

@@ -9,7 +9,7 @@ import json
 import socket
 import tarfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -74,12 +74,6 @@ def released_cluster(harness: Harness, name: str) -> Iterator[tuple[Cluster, dic
         expected = json.loads((cluster.root / "expected.json").read_text())
         cluster.token = expected.get("admin_token")
         yield cluster, expected
-
-
-def open_fixture(binary: str, name: str, root: Path) -> AbstractContextManager[tuple[Cluster, dict[str, Any]]]:
-    """Like `released_cluster`, for a test without a harness. Nothing scans the logs."""
-    load_stubs(root)
-    return released_cluster(Harness(binary, root, seed=1), name)
 
 
 @contextmanager

@@ -3,15 +3,16 @@
 import pytest
 
 from prove.client import new_instance, register
-from releases.stored_data import open_fixture
+from releases.stored_data import UPGRADE_LOGS, released_cluster
 
 from .client import instance, start_agent
 
 pytestmark = pytest.mark.full
 
 
-def test_old_format_allows_only_reads(harness, tmp_path):
-    with open_fixture(harness.binary, "967fb615/three-nodes", tmp_path) as (cluster, _):
+@pytest.mark.expected_logs(UPGRADE_LOGS)
+def test_old_format_allows_only_reads(harness):
+    with released_cluster(harness, "967fb615/three-nodes") as (cluster, _):
         cluster.start().cli("cluster", "settings", "format-max=1")
         cluster.cli("auth", "anonymous", "admin")
         cluster.assert_same_state()

@@ -18,7 +18,7 @@ Item = dict[str, Any]
 # A macro of released_paths.rs, the path of a parent, and a name in that parent.
 Entry = tuple[str, str, str]
 # Programs only name the modules of these crates through `roster`, which re-exports them.
-PART_CRATES = ("roster_runtime", "roster_core", "roster_raft", "roster_agent")
+PART_CRATES = ("roster_runtime", "roster_core", "roster_raft", "roster_agent", "roster_cli")
 # Only the binary uses this crate.
 PRIVATE_CRATE = "roster_cli"
 
