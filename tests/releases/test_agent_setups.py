@@ -9,12 +9,14 @@ import json
 import pytest
 from kazoo.exceptions import NoAuthError
 from kazoo.security import make_digest_acl
-from redis.exceptions import NoPermissionError
+from redis.exceptions import ConnectionError, NoPermissionError
 
 from agent_clients import TIMEOUT_S, redis_client, zookeeper_client
-from clients.agent import Agent
+from clients.agent import AGENT_OUTAGE_LOGS, Agent
+from clients.redis.support import connect
 from programs.consul_support import Api, Backend, eventually
 from prove.logs import REJECTED_CALL_LOGS
+from prove.operations import replace_file
 
 GRANTS = ["--read", "*", "--write", "payments-*"]
 KEY_GRANTS_OF_21CA797E = ["--write-keys", "/zookeeper/*", "--write-keys", "/redis/message"]
@@ -97,6 +99,31 @@ def test_configured_service_is_registered_and_checked(harness):
 def test_token_of_967fb615_may_publish(harness, cluster):
     with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
         assert redis.publish("registry-events", "hello") == 0
+
+
+@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS | AGENT_OUTAGE_LOGS)
+def test_messages_within_an_agent_need_no_cluster(harness, cluster):
+    with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis, subscribe(redis, "events") as subscriber:
+        redis.publish("events", "before")
+        cluster["n1"].kill()
+        redis.publish("events", "after")
+        assert [subscriber.get_message(timeout=TIMEOUT_S)["data"] for _ in range(2)] == ["before", "after"]
+
+
+@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
+def test_subscribers_learn_that_the_token_has_gained_the_grant(harness, cluster):
+    grants = GRANTS + KEY_GRANTS_OF_21CA797E
+    first, second = agent_with_token(harness, cluster, GRANTS), agent_with_token(harness, cluster, grants, name="other")
+    with connect(first) as receiver, connect(second) as sender:
+        with subscribe(receiver, "events") as subscriber:
+            receiver.publish("unheard", "denied")
+            replace_file(harness.root / "token/roster-agent.token", cluster.create_token("wider", *grants).encode())
+            with pytest.raises(ConnectionError):
+                subscriber.get_message(timeout=TIMEOUT_S)
+        for source, target, channel in [(sender, receiver, "there"), (receiver, sender, "back")]:
+            with subscribe(target, channel) as subscriber:
+                source.publish(channel, "hello")
+                assert subscriber.get_message(timeout=TIMEOUT_S)["data"] == "hello"
 
 
 @pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)

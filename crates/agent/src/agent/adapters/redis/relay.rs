@@ -18,6 +18,7 @@ use crate::{
     agent::{
         backend::{
             Backend,
+            denial::Denial,
             keys::{Update, put_operation},
         },
         error::{Error, Result},
@@ -57,6 +58,7 @@ pub(in crate::agent) struct Relay {
     wanted: Notify,
     /// The number of this agent's subscribers to each channel, and to each pattern.
     counts: Mutex<[BTreeMap<String, usize>; 2]>,
+    write_denial: Mutex<Option<Denial>>,
     warnings: Throttle,
 }
 
@@ -67,6 +69,7 @@ impl Default for Relay {
             status: watch::Sender::new(Status::Starting),
             wanted: Notify::new(),
             counts: Mutex::default(),
+            write_denial: Mutex::default(),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
     }
@@ -80,30 +83,41 @@ impl Relay {
             text: text.into(),
             revision: backend.snapshot()?.changed_at.as_i64(),
         };
-        let success = vec![put_operation(KEY, json!(message).to_string(), 0)];
-        let store = backend.keys();
-        let result = store
-            .run_once(TxnRequest {
-                success,
-                ..Default::default()
-            })
-            .await;
-        match result {
-            // The token has gained the grant, but no watch would bring this message back yet.
-            Ok(_) if *self.status.borrow() == Status::NotAllowed => {
-                self.deliver(message);
-                self.wanted.notify_one();
-            }
-            Ok(_) => {}
-            Err(error) if error.is_not_allowed() => {
-                self.log_missing_grant();
-                self.deliver(message);
-            }
-            Err(error) => return Err(error),
+        let is_stored = self.store(backend, &message).await?;
+        // Without a watch, a stored message wouldn't come back.
+        if !is_stored || *self.status.borrow() == Status::NotAllowed {
+            self.deliver(message);
         }
         let [channels, patterns] = &*self.counts.lock();
         let matching = patterns.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
         Ok(matching.map(|(_, count)| count).chain(channels.get(channel)).sum())
+    }
+
+    /// Writes the message to the key. Returns false if the token may not.
+    async fn store(&self, backend: &Backend, message: &Message) -> Result<bool> {
+        let was_denied = match &*self.write_denial.lock() {
+            Some(denial) if denial.holds(backend) => return Ok(false),
+            Some(denial) => denial.is_for_current_token(backend),
+            None => false,
+        };
+        let request = TxnRequest {
+            success: vec![put_operation(KEY, json!(message).to_string(), 0)],
+            ..Default::default()
+        };
+        let denial = Denial::of_next_call(backend);
+        match backend.keys().run_once(request).await {
+            Ok(_) => {
+                *self.write_denial.lock() = None;
+                Ok(true)
+            }
+            // Messages within the agent don't need the cluster.
+            Err(error) if error.is_not_allowed() || was_denied => {
+                *self.write_denial.lock() = Some(denial);
+                self.log_missing_grant();
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     pub(super) fn count_subscriber(&self, is_pattern: bool, name: &str, change: isize) {
@@ -134,8 +148,9 @@ impl Relay {
     pub(in crate::agent) async fn run(&self, backend: &Backend) -> Infallible {
         self.wanted.notified().await;
         loop {
+            let denial = Denial::of_next_call(backend);
             let Err(error) = self.follow(backend).await;
-            let status = if error.is_not_allowed() {
+            let status = if error.is_not_allowed() || *self.status.borrow() == Status::NotAllowed {
                 Status::NotAllowed
             } else {
                 Status::Starting
@@ -144,16 +159,18 @@ impl Relay {
                 drop(self.messages.send(None));
             }
             sleep(RETRY_DELAY).await;
-            if status == Status::NotAllowed {
-                // Each attempt adds to the audit log.
-                self.wanted.notified().await;
+            while error.is_not_allowed() && denial.holds(backend) {
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
     async fn follow(&self, backend: &Backend) -> Result<Infallible> {
         let mut watch = backend.keys().watch(&KeyRange::new(KEY.as_bytes(), &[]), 0).await?;
-        self.status.send_replace(Status::Watching);
+        if self.status.send_replace(Status::Watching) == Status::NotAllowed {
+            // The subscribers have missed the messages of other agents.
+            drop(self.messages.send(None));
+        }
         loop {
             let events = match watch.next().await? {
                 Update::Events(events) => events,
