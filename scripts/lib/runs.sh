@@ -132,7 +132,8 @@ run_stages() {
   mkdir -p "$RUN_DIRECTORY/$RUN_BUILD"
   for name in "$@"; do
     record=$RUN_DIRECTORY/$RUN_BUILD/$name
-    if [ "$RUN_RESUMES" = yes ] && [ -e "$record.valid" ] && [ "$(verdict "$record")" = passed ]; then
+    if [ "$RUN_RESUMES" = yes ] && [ -e "$record.valid" ] && [ "$(verdict "$record")" = passed ] &&
+      ! has_skips "$record"; then
       notes[$name]=", in an earlier run"
     else
       rm -f "$record".*

@@ -18,27 +18,27 @@ pytest_all() {
   return "$result"
 }
 
-# Otherwise a test would build them, and take the cores from the tests beside it.
+# Otherwise a test would build them, and take the cores from the tests beside it. If a build fails, so does that test.
 build_releases() {
   local names
   for names in tests/releases/interface/*.paths; do
-    scripts/build-release "$(basename "$names" .paths)" >/dev/null || return
+    scripts/build-release "$(basename "$names" .paths)" >/dev/null || true
   done
 }
 
-# Side by side.
+# Side by side. Each stage of the lane `suites` keeps two cores busy by itself.
 
-define_stage python default python 5 "the core of each protocol, earlier releases, lost disks, the libraries, the tools"
+define_stage python default suites 5 "the core of each protocol, earlier releases, lost disks, the libraries, the tools"
 stage_python() { pytest_side_by_side -m 'not full' tests; }
 
-define_stage python-full behaviour python 25 "all Python tests that aren't timed, except those of installation"
-stage_python_full() { build_releases && pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
+define_stage rust default,behaviour suites 4 "the Rust tests that aren't ignored"
+stage_rust() { scripts/check --tests; }
+
+define_stage python-full behaviour suites 25 "all Python tests that aren't timed, except those of installation"
+stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 define_stage faults default,shipping processes 2 "a killed leader, a partition and a power cut, with real processes"
 stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader power-cut-all; }
-
-define_stage rust default,behaviour rust 4 "the Rust tests that aren't ignored"
-stage_rust() { scripts/check --tests; }
 
 define_stage readme default,behaviour processes 1 "the README's examples"
 stage_readme() { scripts/test-readme; }
@@ -52,7 +52,7 @@ stage_simulation() { scripts/simulate --first 1 --seeds 4 && scripts/simulate --
 define_stage simulation-full behaviour idle 20 "130 simulated clusters, 30 of them with membership changes"
 stage_simulation_full() { scripts/simulate --first 1 --seeds 100 && scripts/simulate --first 1 --seeds 30 --members; }
 
-define_stage rust-slow behaviour rust 5 "the ignored Rust tests that only compute: mutations and regression seeds"
+define_stage rust-slow behaviour idle 5 "the ignored Rust tests that only compute: mutations and regression seeds"
 stage_rust_slow() { scripts/check --slow-tests; }
 
 define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy and shellcheck"
@@ -74,11 +74,14 @@ stage_workflow() {
   actionlint .github/workflows/*.yml
 }
 
-define_stage protocols shipping python 1 "the core of each protocol, with other people's clients"
+define_stage protocols shipping suites 1 "the core of each protocol, with other people's clients"
 stage_protocols() { pytest_side_by_side -m 'not full' tests/prove tests/clients; }
 
-define_stage upgrade shipping python 3 "the data of earlier releases, upgrades from them, and a rollback"
-stage_upgrade() { build_releases && pytest_all tests/releases; }
+define_stage hardening shipping suites 1 "the binary has no fault injection, and needs no root"
+stage_hardening() { pytest_alone tests/prove/security.py --only security-no-fault-injection security-read-only-root; }
+
+define_stage upgrade shipping suites 3 "the data of earlier releases, upgrades from them, and a rollback"
+stage_upgrade() { build_releases; pytest_side_by_side -m 'not timed' tests/releases; }
 
 define_stage packages shipping processes 8 "the tarball, the Debian package and the wheel, each in an empty container"
 stage_packages() {
@@ -95,7 +98,7 @@ stage_packages() {
 define_stage cargo-install shipping idle 8 "cargo install from a git URL, and a project that uses roster-client"
 stage_cargo_install() { pytest_alone tests/install/test_cargo.py; }
 
-define_stage image shipping idle 15 "docker compose up --build, and what an edit compiles again"
+define_stage image shipping processes 15 "docker compose up --build, and what an edit compiles again"
 stage_image() {
   if ! docker info >/dev/null 2>&1; then
     say_error "SKIPPED: the build from source needs a Docker daemon"

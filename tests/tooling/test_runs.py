@@ -48,8 +48,8 @@ def run(tmp_path, source):
 
 
 def test_resume_repeats_what_has_not_passed(run):
-    assert run("bad", "good", "unable") == (1, ["bad", "good", "unable"])
-    assert run("bad", "good", "unable", resume="yes") == (1, ["bad", "unable"])
+    assert run("bad", "good", "unable", "partial") == (1, ["bad", "good", "unable", "partial"])
+    assert run("bad", "good", "unable", "partial", resume="yes") == (1, ["bad", "unable", "partial"])
     assert run("good") == (0, ["good"])
 
 

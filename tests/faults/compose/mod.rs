@@ -186,7 +186,7 @@ fn check_history(
                 violation.description = format!("{} (the machine was busy: {busy})", violation.description);
             }
             print_line(format!(
-                "relaxing time limits and skipping the availability check (A1) because the machine was busy: {busy}"
+                "SKIPPED the strict time limits and the availability check (A1), because the machine was busy: {busy}"
             ));
             options = options.relaxed_for_busy_machine();
             results.unchecked_gaps = gaps;

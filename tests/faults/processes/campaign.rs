@@ -315,9 +315,11 @@ impl Campaign<'_> {
             for violation in &mut results.violations {
                 violation.description = format!("{} (the machine was busy: {busy})", violation.description);
             }
-            print_line(format!(
-                "  relaxing time limits and skipping availability checks because the machine was busy: {busy}"
-            ));
+            if !self.arguments.untimed {
+                print_line(format!(
+                    "  SKIPPED the strict time limits and the availability checks, because the machine was busy: {busy}"
+                ));
+            }
         }
         check_history(
             kind,
