@@ -6,13 +6,16 @@ from urllib.parse import quote
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.support import eventually
+from prove.logs import REPLACED_CLUSTER_LOGS, STALE_REMOTE_LOGS
 from prove.stubs import pb
+from releases.stored_data import UPGRADE_LOGS
 
 from .agents import RunningAgent
 from .test_setup import old_binary  # noqa: F401 - fixture
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 EAST, WEST = "127.0.0.2", "127.0.0.3"
 
@@ -124,6 +127,7 @@ def test_unread_remote_gives_errors(harness, new_sites):
     assert api.read("db?dc=any") == ["east/e1"]
 
 
+@pytest.mark.expected_logs(REPLACED_CLUSTER_LOGS)
 def test_restored_remote_ends_blocking_queries(harness, sites, tmp_path):
     sites.west.cluster.cli("snapshot", "save", tmp_path / "backup")
     api = start_agent(harness, sites)
@@ -150,6 +154,7 @@ def test_agent_leaves_a_node_with_a_stale_mirror(harness, new_sites):
     assert sites.east.mirror("west").state == pb.RemoteDatacenter.STALE
 
 
+@pytest.mark.expected_logs({"not imported": "the test asks for such services"})
 def test_imports_and_no_remotes_limit_remote_reads(harness, new_sites):
     sites = new_sites(secure=True, imports="web*").start()
     token = harness.new_dir("token") / "agent"
@@ -169,6 +174,7 @@ def test_imports_and_no_remotes_limit_remote_reads(harness, new_sites):
 
 
 @pytest.mark.parametrize("name", ["north", "west"])
+@pytest.mark.expected_logs({"the nodes are in another datacenter": "the test arranges that"})
 def test_contradicting_datacenter_is_reported(harness, sites, name):
     sites.east.add("web/e1")
     api = start_agent(harness, sites, "--datacenter", name)
@@ -177,6 +183,7 @@ def test_contradicting_datacenter_is_reported(harness, sites, name):
     assert api.read(f"web?dc={name}") == (["west/w1"] if name == "west" else ["east/e1"])
 
 
+@pytest.mark.expected_logs(UPGRADE_LOGS)
 def test_agent_follows_an_upgrade_and_changed_remotes(harness, new_sites, old_binary):  # noqa: F811
     sites = new_sites()
     east = sites.east

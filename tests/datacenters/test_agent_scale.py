@@ -16,7 +16,13 @@ from prove.cluster import run_cli
 from .agents import RunningAgent
 from .sites import Site
 
-pytestmark = pytest.mark.full
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.expected_logs(
+        {"not imported": "the test asks for such services"}
+        | {"GetSettings": "an agent tries once whether its token may read the format"}
+    ),
+]
 
 VALUE = json.dumps({"host": "127.0.0.1", "port": 81, "timestamp": 1})
 

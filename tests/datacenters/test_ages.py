@@ -9,17 +9,19 @@ from typing import Any
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.drivers import Driver
 from libraries.support import TIMEOUT_S
 from prove.client import (
     WatchStream,
     to_seconds,
 )
+from prove.logs import STALE_REMOTE_LOGS
 
 from .readers import http_json, remote_metric
 from .sites import Site, Sites, select
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 FAULT_S = 6
 WRITES_PER_S = 2

@@ -5,11 +5,13 @@ import re
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.drivers import COMMANDS, Driver
 from libraries.names import holds_for
 from libraries.support import eventually
 from prove.client import WatchStream, expect_error
 from prove.cluster import child_env, run_cli
+from prove.logs import STALE_REMOTE_LOGS
 from prove.peer_proxy import PeerProxy
 from prove.ports import free_port
 from prove.stubs import pb
@@ -18,7 +20,7 @@ from .agents import RunningAgent
 from .readers import Assignments, http_json, ports_after_json
 from .sites import select
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 MAX_AGE_S = 6
 

@@ -2,12 +2,14 @@
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.names import FAULTS, RECOVERY_S, holds_for
 from libraries.support import eventually
+from prove.logs import REPLACED_CLUSTER_LOGS, STALE_REMOTE_LOGS
 
 from .agents import RunningAgent
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 
 @pytest.fixture
@@ -63,6 +65,7 @@ def test_mirror_reconnects_without_dns(named_sites, resolver, fault):
     eventually(lambda: east.read("web", "west"), ("west", ["w1"]), RECOVERY_S)
 
 
+@pytest.mark.expected_logs(REPLACED_CLUSTER_LOGS | {"the nodes are in another datacenter": "the test arranges that"})
 def test_agent_leaves_the_wrong_datacenter(harness, named_sites, network, resolver):
     east = named_sites.start().east
     east.add("web/e1")

@@ -10,13 +10,15 @@ import httpx
 import pytest
 
 import roster.httpx
+from clients.mounted import OUTAGE_LOGS
 from libraries.drivers import COMMANDS, Driver, DriverError
 from libraries.support import eventually
 from prove.checks import poll
+from prove.logs import STALE_REMOTE_LOGS
 
 from .sites import Sites
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 
 def test_age_belongs_to_the_datacenter_of_the_list(sites: Sites, start_driver: Callable[..., Driver]) -> None:

@@ -8,11 +8,13 @@ from contextlib import ExitStack
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.support import TIMEOUT_S, eventually
 from prove.alarms import expect_cleared, expect_raised, find_alarm
 from prove.checks import poll
 from prove.client import WatchStream, expect_error, to_seconds
 from prove.cluster import run_cli
+from prove.logs import REJECTED_CALL_LOGS, STALE_REMOTE_LOGS
 from prove.operations import Authority, rotate_ca
 from prove.runner import Harness
 from prove.stubs import pb
@@ -20,7 +22,7 @@ from prove.stubs import pb
 from .readers import Assignments, collect, http_json, open_readers, ports_after, remote_metric, wait_for_ports
 from .sites import Sites, select
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 WEST = ("west", ["w1"])
 
@@ -90,6 +92,7 @@ def test_mirror_needs_only_a_remote_quorum(new_sites: Callable[..., Sites]) -> N
     assert_recovers(sites)
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_revoked_token_is_replaced_without_a_restart(new_sites: Callable[..., Sites]) -> None:
     sites = start(new_sites(secure=True, max_age="4s"))
     sites.west.cluster.cli("auth", "token", "revoke", "east")

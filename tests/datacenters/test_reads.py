@@ -8,16 +8,18 @@ from functools import partial
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.support import TIMEOUT_S, eventually
 from prove.checks import poll
 from prove.client import WatchStream, expect_error, list_pages, stale_read
+from prove.logs import REJECTED_CALL_LOGS, STALE_REMOTE_LOGS
 from prove.runner import Harness
 from prove.stubs import pb
 
 from .readers import Assignments, http_json, open_readers, remote_metric, wait_for_ports
 from .sites import Sites, select
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 FAILOVER_MAX_S = 2
 
@@ -62,6 +64,7 @@ def test_each_interface_fails_over_and_back(harness: Harness, secure: Sites) -> 
             assert max(over_s, back_s) < FAILOVER_MAX_S
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_local_grants_apply_to_remote_services(secure: Sites) -> None:
     east = secure.east
     east.server.node = east.node.with_token(east.cluster.create_token("reader", "--read", "prod/web"))
@@ -86,6 +89,7 @@ def test_status_describes_the_mirror(secure: Sites) -> None:
     assert 0 < remote_metric(east, "age_seconds") < 10
 
 
+@pytest.mark.expected_logs({"xDS client requested an invalid name": "the test does that"})
 def test_unknown_or_unimported_names_are_invalid(secure: Sites) -> None:
     east = secure.east
     secure.west.add("web/hidden")

@@ -5,10 +5,14 @@ import signal
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.support import eventually
 from prove.images import roll_back, take_image
+from prove.logs import STALE_REMOTE_LOGS
 
 from .agents import RunningAgent
+
+pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)
 
 RELOADED = ["kept", "new"]
 

@@ -11,15 +11,17 @@ from typing import Any
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.drivers import Driver, DriverError
 from libraries.support import TIMEOUT_S, eventually
 from prove.checks import poll
 from prove.cluster import run_cli
+from prove.logs import STALE_REMOTE_LOGS
 from prove.runner import REPO_ROOT, Harness
 
 from .sites import Sites
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 # These configurations are rejected before the node opens a connection.
 BAD_TABLES = [

@@ -3,9 +3,13 @@
 import pytest
 
 import roster
+from clients.mounted import OUTAGE_LOGS
 from libraries.support import eventually
+from prove.logs import STALE_REMOTE_LOGS
 
 from .sites import Sites
+
+pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)
 
 
 @pytest.mark.usefixtures("environment")

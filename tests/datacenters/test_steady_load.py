@@ -7,16 +7,18 @@ from collections.abc import Callable
 import pytest
 
 from clients.mesh import Caller, Greeter, Mesh
+from clients.mounted import OUTAGE_LOGS
 from libraries.drivers import library_env
 from libraries.support import TIMEOUT_S, eventually
 from libraries.test_rolling import CALLERS
+from prove.logs import STALE_REMOTE_LOGS
 from prove.ports import free_port
 from prove.runner import Harness
 from prove.stubs import pb
 
 from .sites import Site, Sites
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 ROUND_TRIP_S = 0.08
 FAILOVER_MAX_S = 2

@@ -9,12 +9,14 @@ from functools import partial
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from libraries.support import TIMEOUT_S, eventually
 from prove.client import (
     WatchStream,
     expect_error,
     list_all,
 )
+from prove.logs import STALE_REMOTE_LOGS
 from prove.runner import Harness
 from prove.stubs import pb
 from prove.view import View
@@ -22,7 +24,7 @@ from prove.view import View
 from .readers import collect, ports_after
 from .sites import Site, Sites, select
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 ROUNDS = 24
 

@@ -6,7 +6,10 @@ import os
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
+
+pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS)
 
 SERVER = ["server", "--name", "n1", "--data-dir", "data", "--check"]
 REMOTE = ["--client-addr", ":7400", "--client-advertise-addr", "n1:7400"]
@@ -63,6 +66,7 @@ def test_usage_error_names_the_cause(roster, arguments, cause):
     assert cause in roster(*arguments, code=USAGE_ERROR).stderr
 
 
+@pytest.mark.expected_logs({"at a wildcard address": "the test expects this warning"})
 def test_agent_warns_of_a_wildcard_address(harness, node):
     agent = harness.new_process("agent")
     agent.spawn([harness.binary, "agent", "--endpoints", node.client_address, "--dns=127.0.0.1:0", "--address=0.0.0.0"])

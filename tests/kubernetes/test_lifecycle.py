@@ -7,7 +7,9 @@ from contextlib import closing
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
+from prove.logs import REJECTED_CALL_LOGS, REMOVAL_LOGS, REPLACED_CLUSTER_LOGS, STALE_REMOTE_LOGS
 
 from .container import UNSHARE
 from .control_plane import ControlPlane
@@ -20,6 +22,7 @@ VOTERS = ["roster-0", "roster-1", "roster-2"]
 REPLICAS = ["roster-replica-0", "roster-replica-1"]
 
 
+@pytest.mark.expected_logs(OUTAGE_LOGS | REJECTED_CALL_LOGS | REMOVAL_LOGS | REPLACED_CLUSTER_LOGS | STALE_REMOTE_LOGS)
 def test_release_keeps_its_data_through_every_runbook(harness):
     if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
         pytest.skip("needs permission to create a mount namespace with unshare")

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
 from prove.client import grant_lease
 
@@ -14,7 +15,7 @@ from .endings import Ending
 from .node_calls import TTL_S, WATCHES
 from .test_calls import CALLS
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 AGENT_CASES = [case for case in agent_calls.CASES if case.ending is Ending.BROKEN_CONNECTION]
 
 

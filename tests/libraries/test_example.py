@@ -10,11 +10,14 @@ import pytest
 
 from install.commands import run, succeeds
 from install.conftest import ensure_base_image
+from prove.logs import NO_QUORUM_LOGS
 from prove.ports import free_port
 from prove.runner import REPO_ROOT
 
 from .programs import Programs, examples, get, steady_calls
 from .support import TIMEOUT_S, eventually
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 COMPOSE_FILE = REPO_ROOT / "cluster/docker-compose.yml"
 

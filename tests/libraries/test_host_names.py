@@ -2,13 +2,15 @@
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from datacenters.agents import RunningAgent
 from prove.cluster import run_cli
+from prove.logs import REPLACED_CLUSTER_LOGS
 
 from .names import FAULTS, RECOVERY_S, holds_for
 from .support import Service, eventually
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 @pytest.fixture
@@ -108,6 +110,7 @@ def test_remembered_address_leads_into_no_other_cluster(harness, resolver, netwo
     eventually(lambda: driver.ids("d"), ["home", "new"], RECOVERY_S)
 
 
+@pytest.mark.expected_logs(REPLACED_CLUSTER_LOGS)
 def test_agent_returns_from_another_cluster(harness, resolver, network, start_cluster):
     home = start_cluster("home", 1)
     agent = RunningAgent(harness, network.endpoints(home.cluster))

@@ -6,10 +6,13 @@ import signal
 import pytest
 
 import roster
+from prove.logs import NO_QUORUM_LOGS
 from prove.ports import free_port
 
 from .programs import examples, get, steady_calls, wait_for_output
 from .support import TIMEOUT_S, eventually
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 # Like Django, this application raises an exception instead of supporting the lifespan.
 APP = """

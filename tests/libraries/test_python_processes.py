@@ -4,10 +4,13 @@ import signal
 
 import pytest
 
+from prove.logs import NO_QUORUM_LOGS
 from prove.ports import free_port
 
 from .programs import examples, get, wait_for_output
 from .support import TIMEOUT_S, eventually
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 SERVE = """
 import sys, time, roster

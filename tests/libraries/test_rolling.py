@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from clients.mesh import Caller, documented_example, kill_group
+from clients.mounted import OUTAGE_LOGS
 from clients.xds.support import new_mesh_with_dns_name
 from prove.checks import CheckSkipped
 from prove.ports import free_port
@@ -17,7 +18,7 @@ from prove.runner import REPO_ROOT
 from .drivers import COMMANDS, TARGET_DIR, Driver, library_env
 from .support import TIMEOUT_S, Service, eventually
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 OUTAGE_S = 80
 CALLERS = {

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from prove.client import batch_register, new_instance
+from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file, restore
 from prove.peer_proxy import slow_link
 from prove.ports import free_port
@@ -13,6 +14,8 @@ from prove.stubs import pb
 
 from .drivers import DriverError
 from .support import Service, eventually
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 FAILOVER_S = 3.0
 
@@ -509,6 +512,7 @@ def test_forgotten_node_of_the_old_cluster_does_not_bring_its_list_back(start_dr
 # Security.
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_tls_and_tokens(start_driver, harness, tmp_path):
     cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure", size=1)).start()
     service = Service(cluster, "web")
@@ -536,6 +540,7 @@ def test_tls_and_tokens(start_driver, harness, tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_forbidden_lease_does_not_stop_the_others(start_driver, harness, tmp_path):
     cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure", size=1)).start()
     token_file = tmp_path / "token"

@@ -55,8 +55,11 @@ TIMED = {
     "clients/checks.py": ALL,
     "clients/dns.py": "haproxy",
     "clients/protocols/bad_connections.py": ALL,
+    "clients/protocols/isolation.py": "large-answers",
+    "clients/tokens/agent.py": "agent-foreign-leases",
     "clients/ui.py": "new-leader no-quorum many",
     "clients/ui_keys.py": "keys-empty-and-many",
+    "clients/xds/failures.py": "node-and-server-killed",
     "clients/xds/routing.py": "unknown-service invalid-target",
 }
 
@@ -66,6 +69,16 @@ LONGEST_FILES = (
     "libraries/test_scenarios.py",
     "kubernetes/test_lifecycle.py",
     "libraries/test_rolling.py",
+    "programs/test_lock_holders.py",
+    "libraries/test_host_names.py",
+    "resilience/test_slow_clusters.py",
+    "releases/test_data_migration.py",
+    "programs/test_patroni.py",
+    "prove/tools.py",
+    "stubs/test_stub_examples.py",
+    "resilience/test_rolled_back_disks.py",
+    "resilience/test_host_names.py",
+    "resilience/test_lost_disks.py",
 )
 
 

@@ -6,12 +6,13 @@ import subprocess
 import pytest
 
 from clients.consul.support import TIMEOUT_S, env_without_proxy
+from clients.mounted import OUTAGE_LOGS
 from prove.cluster import free_port
 
 from .consul_support import Backend, eventually, start_agent
 from .outside import program, try_get
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 # Traefik reads the catalog every 15 s by default.
 TRAEFIK_TIMEOUT_S = 90
 

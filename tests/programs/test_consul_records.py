@@ -9,6 +9,7 @@ import pytest
 from clients.agent import Agent
 from clients.consul.support import add_instance, instances, statuses
 from clients.consul.support import api as native_api
+from prove.logs import REJECTED_CALL_LOGS
 
 from .consul_support import PASSING, Api, eventually, pick, start_agent
 
@@ -182,6 +183,7 @@ def test_rejected_catalog_registration_writes_nothing(cluster, api, fields, erro
     assert native_api(cluster, "GET", "services/consul.nodes")["instances"] == before
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_grants_of_a_callers_token_apply(harness):
     cluster = harness.new_cluster("tokens", size=1).start()
     api = start_agent(harness, cluster)

@@ -28,6 +28,13 @@ from .etcd.client import Client as EtcdClient
 from .etcd.client import error_of
 from .eureka import client as eureka
 
+pytestmark = pytest.mark.expected_logs(
+    dict.fromkeys(
+        ["no room for the key", "rejecting a ZooKeeper write", "disk space", "cannot update an instance"],
+        "the cluster is full",
+    )
+)
+
 QUOTA_BYTES = 1 << 20
 KEY_OVERHEAD_BYTES = 256
 FILLER = b"filler"

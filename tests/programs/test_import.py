@@ -5,6 +5,7 @@ import pytest
 from clients.agent import start_cluster
 from programs.importing import EtcdClient, Import, differences, repeating, until
 from prove.cluster import free_port
+from prove.logs import REJECTED_CALL_LOGS
 
 
 @pytest.fixture(scope="module")
@@ -150,6 +151,7 @@ def test_errors_name_their_cause(harness, cluster, new_import, tmp_path):
     assert "belongs to the import of" in new_import("f/").error("--journal", tmp_path / "journal")
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_import_needs_an_admin_token(harness, source):
     cluster = harness.new_cluster("tokens", size=1).start()
     cluster.create_admin_token()

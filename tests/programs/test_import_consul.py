@@ -9,13 +9,14 @@ import urllib.request
 import pytest
 
 from clients.agent import Agent
+from clients.mounted import OUTAGE_LOGS
 from programs.importing import LARGE_TIMEOUT_S, EtcdClient, Import, differences, kill_leader, repeating, until
 from programs.outside import program, start_consul, try_get
 from prove.client import list_all
 from prove.cluster import free_port
 from prove.stubs import pb
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 KEYS = int(os.environ.get("IMPORT_KEYS", "100000"))
 OPERATIONS_PER_TXN = 64

@@ -9,8 +9,9 @@ import pytest
 from programs.importing import LARGE_TIMEOUT_S, EtcdClient, Import, differences, kill_leader, repeating, until
 from programs.outside import program
 from prove.cluster import child_env, free_port
+from prove.logs import NO_QUORUM_LOGS
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(NO_QUORUM_LOGS)]
 
 KEYS = int(os.environ.get("IMPORT_KEYS", "100000"))
 TTL_S = 8

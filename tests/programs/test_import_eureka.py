@@ -2,10 +2,11 @@
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from programs.eureka.client import instance, registered_fields, start_agent
 from programs.importing import EtcdClient, Import, kill_leader, until
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 def fields(client):

@@ -9,11 +9,12 @@ from kazoo.exceptions import NotEmptyError
 from kazoo.security import make_digest_acl
 
 from clients.agent import Agent
+from clients.mounted import OUTAGE_LOGS
 from programs.importing import EtcdClient, Import, kill_leader, until
 from programs.outside import start_zookeeper
 from prove.client import list_all
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 NODES = "/zookeeper/nodes"
 

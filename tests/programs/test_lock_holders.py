@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from clients.agent import Agent
+from clients.mounted import OUTAGE_LOGS
 from clients.zookeeper.support import connect
 from prove.checks import poll
 from prove.cluster import child_env
@@ -18,7 +19,7 @@ from .consul_kv.client import Client
 from .links import open_link, start_sidecar
 from .outside import program
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 SYNC_MS = 1200
 WAIT_S = 90

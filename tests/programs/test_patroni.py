@@ -13,11 +13,14 @@ from pathlib import Path
 import psycopg2
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
 from prove.cluster import child_env, free_port
 
 from .consul_kv.client import start_agent
 from .outside import try_get
+
+pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS)
 
 # PostgreSQL refuses to run as root. The capability lets another user read an interpreter in root's home directory.
 AS_NOBODY = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]

@@ -37,6 +37,10 @@ EVICTION_MESSAGE = "closing connections with unread responses or incomplete requ
 EVICTION_LOGS = {EVICTION_MESSAGE: "the check doesn't read its responses"}
 # For the checks that remove a running node.
 REMOVAL_LOGS = {"this node was removed from its cluster": "the check removes a running node"}
+# For the tests that cut a datacenter off, or stop it.
+STALE_REMOTE_LOGS = {"alarm raised kind=REMOTE_STALE": "the test makes another datacenter unavailable"}
+# For the tests in which an agent reaches another cluster, or a restored one.
+REPLACED_CLUSTER_LOGS = {"the cluster has been replaced": "the test gives an agent another cluster"}
 
 
 def unexpected_lines(text: str, expected: dict) -> list:

@@ -3,13 +3,14 @@
 import pytest
 
 from clients.consul.support import instances
+from clients.mounted import OUTAGE_LOGS
 from programs.consul_support import PASSING, eventually, start_agent
 from stored_data import UPGRADE_LOGS
 from write_data import release_binary
 
 FORMAT_SWITCH_TIMEOUT_S = 180
 
-pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
+pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 def assert_only_plain_services_work(api, name):

@@ -6,6 +6,7 @@ import pytest
 
 import second_format
 from agent_clients import zookeeper_client
+from clients.mounted import OUTAGE_LOGS
 from programs.consul_kv.client import Client as ConsulKeys
 from programs.etcd.client import error_of
 from prove.checks import poll
@@ -25,7 +26,7 @@ from stored_data import (
 
 FIXTURES = sorted(str(path.relative_to(DATA)).removesuffix(".tar.xz") for path in DATA.glob("*/*.tar.xz"))
 
-pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
+pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 def assert_fences_and_leases_work(node, contents):

@@ -2,6 +2,12 @@
 
 import json
 
+import pytest
+
+from prove.logs import NO_QUORUM_LOGS
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
+
 
 def test_filter_selects_the_lines_of_raft(harness):
     cluster = harness.new_cluster("cluster", size=1, log_level="off,roster::raft=debug")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from programs.consul_kv.client import start_agent
 from programs.etcd.client import Client, error_of
 from prove.checks import poll
@@ -19,7 +20,7 @@ NEW_CALLS = [
     ("LeaseGrant", {"id": 0x694D_0000_0000_0001, "ttl": 600}),
 ]
 
-pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
+pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 @pytest.fixture

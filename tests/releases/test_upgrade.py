@@ -8,6 +8,7 @@ import pytest
 
 from prove.checks import poll
 from prove.client import list_all, new_instance, register, select_services
+from prove.logs import NO_QUORUM_LOGS
 from prove.stubs import pb
 from prove.workload import Workload
 from stored_data import UPGRADE_LOGS
@@ -16,7 +17,7 @@ from write_data import release_binary
 KEPT_ENTRIES = 100
 TTL_S = 10
 
-pytestmark = pytest.mark.expected_logs(UPGRADE_LOGS)
+pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(NO_QUORUM_LOGS)]
 
 
 def snapshot_index(server):

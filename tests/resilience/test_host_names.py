@@ -6,7 +6,21 @@ import pytest
 from libraries.names import FAULTS, RECOVERY_S, holds_for, lookups_in_flight
 from libraries.support import eventually
 from operating import instances, wait_until_voter, wipe, write
+from prove.logs import NO_QUORUM_LOGS
 from prove.stubs import pb
+
+pytestmark = pytest.mark.expected_logs(
+    NO_QUORUM_LOGS
+    | dict.fromkeys(
+        [
+            "a host name leads to the wrong node",
+            "cannot connect to a peer",
+            "rejected a connection to the peer port",
+            "waiting for a node to store",
+        ],
+        "DNS is wrong",
+    )
+)
 
 
 @pytest.fixture

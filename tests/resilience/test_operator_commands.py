@@ -1,6 +1,11 @@
 """Commands decide on confirmed state, and report what is true."""
 
+import pytest
+
 from operating import alarms, cli, members, wait, wipe
+from prove.logs import NO_QUORUM_LOGS
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 EXIT_NOT_APPLIED = 3
 

@@ -17,9 +17,21 @@ from operating import (
     wait_until_voter,
     write,
 )
+from prove.alarms import QUARANTINE_LOGS
 from prove.client import parse_error, select_services, stale_read
 from prove.images import roll_back, take_image
+from prove.logs import NO_QUORUM_LOGS, REMOVAL_LOGS
 from prove.stubs import pb
+
+pytestmark = pytest.mark.expected_logs(
+    NO_QUORUM_LOGS
+    | QUARANTINE_LOGS
+    | REMOVAL_LOGS
+    | dict.fromkeys(
+        ["MEMBER_QUARANTINED", "LOG_DIVERGED", "quarantined data set aside", "automatic membership change failed"],
+        "disks are rolled back",
+    )
+)
 
 full = pytest.mark.full
 NO_JOIN = {"join": None}
@@ -268,6 +280,7 @@ def test_second_winner_of_a_term_does_not_replace_the_only_copy_of_a_write(new_c
 
 
 @full
+@pytest.mark.expected_logs({"STATE_MISMATCH": "the test expects this alarm"})
 def test_term_with_two_winners_raises_an_alarm_even_after_the_next_election(new_cluster):
     away, leader, keeper = win_a_term_without_one_node(new_cluster({**NO_JOIN, "state_check_interval": "1s"}))
     write(leader, "only")

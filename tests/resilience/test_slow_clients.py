@@ -4,6 +4,9 @@ import pytest
 
 from libraries.drivers import COMMANDS, Driver
 from operating import assert_unchanged, slow_down_syncs
+from prove.logs import NO_QUORUM_LOGS
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 
 @pytest.mark.full

@@ -7,6 +7,12 @@ import pytest
 
 from operating import alarms, assert_unchanged, cli, instances, roles, slow_down_syncs, wait, write
 from prove.client import batch_register, grant_lease, new_instance
+from prove.logs import NO_QUORUM_LOGS
+
+pytestmark = pytest.mark.expected_logs(
+    NO_QUORUM_LOGS
+    | {"waiting for a node to store": "its disk is slow", "cannot send snapshot": "the node behind a proxy is down"}
+)
 
 full = pytest.mark.full
 

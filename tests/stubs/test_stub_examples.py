@@ -14,9 +14,12 @@ from manual import examples
 from prove.checks import CheckFailed, poll
 from prove.client import instance_key, list_all, new_instance, parse_error, register
 from prove.cluster import child_env
+from prove.logs import NO_QUORUM_LOGS
 from prove.operations import restore
 from prove.runner import REPO_ROOT
 from prove.stubs import pb
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 full = pytest.mark.full
 in_both_languages = pytest.mark.parametrize("command", ["python", pytest.param("go", marks=full)], indirect=True)

@@ -108,7 +108,7 @@ def team_cannot_take_over_the_names_of_another(harness, cluster):
         wait_for_log(agent, "default/Orders-Audit")
 
 
-@token_check("agent-replaced-token", AGENT_OUTAGE_LOGS)
+@token_check("agent-replaced-token", {**AGENT_OUTAGE_LOGS, "may not write lease": "a session is the old token's"})
 def agent_and_sessions_survive_a_new_token(harness, cluster):
     file = token_file(cluster, "agent-1", *GRANTS)
     with consul.own_agent(harness, cluster, "--token-file", file, name="replaced") as agent:

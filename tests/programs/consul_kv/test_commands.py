@@ -6,13 +6,14 @@ import subprocess
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
 from prove.cluster import child_env
 
 from ..outside import program
 from .client import start_agent
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 class Commands:

@@ -6,8 +6,12 @@ import re
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
+
 from ..outside import start_consul
 from .client import Client, operation, start_agent
+
+pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS)
 
 ROUNDS, CALLS_PER_ROUND = 20, 100
 KEYS = ["a", "a/", "a/b", "a/b/c", "ab", "b"]

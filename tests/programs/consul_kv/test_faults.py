@@ -9,12 +9,13 @@ from http.client import HTTPException
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
 
 from ..lock_history import assert_mutual_exclusion
 from .client import Client, start_agent
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 TTL_S = 10
 CALL_FAILURES = (OSError, HTTPException, AssertionError)

@@ -10,6 +10,7 @@ from clients.agent import Agent
 from clients.support import lock_out_anonymous_callers
 from manual.examples import read_pages
 from prove.checks import poll
+from prove.logs import REJECTED_CALL_LOGS
 
 from ..etcd.client import Client as EtcdClient
 from ..outside import start_consul
@@ -192,6 +193,7 @@ def test_keys_need_their_setting(harness, cluster):
         assert reply.status == 400 and b"--keys" in reply.body
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"cannot read ZooKeeper's keys": "the agent has no grant for them"})
 def test_callers_token_decides(harness, tmp_path):
     cluster = lock_out_anonymous_callers(harness.new_cluster("tokens", size=1).start())
     (tmp_path / "token").write_text(cluster.create_token("agent", "--read", "*", "--read-keys", "public/*"))

@@ -10,7 +10,11 @@ import h2.connection
 import h2.events
 import pytest
 
+from prove.logs import NO_QUORUM_LOGS
+
 from .client import TIMEOUT_S, Client, b64, error_of, under
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 LARGE_VALUE = b"x" * ((1536 << 10) - 200)
 AUTHORITIES = ["#initially=[127.0.0.1:1]", f"#initially=[{'127.0.0.1:1;' * 30}]", "http://[::1]:2379", "https://a:1"]

@@ -9,7 +9,11 @@ from http.client import HTTPSConnection
 import grpc
 import pytest
 
+from prove.logs import REJECTED_CALL_LOGS
+
 from .client import TIMEOUT_S, Client, error_of
+
+pytestmark = pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 
 
 def issue(cluster, *arguments, directory="certs"):
@@ -72,6 +76,7 @@ def test_other_certificates_give_no_access(cluster):
             assert error_of(client.call, "Put", key=b"app/a")[0] == code, directory
 
 
+@pytest.mark.expected_logs({"rejected a connection to the peer port": "the test connects with a client's certificate"})
 def test_client_is_no_peer(cluster):
     def first_byte(directory):
         plain = socket.create_connection(("127.0.0.1", cluster["n1"].peer_port), TIMEOUT_S)

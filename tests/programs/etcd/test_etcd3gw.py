@@ -6,7 +6,9 @@ import etcd3gw
 import pytest
 from etcd3gw.watch import Watcher
 
-pytestmark = pytest.mark.full
+from prove.logs import NO_QUORUM_LOGS
+
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(NO_QUORUM_LOGS)]
 
 
 def test_etcd3gw_outlasts_the_leader(harness):

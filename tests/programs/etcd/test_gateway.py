@@ -10,6 +10,7 @@ import pytest
 from clients.support import lock_out_anonymous_callers
 from manual.examples import example
 from prove.checks import poll
+from prove.logs import REJECTED_CALL_LOGS
 
 from .client import Client, b64, under
 
@@ -115,6 +116,7 @@ def test_errors_name_their_cause(roster):
         assert text in str(roster.http(path, body, status=status))
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_web_pages_cannot_write(roster, key):
     put = {"key": b64(key)}
     for origin in ("null", "http://page.example"):
@@ -128,6 +130,7 @@ def test_web_pages_cannot_write(roster, key):
     assert roster.call("Range", key=key).count == 0
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_tokens(harness):
     cluster = lock_out_anonymous_callers(harness.new_cluster("tokens", size=1).start())
     password = cluster.create_token("app", "--write-keys", "app/*")

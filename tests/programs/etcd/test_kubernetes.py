@@ -10,11 +10,12 @@ import pytest
 
 from prove.checks import poll
 from prove.cluster import free_port
+from prove.logs import NO_QUORUM_LOGS
 
 from ..outside import program
 from .client import b64
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(NO_QUORUM_LOGS)]
 
 SECRETS = "/api/v1/namespaces/default/secrets"
 TOKEN = "test"

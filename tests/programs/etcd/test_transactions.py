@@ -5,9 +5,12 @@ import random
 import pytest
 
 from prove.checks import poll
+from prove.logs import NO_QUORUM_LOGS
 
 from .client import Client, error_of, under
 from .conftest import SERVERS, shared_client, start_servers
+
+pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 COMPACTED = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted")
 

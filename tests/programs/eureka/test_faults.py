@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from programs import outside
 from programs.importing import EtcdClient, repeating, until
 from prove.client import list_all
@@ -15,7 +16,7 @@ from prove.cluster import child_env, free_port
 
 from .client import instance, start_agent
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 DURATION_S = 12
 

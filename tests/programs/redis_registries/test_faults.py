@@ -1,9 +1,11 @@
 import pytest
 
 from clients.agent import Agent
-from clients.mounted import A, records, value_of
+from clients.mounted import OUTAGE_LOGS, A, records, value_of
 from clients.redis.messages import receive
 from clients.redis.support import connect
+
+pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS)
 
 
 @pytest.mark.full

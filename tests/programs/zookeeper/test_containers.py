@@ -4,11 +4,12 @@ from contextlib import closing
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
 
 from .wire import CONTAINER, OPEN_ACL, Session
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 def test_only_emptied_containers_disappear(deployment):

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from clients.mounted import A, B, C, add_instance, wait_for
+from clients.mounted import OUTAGE_LOGS, A, B, C, add_instance, wait_for
 
 from ..outside import java
 from .deployment import Deployment
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 LIBRARIES = ["guava", "curator-client", "curator-framework", "curator-recipes", "curator-x-discovery"]
 CALL_TIMEOUT_S = 90

@@ -7,11 +7,13 @@ from contextlib import closing
 import pytest
 from kazoo.protocol.states import ZnodeStat
 
+from clients.mounted import OUTAGE_LOGS
+
 from ..outside import start_zookeeper
 from . import wire
 from .workload import WEIGHTS, Workload
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 ROUNDS = 8
 REQUESTS_PER_ROUND = 300

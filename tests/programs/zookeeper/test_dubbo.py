@@ -7,12 +7,12 @@ from urllib.parse import quote_plus
 import pytest
 from kazoo.exceptions import BadVersionError, NodeExistsError
 
-from clients.mounted import A, B, add_instance, wait_for
+from clients.mounted import OUTAGE_LOGS, A, B, add_instance, wait_for
 
 from . import discovery
 from .deployment import Deployment
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 INTERFACE = "org.demo.Greeter"
 ROOT = f"/dubbo/{INTERFACE}"

@@ -16,13 +16,14 @@ from pathlib import Path
 import pytest
 from kazoo.exceptions import ConnectionClosedError
 
+from clients.mounted import OUTAGE_LOGS
 from clients.zookeeper.support import connect
 from prove.checks import poll
 
 from ..lock_history import assert_mutual_exclusion
 from .deployment import Deployment
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 LOCK = "/app/lock"
 SESSION_TIMEOUT_S = 6

@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 from kazoo.recipe.cache import TreeCache
 
-from clients.mounted import TIMEOUT_S, wait_for
+from clients.mounted import OUTAGE_LOGS, TIMEOUT_S, wait_for
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 def test_lock_is_granted_in_order(deployment):

@@ -10,6 +10,7 @@ from clients.agent import Agent
 from clients.mounted import A, B, add_instance, call, records, wait_for
 from clients.tokens.support import token_file
 from clients.zookeeper.support import connect
+from prove.logs import REJECTED_CALL_LOGS
 
 MOUNT = 'mounts = [{ adapter = "zookeeper", path = "/r/{service}/{id}", value = "{host}:{port}" }]'
 
@@ -64,6 +65,7 @@ def test_service_exists_while_it_has_instances(cluster, client):
     wait_for("events", lambda: events, ["CREATED", "DELETED"])
 
 
+@pytest.mark.expected_logs({"rejecting a ZooKeeper": "the test sends such requests"})
 def test_unsupported_writes_change_nothing(client):
     for path in ("/secret", "/r/e/secret"):
         with pytest.raises(InvalidACLError):
@@ -75,6 +77,7 @@ def test_unsupported_writes_change_nothing(client):
     assert (client.exists("/secret"), client.get_children("/r/e")) == (None, ["one"])
 
 
+@pytest.mark.expected_logs({"rejecting a ZooKeeper": "the test sends such requests"})
 def test_limits(client):
     def create_children(count):
         with client.transaction() as transaction:
@@ -90,6 +93,7 @@ def test_limits(client):
     assert (len(data), stat.numChildren, client.states) == (1_000_000, 249, [])
 
 
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a ZooKeeper write": "the token lacks the grant"})
 def test_stored_node_in_a_mount_needs_the_grant_for_its_service(harness, cluster):
     token = token_file(cluster, "agent", "--read", "*", "--write", "shop", "--write-keys", "/zookeeper/*")
     with connect(Agent(harness, cluster.endpoints, "--keys", "--token-file", token).start()) as client:

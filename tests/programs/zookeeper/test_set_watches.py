@@ -4,9 +4,11 @@ from contextlib import closing
 
 import pytest
 
+from clients.mounted import OUTAGE_LOGS
+
 from .wire import Session
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 
 @pytest.mark.parametrize("operation", ["setWatches", "setWatches2"])

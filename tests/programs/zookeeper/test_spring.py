@@ -6,12 +6,12 @@ from contextlib import closing
 import pytest
 from kazoo.recipe.cache import TreeCache
 
-from clients.mounted import A, B, add_instance, wait_for
+from clients.mounted import OUTAGE_LOGS, A, B, add_instance, wait_for
 
 from . import discovery
 from .deployment import Deployment
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 ID = "5b1f0c3e-8a47-4d29-9c66-0e2d7f41ab90"
 PAYLOAD_CLASS = "org.springframework.cloud.zookeeper.discovery.ZookeeperInstance"
