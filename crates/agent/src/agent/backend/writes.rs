@@ -144,11 +144,14 @@ impl Backend {
     /// Removes records. Each removal fails if its record has changed since it was read.
     pub(in crate::agent) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
         stream::iter((0..records.len()).map(Ok))
-            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| {
-                self.deregister(requests::delete(&records[index]))
-            })
+            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| self.remove_one(&records[index]))
             .await
-            .map_err(fenced_to_conflict)
+    }
+
+    /// Like [`Self::remove`], without the memory for concurrent calls.
+    pub(in crate::agent) async fn remove_one(&self, record: &Instance) -> Result<()> {
+        let result = self.deregister(requests::delete(record)).await;
+        result.map_err(fenced_to_conflict)
     }
 
     pub(in crate::agent) async fn deregister(&self, request: v1::DeregisterRequest) -> Result<()> {

@@ -1,6 +1,6 @@
 //! Writes a draft to the cluster. Each write fails if its record has changed since the draft has read it.
 
-use std::{mem, slice, sync::Arc};
+use std::{mem, sync::Arc};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -73,7 +73,7 @@ impl Draft<'_> {
         let (backend, base) = (&self.context.backend, &self.records.base);
         let record = match write {
             Write::Put(record) => record,
-            Write::Remove(record) => return backend.remove(slice::from_ref(&record)).await,
+            Write::Remove(record) => return backend.remove_one(&record).await,
         };
         let lease = match record.lease {
             None => LeaseMode::Permanent,
