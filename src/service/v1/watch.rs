@@ -1,6 +1,6 @@
 //! Implements the Watch call, and the task that streams a watch's changes from the node's watch hub to the client.
 //!
-//! [`RunningWatch::serve`] reads one batch of changes at a time from [`Watch::next`], encodes it, and sends it when the
+//! [`RunningWatch::serve`] reads one batch of changes at a time from `Watch::next`, encodes it, and sends it when the
 //! stream's buffer has space. If a client stops reading, the node holds only a few messages and at most one snapshot
 //! for that client until the stream is closed.
 //!
