@@ -1,5 +1,7 @@
 """A cluster survives DNS that is outdated, slow or down."""
 
+import socket
+
 import grpc
 import pytest
 
@@ -43,6 +45,11 @@ def has_quorum(server):
     return True
 
 
+def is_listening(server):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", server.client_port)) == 0
+
+
 def rotate_addresses(cluster, resolver, network):
     """Restarts the nodes at each other's addresses. Returns the time that they need once DNS has caught up."""
     for server in cluster:
@@ -50,7 +57,8 @@ def rotate_addresses(cluster, resolver, network):
     records = network.place(cluster, 2, 3, 1)
     for server in cluster:
         server.start()
-    eventually(lambda: all(server.node.status() for server in cluster))
+    # Without a leader, a node may not know the token yet, and so may not report its status.
+    eventually(lambda: all(map(is_listening, cluster)))
     holds_for(2, lambda: any(map(has_quorum, cluster)), False)
     resolver.publish(records)
     elapsed_s = eventually(lambda: all(map(has_quorum, cluster)), timeout_s=30)
