@@ -239,14 +239,19 @@ def overload_of_forwarded_writes(harness):
         server.flags.update(threads=8, election_min="5s", election_max="6s")
     # Large requests fill the stream's window, so that the others stay in the queue.
     request = http2.grpc_message(pb.UpdateRequest(key=instance_key("web", "a"), set_metadata={"k": "x" * 4_000}))
-    frames = http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE) + calls(500, "/roster.v1.Registry/Update", request)
+    frames = calls(500, "/roster.v1.Registry/Update", request)
 
     with closing(cluster.start()), ExitStack() as stack:
         leader, follower = cluster.leader(), cluster.follower()
         register(follower.node, new_instance("web", "a"))
+        connections = [stack.enter_context(http2.connect(follower.client_port)) for _ in range(12)]
+        # The frames only fit into the connection's window once the node has enlarged it.
+        for connection in connections:
+            connection.sendall(http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE))
+            http2.wait_for_response(connection)
         leader.pause()
-        for _ in range(12):
-            stack.enter_context(http2.connect(follower.client_port)).sendall(frames)
+        for connection in connections:
+            connection.sendall(frames)
         rejected = 'roster_requests_total{method="Registry/Update",code="RESOURCE_EXHAUSTED"}'
         poll("the queue overflows", lambda: follower.metric(rejected), 30)
         quick = 'roster_request_duration_seconds_bucket{le="1.0",method="Registry/Update"}'
