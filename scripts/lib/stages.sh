@@ -28,16 +28,16 @@ build_releases() {
 
 # Side by side. Each stage of the lane `suites` keeps two cores busy by itself.
 
-define_stage python default suites 5 "the core of each protocol, earlier releases, lost disks, the libraries, the tools"
+define_stage python default suites 3 "the core of each protocol, earlier releases, lost disks, the libraries, the tools"
 stage_python() { pytest_side_by_side -m 'not full' tests; }
 
-define_stage rust default,behaviour suites 4 "the Rust tests that aren't ignored"
+define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python-full behaviour suites 25 "all Python tests that aren't timed, except those of installation"
+define_stage python-full behaviour suites 28 "all Python tests that aren't timed, except those of installation"
 stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
-define_stage faults default,shipping processes 2 "a killed leader, a partition and a power cut, with real processes"
+define_stage faults default,shipping processes 3 "a killed leader, a partition and a power cut, with real processes"
 stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader power-cut-all; }
 
 define_stage readme default,behaviour processes 1 "the README's examples"
@@ -46,7 +46,7 @@ stage_readme() { scripts/test-readme; }
 define_stage compose default,shipping processes 1 "the Compose cluster with a killed leader"
 stage_compose() { scripts/compose-test --quick; }
 
-define_stage simulation default idle 1 "six simulated clusters, two of them with membership changes"
+define_stage simulation default idle 4 "six simulated clusters, two of them with membership changes"
 stage_simulation() { scripts/simulate --first 1 --seeds 4 && scripts/simulate --first 1 --seeds 2 --members; }
 
 define_stage simulation-full behaviour idle 20 "130 simulated clusters, 30 of them with membership changes"
