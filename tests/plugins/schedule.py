@@ -51,7 +51,7 @@ TIMED = {
     "prove/hung_disk.py": ALL,
     "prove/overload.py": ALL,
     "prove/security.py": "security-unfinished-handshakes security-settings-flood",
-    "prove/tools.py": "run-instance-expires-when-run-is-killed run-registers-http-servers",
+    "prove/tools.py": "run-instance-expires-when-run-is-killed run-registers-http-servers compose-cluster-works",
     "clients/checks.py": ALL,
     "clients/dns.py": "haproxy",
     "clients/protocols/bad_connections.py": ALL,

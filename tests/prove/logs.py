@@ -21,6 +21,7 @@ ALWAYS_EXPECTED_LOGS = {
     "alarm raised kind=LIMIT_ALMOST_REACHED": "several checks use small limits",
     "alarm raised kind=INSTANCES_KEPT": "several checks use an expiry guard",
     "alarm raised kind=OVERLOADED": "several checks flood a node",
+    "lost: deadline has elapsed": "a busy machine delays an agent's connection",
     "slow call": "calls wait for elections, and for a busy machine",
     "alarm raised kind=NO_QUORUM": "most checks stop or isolate nodes",
     "alarm raised kind=MEMBER_UNREACHABLE": "most checks stop or isolate nodes",

@@ -548,7 +548,13 @@ def compose_cluster_works(harness):
         raise CheckSkipped("needs scripts/compose-test")
     process = harness.new_process("compose")
     process.spawn([script], {**child_env(), "ROSTER_BIN": harness.binary}, cwd=harness.repo_root)
-    code = process.wait(COMPOSE_TIMEOUT_S)
+    try:
+        code = process.wait(COMPOSE_TIMEOUT_S)
+    finally:
+        # The script removes its containers, unless it is killed.
+        if process.alive:
+            os.killpg(process.pid, signal.SIGTERM)
+            process.wait(30)
     lines = process.output().strip().splitlines() or [""]
     if code == 77:
         raise CheckSkipped(lines[-1])
