@@ -9,15 +9,6 @@ from prove.checks import poll, require
 from prove.cluster import Cluster, child_env, free_port
 
 PROTOCOLS = ("consul", "dns", "redis", "zookeeper")
-# For the checks that cut an agent off from its cluster.
-AGENT_OUTAGE_LOGS = {
-    "cannot detect this host's address": "the check makes the cluster unavailable",
-    "cannot maintain a session": "the check makes the cluster unavailable",
-    "cannot read ZooKeeper's keys": "the check makes the cluster unavailable",
-    "cannot renew leases": "the check makes the cluster unavailable",
-    "cannot update an instance": "the check makes the cluster unavailable",
-    "local data is stale": "the check makes the cluster unavailable",
-}
 
 
 class Agent:

@@ -17,9 +17,9 @@ import dns.rcode
 
 from prove.checks import CheckFailed, assert_equal, check, http_get, poll, require
 from prove.cluster import free_port
-from prove.logs import NO_QUORUM_LOGS
+from prove.logs import AGENT_OUTAGE_LOGS, NO_QUORUM_LOGS
 
-from .agent import AGENT_OUTAGE_LOGS, Agent, shared_agent
+from .agent import Agent, shared_agent
 from .consul.support import TIMEOUT_S, WebServer, add_instance, api, env_without_proxy, own_agent, wait_for
 from .support import mutate
 

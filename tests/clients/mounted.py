@@ -13,9 +13,8 @@ from pathlib import Path
 
 from prove.checks import CheckFailed, assert_equal, poll, require
 from prove.cluster import Cluster
-from prove.logs import NO_QUORUM_LOGS
+from prove.logs import AGENT_OUTAGE_LOGS, NO_QUORUM_LOGS
 
-from .agent import AGENT_OUTAGE_LOGS
 from .support import request
 
 A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"

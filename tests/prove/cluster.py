@@ -53,6 +53,7 @@ class Process:
         self.log = log
         self.stderr: int = subprocess.STDOUT  # a check may replace this with a file descriptor
         self.popen: subprocess.Popen | None = None
+        self.was_signalled: bool = False
 
     def spawn(self, command: list, env: dict | None = None, cwd=None) -> None:
         """Starts the process. Its output is appended to the log."""
@@ -81,6 +82,7 @@ class Process:
     def signal(self, number: int) -> None:
         """Sends a signal, if the process is still running."""
         if self.alive:
+            self.was_signalled |= number != signal.SIGCONT
             os.kill(self.pid, number)
 
     def kill(self) -> None:

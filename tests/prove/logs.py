@@ -29,6 +29,29 @@ ALWAYS_EXPECTED_LOGS = {
 }
 # For the checks that can leave a node without a quorum for 10 s.
 NO_QUORUM_LOGS = {"no contact with a quorum": "the check leaves a node without a quorum"}
+# For the checks that cut an agent off from its cluster.
+AGENT_OUTAGE_LOGS = {
+    "cannot detect this host's address": "the check makes the cluster unavailable",
+    "cannot maintain a session": "the check makes the cluster unavailable",
+    "cannot read ZooKeeper's keys": "the check makes the cluster unavailable",
+    "cannot renew leases": "the check makes the cluster unavailable",
+    "cannot update an instance": "the check makes the cluster unavailable",
+    "local data is stale": "the check makes the cluster unavailable",
+}
+# Whether these follow a stopped node or a cut link depends on timing, so the harness allows them after such a fault.
+INTERRUPTION_LOGS = dict.fromkeys(
+    [
+        *NO_QUORUM_LOGS,
+        *AGENT_OUTAGE_LOGS,
+        "cannot renew some leases",
+        "cannot follow the instances",
+        "cannot send snapshot",
+        "automatic membership change failed",
+        "cannot update this node's addresses",
+        "upgrade is waiting for an unreachable member",
+    ],
+    "the test stops a node or cuts its links",
+)
 # For the checks that make calls without the necessary token.
 REJECTED_CALL_LOGS = {"audit: call rejected": "the check makes calls that aren't allowed"}
 # For the checks that add TLS to a cluster without tokens.

@@ -12,10 +12,10 @@ from kazoo.security import make_digest_acl
 from redis.exceptions import ConnectionError, NoPermissionError
 
 from agent_clients import TIMEOUT_S, redis_client, zookeeper_client
-from clients.agent import AGENT_OUTAGE_LOGS, Agent
+from clients.agent import Agent
 from clients.redis.support import connect
 from programs.consul_support import Api, Backend, eventually
-from prove.logs import REJECTED_CALL_LOGS
+from prove.logs import AGENT_OUTAGE_LOGS, REJECTED_CALL_LOGS
 from prove.operations import replace_file
 
 GRANTS = ["--read", "*", "--write", "payments-*"]

@@ -18,11 +18,9 @@ from operating import (
     write,
 )
 from prove.checks import http_get
-from prove.logs import NO_QUORUM_LOGS
+from prove.logs import REMOVAL_LOGS
 
-pytestmark = pytest.mark.expected_logs(
-    NO_QUORUM_LOGS | {"automatic membership change failed": "nodes fail during a repair"}
-)
+pytestmark = pytest.mark.expected_logs(REMOVAL_LOGS)
 
 full = pytest.mark.full
 # Longer than a repair takes: 5 s of silence, and 10 s of keeping up.

@@ -3,13 +3,12 @@
 import pytest
 
 from operating import alarms, cli, members, wait, wipe
-from prove.logs import NO_QUORUM_LOGS
-
-pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
+from prove.logs import REMOVAL_LOGS
 
 EXIT_NOT_APPLIED = 3
 
 
+@pytest.mark.expected_logs(REMOVAL_LOGS)
 def test_remove_ignores_the_member_list_of_a_node_that_is_cut_off(new_cluster):
     cluster = new_cluster(proxied=True)
     cluster.cli("cluster", "transfer", "n1")

@@ -48,3 +48,18 @@ def test_each_outcome_of_a_check_is_reported(tmp_path):
     output = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True).stdout
     for outcome in ("warns FAILED", "may-warn PASSED", "fails FAILED", "hangs FAILED", "skips SKIPPED"):
         assert f"sample.py::{outcome}" in output
+
+
+def test_warnings_of_an_outage_are_allowed_only_after_a_fault(harness):
+    server = harness.new_cluster("cluster", size=1).start()["n1"]
+
+    def unexpected(message):
+        with open(server.log, "a") as log:
+            print("2026-01-01T00:00:00Z  WARN roster:", message, file=log)
+        return harness.unexpected_logs({})
+
+    server.resume()
+    assert unexpected("no contact with a quorum")
+    server.kill()
+    assert not unexpected("no contact with a quorum")
+    assert unexpected("Raft did not shut down cleanly")

@@ -10,9 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from prove.checks import assert_equal, check, poll, require
-from prove.logs import NO_QUORUM_LOGS
+from prove.logs import AGENT_OUTAGE_LOGS, NO_QUORUM_LOGS
 
-from ..agent import AGENT_OUTAGE_LOGS
 from .support import (
     TIMEOUT_S,
     WebServer,

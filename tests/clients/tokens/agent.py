@@ -11,9 +11,10 @@ import redis
 from kazoo.exceptions import NoAuthError
 from prove.checks import CheckFailed, assert_equal, poll, require
 from prove.client import batch_register, grant_lease, new_instance, register
+from prove.logs import AGENT_OUTAGE_LOGS
 from prove.stubs import pb
 
-from ..agent import AGENT_OUTAGE_LOGS, Agent
+from ..agent import Agent
 from ..consul import support as consul
 from ..mounted import raises, value_of
 from ..redis import support as redis_support
