@@ -12,6 +12,8 @@ import tempfile
 import threading
 from pathlib import Path
 
+import pytest
+
 from . import disk, go_client
 from .bad_input import instance_of_size
 from .checks import CheckFailed, CheckSkipped, assert_equal, poll, require
@@ -272,6 +274,7 @@ def test_proxy_cuts_and_heals_individual_links():
     assert_equal([t.name for t in threading.enumerate() if t.name == "peer-proxy"], [], "leaked proxy threads")
 
 
+@pytest.mark.full
 def test_go_client_builds():
     with tempfile.TemporaryDirectory() as name:
         program = go_client.build(REPO_ROOT, Path(name))
