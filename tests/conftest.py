@@ -2,7 +2,7 @@
 
 import clients.etcd  # noqa: F401 - it configures protobuf for python-etcd3
 
-pytest_plugins = ["plugins.checks", "plugins.fixtures", "plugins.schedule", "libraries.names"]
+pytest_plugins = ["plugins.checks", "plugins.fixtures", "plugins.schedule", "plugins.throttle", "libraries.names"]
 
 # These are programs that the tests start.
 collect_ignore = ["clients/programs", "clients/keys/etcd3_plugin.py"]

@@ -9,7 +9,7 @@ run_pytest() {
 }
 
 # run_pytest_side_by_side ARGUMENT…: gives each file to one of several workers. Most tests wait for timers, so there are
-# more workers than cores.
+# more workers than cores. tests/plugins/throttle.py holds them back while the cores are busy.
 run_pytest_side_by_side() {
   run_pytest --numprocesses "${ROSTER_TEST_WORKERS:-6}" --dist loadfile --no-loadscope-reorder --max-worker-restart 0 "$@"
 }

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from plugins import schedule
+from plugins import schedule, throttle
 from plugins.checks import has_name
 from prove.checks import CHECKS
 
@@ -63,3 +63,10 @@ def test_warnings_of_an_outage_are_allowed_only_after_a_fault(harness):
     server.kill()
     assert not unexpected("no contact with a quorum")
     assert unexpected("Raft did not shut down cleanly")
+
+
+def test_third_file_waits_for_spare_time(tmp_path):
+    shares = [0, 0.1, 0.5]
+    for worker, unread in (("a", 3), ("b", 3), ("c", 0)):
+        throttle.wait_for_turn(tmp_path / f"{worker}.running", lambda: shares.pop(0))
+        assert len(shares) == unread
