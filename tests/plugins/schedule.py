@@ -40,6 +40,7 @@ DEFAULT_TIER = {
 
 # These get the mark `timed`.
 TIMED = {
+    "prove/alarms.py": "alarms-for-overload",
     "prove/bad_input.py": ALL,
     "prove/blocked_nodes.py": ALL,
     "prove/bursts.py": ALL,
@@ -53,7 +54,9 @@ TIMED = {
     "prove/security.py": "security-unfinished-handshakes security-settings-flood",
     "prove/tools.py": "run-instance-expires-when-run-is-killed run-registers-http-servers compose-cluster-works",
     "clients/checks.py": ALL,
+    "clients/consul/library_tests.py": ALL,
     "clients/dns.py": "haproxy",
+    "clients/http/keys.py": "keys-long-names",
     "clients/protocols/bad_connections.py": ALL,
     "clients/protocols/isolation.py": "large-answers",
     "clients/tokens/agent.py": "agent-foreign-leases",

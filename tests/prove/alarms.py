@@ -72,7 +72,9 @@ def expect_raised(server, kind: str, text: str, timeout_s: float = TIMEOUT_S, lo
         assert_equal(gauge(server, kind), 1, "gauge")
         output = status(server.cluster)
         for part in (alarm.text, alarm.advice, f"docs/operations.md#{kind.lower()}"):
-            require(part in output, f"`roster cluster status` lacks {part!r}: {output}")
+            # A measurement in the text may have changed between the two calls.
+            pattern = re.sub(r"\b\d+\b", r"\\d+", re.escape(part))
+            require(re.search(pattern, output), f"`roster cluster status` lacks {part!r}: {output}")
         require("healthy" not in output.splitlines()[0], f"`roster cluster status` prints {output}")
         return True
 

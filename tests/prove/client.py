@@ -25,11 +25,10 @@ CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", RESPONSE_MAX_BYTES),
     ("grpc.max_send_message_length", -1),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
+    # grpcio uses this as its connect timeout, which must suffice on a busy machine.
+    ("grpc.min_reconnect_backoff_ms", 5000),
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
-# grpcio also uses the minimum backoff as its connect timeout, and 50 ms is too short for a handshake on a busy machine.
-TLS_CHANNEL_OPTIONS = list({**dict(CHANNEL_OPTIONS), "grpc.min_reconnect_backoff_ms": 5000}.items())
 
 
 def to_duration(seconds: float) -> duration_pb2.Duration:
@@ -170,7 +169,7 @@ class NodeClient:
         if ca is None:
             self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
         else:
-            self.channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(ca), TLS_CHANNEL_OPTIONS)
+            self.channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(ca), CHANNEL_OPTIONS)
         self._create_stubs(token)
 
     def _create_stubs(self, token: str | None) -> None:

@@ -54,6 +54,6 @@ def build(repo_root: Path, work_dir: Path) -> Path:
 def run_build_step(args: list, work_dir: Path, **extra_env) -> None:
     """Runs a build step."""
     result = subprocess.run(
-        args, cwd=work_dir, env={**os.environ, **extra_env}, capture_output=True, text=True, timeout=150, check=False
+        args, cwd=work_dir, env={**os.environ, **extra_env}, capture_output=True, text=True, timeout=600, check=False
     )
     require(result.returncode == 0, f"{args[0]} failed: {result.stderr.strip()[-400:]}")

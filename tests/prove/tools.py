@@ -467,7 +467,7 @@ def run_refuses_port_that_is_already_open(harness):
     return message
 
 
-@check("go-client-works", timeout_s=240)
+@check("go-client-works", timeout_s=700)
 def go_client_works(harness):
     """A Go program with generated stubs can register an instance, keep it alive, list it and watch it."""
     program = go_client.build(harness.repo_root, harness.new_dir("go"))

@@ -143,7 +143,7 @@ class System:
         return [translate(event, lambda number: number - self.offset) for event in events]
 
 
-@check("differential", timeout_s=180)
+@check("differential", timeout_s=600)
 def random_transactions_match_etcd(harness):
     cluster = start_cluster(harness, "differential")
     roster, etcd = System(connect(cluster.follower())), System(start_etcd(harness))

@@ -8,7 +8,7 @@ import etcd3
 import grpc
 from etcd3 import etcdrpc
 from prove.checks import assert_equal, poll, require
-from prove.client import TLS_CHANNEL_OPTIONS
+from prove.client import CHANNEL_OPTIONS
 
 from ..etcd.support import WatchStream, expect_error, get_range, key, ports, prefix, put, value
 from .support import TIMEOUT_S, ca_file, records, revoke, token_check
@@ -16,7 +16,7 @@ from .support import TIMEOUT_S, ca_file, records, revoke, token_check
 
 def connect(cluster, token: str | None):
     """Returns a python-etcd3 client. It only sends a password over TLS."""
-    options = {"ca_cert": ca_file(cluster), "timeout": TIMEOUT_S, "grpc_options": TLS_CHANNEL_OPTIONS}
+    options = {"ca_cert": ca_file(cluster), "timeout": TIMEOUT_S, "grpc_options": CHANNEL_OPTIONS}
     return etcd3.client("127.0.0.1", cluster.follower().client_port, user=token and "any", password=token, **options)
 
 
