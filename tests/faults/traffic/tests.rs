@@ -58,7 +58,7 @@ const EXPECTED_CALLS: [&str; 27] = [
 ];
 /// The watch events that must occur. The test can't wait for them as it does for calls, because a watch is only
 /// recorded once it ends.
-const EXPECTED_WATCH_EVENTS: [&str; 12] = [
+const EXPECTED_WATCH_EVENTS: [&str; 7] = [
     "slow watch",
     "watch from snapshot",
     "watch from after",
@@ -66,6 +66,9 @@ const EXPECTED_WATCH_EVENTS: [&str; 12] = [
     "step Snapshot",
     "step Changes",
     "step Progress",
+];
+/// The changes that a watch must deliver. Some are rare, so the test waits until a watch with each has ended.
+const EXPECTED_CHANGES: [&str; 5] = [
     "change put",
     "change DEREGISTERED",
     "change EXPIRED",
@@ -116,8 +119,9 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     }));
     tokio::time::sleep(PHASE_DURATION / 2).await;
     let until = Instant::now() + COVERAGE_TIMEOUT;
+    let awaited = [&EXPECTED_CALLS[..], &EXPECTED_CHANGES].concat();
     while Instant::now() < until
-        && !recorder.with_history(|history| missing_events(&event_counts(history), &EXPECTED_CALLS).is_empty())
+        && !recorder.with_history(|history| missing_events(&event_counts(history), &awaited).is_empty())
     {
         tokio::time::sleep(PHASE_DURATION / 8).await;
     }
@@ -316,7 +320,8 @@ async fn traffic_covers_all_expected_events() {
         history.write(Path::new(&path)).unwrap();
     }
     assert_calls_identifiable(&history);
-    let missing = missing_events(&counts, &[&EXPECTED_CALLS[..], &EXPECTED_WATCH_EVENTS[..]].concat());
+    let expected = [&EXPECTED_CALLS[..], &EXPECTED_WATCH_EVENTS, &EXPECTED_CHANGES].concat();
+    let missing = missing_events(&counts, &expected);
     assert!(missing.is_empty(), "expected events never occurred: {missing:?}");
     let unknown = history
         .calls
