@@ -112,7 +112,7 @@ stage_image() {
 define_stage python-timed behaviour alone 15 "the Python tests that assert a time or flood a node"
 stage_python_timed() { pytest_alone -m timed tests; }
 
-define_stage rust-full behaviour alone 3 "the other ignored Rust tests: floods and latencies"
+define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
 stage_rust_full() { scripts/check --timed-tests; }
 
 define_stage demos behaviour alone 2 "both demos, and a day of operations under load"
