@@ -11,6 +11,7 @@ declare -A RUN_COUNTS=([passed]=0 [FAILED]=0 [SKIPPED]=0)
 RUN_KEPT_DAYS=14
 
 # define_stage NAME TIERS LANE MINUTES DESCRIPTION: the function `stage_NAME` runs the stage. Commas separate the tiers.
+# If the stage leaves files for later use, the function `still_holds_NAME` checks them before the stage is resumed.
 define_stage() {
   STAGES+=("$1")
   STAGE_TIERS[$1]=$2 STAGE_LANE[$1]=$3 STAGE_MINUTES[$1]=$4 STAGE_DESCRIPTION[$1]=$5
@@ -66,7 +67,7 @@ hash_inputs() {
     git ls-files --stage
     rustc --version
     [ -z "$RUN_BINARY" ] || cat "$RUN_BINARY"
-    printenv | grep -E '^(PYTEST_ADDOPTS|PROPTEST_\w+|\w+_SEED|ROSTER_ABUSE_S)=' | sort || true
+    printenv | grep -E '^(PYTEST_ADDOPTS|PROPTEST_\w+|\w+_SEED|ROSTER_ABUSE_S|ROSTER_OLD_BIN|RUSTFLAGS)=' | sort || true
   } | sha256sum | cut -c 1-16
   rm -rf "$GIT_DIR"
 }
@@ -95,7 +96,7 @@ has_skips() { failed_or_skipped_tests "$1.log" | grep -E '\bSKIP(PED)?\b' >/dev/
 verdict() {
   case $(cat "$1.exit" 2>/dev/null):$RUN_IS_STRICT in
     0:no) echo passed ;;
-    0:yes) if has_skips "$1"; then echo FAILED; else echo passed; fi ;;
+    0:yes) if has_skips "$1" || [ ! -e "$1.valid" ]; then echo FAILED; else echo passed; fi ;;
     "$STAGE_SKIPPED":no) echo SKIPPED ;;
     *) echo FAILED ;;
   esac
@@ -123,6 +124,13 @@ run_lane() {
   done
 }
 
+# can_resume STAGE
+can_resume() {
+  local record=$RUN_DIRECTORY/$RUN_BUILD/$1 still_holds=still_holds_${1//-/_}
+  [ -e "$record.valid" ] && [ "$(verdict "$record")" = passed ] && ! has_skips "$record" &&
+    { ! declare -F "$still_holds" >/dev/null || "$still_holds" &>/dev/null; }
+}
+
 # run_stages BUILD STAGE…: runs the stages with ROSTER_BIN, and adds them to the summary.
 run_stages() {
   local RUN_BUILD=$1 RUN_IS_PARALLEL=no start_s=$SECONDS due=() name lane record
@@ -132,8 +140,7 @@ run_stages() {
   mkdir -p "$RUN_DIRECTORY/$RUN_BUILD"
   for name in "$@"; do
     record=$RUN_DIRECTORY/$RUN_BUILD/$name
-    if [ "$RUN_RESUMES" = yes ] && [ -e "$record.valid" ] && [ "$(verdict "$record")" = passed ] &&
-      ! has_skips "$record"; then
+    if [ "$RUN_RESUMES" = yes ] && can_resume "$name"; then
       notes[$name]=", in an earlier run"
     else
       rm -f "$record".*
@@ -161,6 +168,7 @@ summarize() {
   read -r wall_s user_s system_s <"$record.time" || true
   RUN_SUMMARY+=("$(printf '  %-8s %-16s %-12s CPU %s%s' "$result" "$1" "$(format_duration $((wall_s)))" \
     "$(format_duration $((user_s + system_s)))" "$2")")
+  [ -e "$record.valid" ] || RUN_SUMMARY+=("      the files changed during the run")
   mapfile -t -O ${#RUN_SUMMARY[@]} RUN_SUMMARY < <(failed_or_skipped_tests "$record.log" | sed 's/^/      /')
 }
 

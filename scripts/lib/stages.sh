@@ -91,9 +91,10 @@ stage_packages() {
   elif [ -z "$RUN_BINARY" ] && [ "$(getconf GNU_LIBC_VERSION | cut -d. -f2)" -gt 36 ]; then
     say_error "SKIPPED: the portable binary needs glibc 2.36 or older, as in Debian 12"
   else
-    scripts/package --portable && tar -xOf dist/roster-*.tar.xz --wildcards '*/roster' | cmp - "$ROSTER_BIN"
+    scripts/package --portable && still_holds_packages
   fi
 }
+still_holds_packages() { tar -xOf dist/roster-*.tar.xz --wildcards '*/roster' | cmp - "$ROSTER_BIN"; }
 
 define_stage cargo-install shipping idle 8 "cargo install from a git URL, and a project that uses roster-client"
 stage_cargo_install() { pytest_alone tests/install/test_cargo.py; }

@@ -17,6 +17,8 @@ new bad one false
 new unable one 'echo "SKIPPED: no Docker"; return "$STAGE_SKIPPED"'
 new partial one 'echo "SKIPPED [1] needs root"'
 new editor one 'echo edited >source'
+new packer one 'touch ../package'
+still_holds_packer() { test -e ../package; }
 new sender one 'echo >../pipe'
 new receiver idle 'read -r <../pipe && [ "$(nice)" = 19 ] && touch ../received'
 new timed alone 'test -e ../received'
@@ -63,6 +65,24 @@ def test_stage_does_not_count_for_files_that_changed_during_it(run, source):
     run("editor")
     source.write_text("original")
     assert run("editor", resume="yes") == (0, ["editor"])
+
+
+def test_edit_during_a_stage_fails_a_strict_run(run):
+    assert run("editor", strict="yes") == (1, ["editor"])
+
+
+def test_resume_repeats_a_stage_whose_product_is_gone(run, tmp_path):
+    run("packer")
+    assert run("packer", resume="yes") == (0, [])
+    (tmp_path / "package").unlink()
+    assert run("packer", resume="yes") == (0, ["packer"])
+
+
+@pytest.mark.parametrize("variable", ["RUSTFLAGS", "ROSTER_OLD_BIN"])
+def test_resume_repeats_a_stage_with_other_binaries(run, monkeypatch, variable):
+    run("good")
+    monkeypatch.setenv(variable, "other")
+    assert run("good", resume="yes") == (0, ["good"])
 
 
 @pytest.mark.parametrize("stage", ["unable", "partial"])
