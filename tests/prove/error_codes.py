@@ -472,7 +472,8 @@ def _trigger_disk_full(harness):
 
         def registration_errors():
             try:
-                register(cluster.nodes[0], new_instance("full", "x"), permanent=True)
+                # A full cluster still accepts an instance that it already has.
+                register(cluster.nodes[0], new_instance("full", str(time.monotonic_ns())), permanent=True)
             except grpc.RpcError as error:
                 errors.append(parse_error(error))
             return errors

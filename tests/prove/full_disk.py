@@ -245,6 +245,7 @@ def full_disks_on_all_nodes_filled_by_others(harness):
         register(cluster.nodes[0], new_instance("gone", "x"), permanent=True)
         renewer = LeaseRenewer(cluster.nodes, [lease], TTL_S)
         renewer.start()
+        assert_equal(registration_error(cluster.nodes[0]), None, "the error of a registration while there is space")
         ballast = [disk / "ballast" for disk in disks.mounted.values()]
         for file in ballast:
             fill_disk(file)
@@ -296,7 +297,8 @@ def registration_error(node, *reasons: str):
     """Tries to register an instance. Returns the error, or None if the call succeeds. If `reasons` are given, an error
     with any other reason is ignored and also yields None."""
     try:
-        register(node, new_instance("others", "x"), permanent=True, timeout=4)
+        # A full cluster still accepts an instance that it already has.
+        register(node, new_instance("others", str(time.monotonic_ns())), permanent=True, timeout=4)
     except grpc.RpcError as error:
         api_error = parse_error(error)
         return api_error if not reasons or api_error.reason in reasons else None
