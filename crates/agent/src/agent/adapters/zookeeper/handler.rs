@@ -51,9 +51,9 @@ impl<'a> Handler<'a> {
                 () = sleep_until(deadline) => return Err(io::ErrorKind::TimedOut.into()),
             };
             let is_close = request == Request::Close;
-            // Don't renew while closing the session. The renewal would find the lease revoked, and close the connection
-            // before the response is sent.
-            if !is_close {
+            if is_close {
+                session.begin_close();
+            } else {
                 session.record_activity();
             }
             let span = tracing::debug_span!(target: "roster::agent::zookeeper", "zookeeper", xid);

@@ -87,6 +87,8 @@ pub(super) struct Session {
     password: Bytes,
     /// True if the session has, or may have, ephemeral nodes.
     has_ephemeral_nodes: AtomicBool,
+    /// True once the client has asked to close the session.
+    is_closing: AtomicBool,
     activity: Notify,
     /// The time at which the last confirmed renewal was sent.
     renewed_at: watch::Sender<Instant>,
@@ -155,6 +157,7 @@ impl Session {
             ttl,
             password,
             has_ephemeral_nodes: has_ephemeral_nodes.into(),
+            is_closing: false.into(),
             activity: Notify::new(),
             renewed_at: watch::Sender::new(renewed_at),
             fence,
@@ -204,6 +207,11 @@ impl Session {
         self.activity.notify_one();
     }
 
+    /// Notes that the lease is about to be revoked. A renewal for an earlier request may still follow.
+    pub(super) fn begin_close(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+    }
+
     /// Keeps the session alive during a request, because the agent doesn't read the client's pings until it has
     /// responded. Returns when the client should get the response to a ping instead.
     pub(super) async fn wait_for_heartbeat(&self) {
@@ -245,6 +253,8 @@ impl Session {
                         self.renewed_at.send_modify(|at| *at = renewal.sent_at.max(*at));
                         unconfirmed_since = None;
                     }
+                    // The connection ends once the client has its response.
+                    Ok(None) if self.is_closing.load(Ordering::Relaxed) => return std::future::pending().await,
                     Ok(None) => return io::Error::other("the session has expired"),
                     Err(_) if self.has_ephemeral_nodes() => self.record_activity(),
                     Err(_) => unconfirmed_since = None,
