@@ -34,7 +34,7 @@ stage_python() { pytest_side_by_side -m 'not full' tests; }
 define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python-full behaviour suites 28 "all Python tests that aren't timed, except those of installation"
+define_stage python-full behaviour suites 21 "all Python tests that aren't timed, except those of installation"
 stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 define_stage faults default,shipping processes 3 "a killed leader, a partition and a power cut, with real processes"
@@ -49,10 +49,10 @@ stage_compose() { scripts/compose-test --quick; }
 define_stage simulation default idle 4 "six simulated clusters, two of them with membership changes"
 stage_simulation() { scripts/simulate --first 1 --seeds 4 && scripts/simulate --first 1 --seeds 2 --members; }
 
-define_stage simulation-full behaviour idle 20 "130 simulated clusters, 30 of them with membership changes"
+define_stage simulation-full behaviour idle 25 "130 simulated clusters, 30 of them with membership changes"
 stage_simulation_full() { scripts/simulate --first 1 --seeds 100 && scripts/simulate --first 1 --seeds 30 --members; }
 
-define_stage rust-slow behaviour idle 5 "the ignored Rust tests that only compute: mutations and regression seeds"
+define_stage rust-slow behaviour idle 2 "the ignored Rust tests that only compute: mutations and regression seeds"
 stage_rust_slow() { scripts/check --slow-tests; }
 
 define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy and shellcheck"
@@ -83,7 +83,7 @@ stage_hardening() { pytest_alone tests/prove/security.py --only security-no-faul
 define_stage upgrade shipping suites 3 "the data of earlier releases, upgrades from them, and a rollback"
 stage_upgrade() { build_releases; pytest_side_by_side -m 'not timed' tests/releases; }
 
-define_stage packages shipping processes 8 "the tarball, the Debian package and the wheel, each in an empty container"
+define_stage packages shipping processes 4 "the tarball, the Debian package and the wheel, each in an empty container"
 stage_packages() {
   pytest_alone tests/install/test_packages.py || return
   if [ "$RUN_BUILD" != portable ]; then
@@ -110,7 +110,7 @@ stage_image() {
 
 # Alone, because they assert times.
 
-define_stage python-timed behaviour alone 15 "the Python tests that assert a time or flood a node"
+define_stage python-timed behaviour alone 17 "the Python tests that assert a time or flood a node"
 stage_python_timed() { pytest_alone -m timed tests; }
 
 define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
@@ -133,7 +133,7 @@ stage_random_faults() { scripts/faults --seed 859958104 --minutes 3.5; }
 define_stage compose-faults shipping alone 3 "killed, paused, disconnected and wiped containers"
 stage_compose_faults() { scripts/compose-test --faults --seed 1; }
 
-define_stage admission shipping alone 4 "floods and bursts at nodes with 8 threads"
+define_stage admission shipping alone 2 "floods and bursts at nodes with 8 threads"
 stage_admission() { pytest_alone tests/prove --threads 8 --only overload burst security-burst security-queued; }
 
 define_stage mass-expiry shipping alone 1 "the rate at which 100,000 leases expire"
