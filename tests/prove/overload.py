@@ -231,6 +231,21 @@ def overload_cannot_bypass_admission(harness):
     return summary
 
 
+@check("overload-spares-bulk-renewals", expected_logs=EVICTION_LOGS)
+def overload_spares_bulk_renewals(harness):
+    """One connection renews 10,000 leases of 2 s, which takes more input than its turns beside a flood allow."""
+    with closing(harness.new_cluster("bulk", size=1).start()) as cluster, closing(Renewer(cluster.nodes)) as renewer:
+        renewer.start()
+        renewer.grant_leases(LEASES)
+        frames = http2.grpc_call(1, GET_CALLER, EMPTY_MESSAGE) + calls(20_000, GET_CALLER, headers=MANY_HEADERS)
+        http2.flood(lambda: http2.connect(cluster["n1"].client_port), ATTACK_CONNECTIONS, frames, FLOOD_S)
+        renewer.wait_for_calls(4 * GROUPS)
+        summary = f"slowest renewal: {max(latency for _, latency in list(renewer.calls)) * 1000:.0f} ms"
+        problems = {problem: count for problem, count in dict(renewer.problems).items() if problem != "UNCONFIRMED"}
+    assert_equal(problems, {}, f"{summary}; failed renewals")
+    return summary
+
+
 @check("overload-of-forwarded-writes")
 def overload_of_forwarded_writes(harness):
     """While the leader stalls, a follower with 8 threads admits more updates than it can queue. They wait for room."""

@@ -6,7 +6,8 @@
 //!
 //! - Until a connection has made an authenticated call, all input after its first `INITIAL_UNPACED_BYTES` is queued.
 //! - Authenticated connections use a separate queue. Their input is only queued while the node is overloaded or has a
-//!   backlog of tasks, and only if more than one chunk has arrived at once.
+//!   backlog of tasks, and only if more than one chunk has arrived at once. Renewals earn a connection credit for
+//!   further chunks.
 
 use std::{
     io,
@@ -70,7 +71,7 @@ impl PacedInput {
         self.connection.record_received(self.chunk.len());
         if is_unpaced {
             self.unpaced_bytes -= self.chunk.len();
-        } else {
+        } else if !self.is_authenticated || !self.connection.renewal_credit.try_spend(self.chunk.len()) {
             let queue = if self.is_authenticated {
                 &self.connection.limits.authenticated_input
             } else {

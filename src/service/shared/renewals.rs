@@ -73,7 +73,10 @@ pub(in crate::service) async fn renew_valid_ids(
     if valid.is_empty() {
         return Ok((node.revision(), None));
     }
-    Ok(node.renew_with_permit(valid, share, wait_until).await?)
+    let (revision, outcomes) = node.renew_with_permit(valid, share, wait_until).await?;
+    let renewed = outcomes.iter().flatten().filter(|it| **it != RenewalOutcome::NotFound);
+    caller.connection().renewal_credit.earn(renewed.count());
+    Ok((revision, outcomes))
 }
 
 /// Charges the caller's connection for a request that is in flight on a stream.

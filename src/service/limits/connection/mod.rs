@@ -7,6 +7,7 @@
 mod eviction;
 mod message_buffer;
 mod pending_call;
+mod renewal_credit;
 mod sliced;
 mod unread_input;
 mod unsent_headers;
@@ -28,6 +29,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::eviction::evict_largest;
+use self::renewal_credit::RenewalCredit;
 pub use self::{
     eviction::EvictionQueue,
     pending_call::PendingCall,
@@ -111,6 +113,7 @@ pub struct Connection {
     pub(in crate::service) origin: Origin,
     pub(super) waiting_calls: WaitingCalls,
     pub(in crate::service) public_streams: Budget<Holder>,
+    pub(in crate::service) renewal_credit: RenewalCredit,
     /// The common name in the client's verified certificate.
     certificate_name: OnceLock<String>,
     /// The identity of the first caller that authenticated on this connection.
@@ -152,6 +155,7 @@ impl Connection {
             origin,
             waiting_calls: WaitingCalls::default(),
             public_streams: Budget::new(PUBLIC_STREAMS_PER_CONNECTION_MAX),
+            renewal_credit: RenewalCredit::default(),
             certificate_name: OnceLock::new(),
             first_caller: OnceLock::new(),
             limit,
