@@ -19,7 +19,18 @@ from prove.logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS
 
 from .etcd_keys import Keys
 from .support import request, start_tls_cluster, url
-from .ui_browser import PHONE, frame_watcher, new_page, painted_at, require_accessible, rows, set_hidden, visit, within
+from .ui_browser import (
+    PHONE,
+    frame_watcher,
+    new_page,
+    painted_at,
+    rendering_limit,
+    require_accessible,
+    rows,
+    set_hidden,
+    visit,
+    within,
+)
 from .ui_sample import SCREENS, sample_node
 
 MAX_ROWS = 1000
@@ -397,7 +408,7 @@ def many_services(harness):
             page.goto(url(server, "/ui/"), wait_until="commit")
             return painted_at(page, "1,000 services") - page.evaluate("performance.timeOrigin") / 1000
 
-        return within(1, "1,000 services shown", attempt)
+        return within(rendering_limit(harness, 1), "1,000 services shown", attempt)
 
 
 @check("many-instances")
@@ -420,4 +431,4 @@ def many_instances(harness):
             request(server, "PATCH", f"/v1/services/large/{id}", {"status": "DOWN"}).ok()
             return painted_at(page, f"{id} in the first row") - sent_at
 
-        return within(0.2, "a change among 10,000 instances shown", attempt)
+        return within(rendering_limit(harness, 0.2), "a change among 10,000 instances shown", attempt)

@@ -30,6 +30,17 @@ window.paintedAt = new Promise((resolve) => {
 }); undefined
 """
 
+# Returns the seconds that the browser takes to lay out a plain table, without any of Roster's code.
+_LAY_OUT_TABLE = """() => {
+  const start = performance.now();
+  const row = (_, number) => `<tr>${`<td>cell ${number}</td>`.repeat(8)}</tr>`;
+  document.body.innerHTML = `<table>${Array.from({ length: 1000 }, row).join("")}</table>`;
+  document.body.getBoundingClientRect();
+  return (performance.now() - start) / 1000;
+}"""
+# Limits on rendering are stated for a machine that takes this long for that table.
+TABLE_S = 0.2
+
 
 class Browser:
     """A headless Chromium, which all checks share."""
@@ -95,12 +106,19 @@ def painted_at(page: Page, description: str) -> float:
     return milliseconds / 1000
 
 
+def rendering_limit(harness, limit_s: float) -> float:
+    """Extends a limit on work that is bound by the CPU, in proportion to how slow the browser is on this machine."""
+    with new_page(harness) as page:
+        table_s = statistics.median(page.evaluate(_LAY_OUT_TABLE) for _ in range(MEASUREMENTS))
+    return limit_s * max(1, table_s / TABLE_S)
+
+
 def within(limit_s: float, description: str, attempt) -> str:
     """Asserts that the median of the durations that `attempt` returns is within the limit. Returns a summary."""
     durations = [attempt() for _ in range(MEASUREMENTS)]
     summary = f"{description} after {', '.join(f'{duration * 1000:.0f}' for duration in durations)} ms"
     require(statistics.median(durations) <= limit_s, f"{summary}, want a median of at most {limit_s * 1000:.0f} ms")
-    return summary
+    return f"{summary} (limit: {limit_s * 1000:.0f} ms)"
 
 
 def require_accessible(page, description: str) -> None:

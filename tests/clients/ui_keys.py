@@ -12,7 +12,17 @@ from prove.checks import assert_equal, check
 
 from .etcd_keys import Keys
 from .support import request
-from .ui_browser import PHONE, frame_watcher, new_page, painted_at, require_accessible, rows, visit, within
+from .ui_browser import (
+    PHONE,
+    frame_watcher,
+    new_page,
+    painted_at,
+    rendering_limit,
+    require_accessible,
+    rows,
+    visit,
+    within,
+)
 from .ui_sample import SCREENS, sample_node
 
 PAGE_SIZE = 200
@@ -175,6 +185,6 @@ def empty_and_many(harness):
             page.get_by_role("searchbox").fill(f"shard-49/{name}")
             return painted_at(page, name) - typed_at
 
-        summary = within(0.5, "one of 100,000 keys found", attempt)
+        summary = within(rendering_limit(harness, 0.5), "one of 100,000 keys found", attempt)
     cluster.close()
     return summary
