@@ -80,6 +80,19 @@ def test_command_waits_for_a_slow_lookup(harness, resolver, network, start_clust
     assert result.stdout == "127.0.0.1:1\n", result
 
 
+def test_command_fails_over_after_a_slow_lookup(harness, resolver, network, start_cluster):
+    cluster = start_cluster("home", 1, 2, 3).cluster
+    dead = cluster.follower()
+    alive = list(cluster.others(dead.name))
+    dead.kill()
+    resolver.publish(**FAULTS["slow"])
+    # In one of these orders, it is the dead node's turn when the lookups end.
+    for position in range(3):
+        endpoints = network.endpoints([*alive[:position], dead, *alive[position:]])
+        result = run_cli(harness.binary, endpoints, "resolve", "web")
+        assert result.stdout == "127.0.0.1:1\n", result
+
+
 def test_library_returns_from_another_cluster(resolver, network, start_cluster, start_driver):
     home = start_cluster("home", 1)
     driver = start_driver(network.endpoints(home.cluster))

@@ -19,7 +19,8 @@ const DEADLINE_GRACE_PERIOD: Duration = Duration::from_millis(50);
 /// Client configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The timeout for a call, including all its attempts.
+    /// The timeout for a call, including all its attempts. It is the only limit that counts the wait for the first
+    /// lookup of a host name.
     pub timeout: Duration,
     /// The time limit for retries while nodes report that they have no leader or no quorum. The default is long enough
     /// for an election, but short enough to report a real outage promptly.
@@ -269,6 +270,7 @@ impl Client {
             if error.is_retryable() {
                 self.nodes.fail_over(&node);
             }
+            attempts.lookup_wait += node.lookup_wait_since(started_at);
             let delay = attempts.on_failure(error.clone(), Instant::now())?;
             tokio::time::sleep(delay).await;
             if kind == CallKind::Write && retry_deadline.has_passed() {

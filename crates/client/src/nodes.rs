@@ -32,6 +32,7 @@ pub(crate) struct Node {
     token: Option<Token>,
     /// Set if the node's address comes from DNS.
     address_check: Option<AddressCheck>,
+    first_lookup: names::FirstLookup,
     known_cluster: Arc<KnownCluster>,
     /// One channel for each value of [`Options::runtime`].
     channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
@@ -49,6 +50,7 @@ impl Node {
         let uses_dns = endpoint.connector(&options.connector).uses_dns() && resolver::is_name(endpoint.host());
         Arc::new(Self {
             address_check: uses_dns.then(AddressCheck::default),
+            first_lookup: names::FirstLookup::default(),
             known_cluster,
             endpoint,
             cluster_id,
@@ -70,11 +72,25 @@ impl Node {
         let connector = self.endpoint.connector(&options.connector);
         let _entered = options.runtime.as_ref().map(Handle::enter);
         let channel = match self.address_check.clone() {
-            Some(check) => names::channel(connector, transport, options.connect_timeout, check),
+            Some(check) => names::channel(
+                connector,
+                transport,
+                options.connect_timeout,
+                check,
+                self.first_lookup.clone(),
+            ),
             None => connector.channel(&transport),
         };
         channels.push((runtime_id, channel.clone()));
         Ok(channel)
+    }
+
+    /// Returns the time for which an attempt that started at `since` has waited for the node's first address.
+    pub(crate) fn lookup_wait_since(&self, since: Instant) -> Duration {
+        match self.address_check {
+            Some(_) => self.first_lookup.wait_since(since),
+            None => Duration::ZERO,
+        }
     }
 
     /// Returns the renewal stream that the client's leases share.

@@ -113,6 +113,8 @@ pub(crate) struct RetryState<'a> {
     kind: CallKind,
     options: &'a Options,
     started_at: Instant,
+    /// The time that attempts have waited for DNS. It says nothing about the nodes, so only the overall timeout counts it.
+    pub(crate) lookup_wait: Duration,
     backoff: Backoff,
     /// True if every attempt so far has failed to connect.
     all_attempts_unreachable: bool,
@@ -133,6 +135,7 @@ impl<'a> RetryState<'a> {
             kind,
             options,
             started_at: now,
+            lookup_wait: Duration::ZERO,
             backoff: Backoff::new(node_count, BACKOFF_MAX, options.jitter_seed),
             all_attempts_unreachable: true,
             last_error_was_unavailable: false,
@@ -171,7 +174,7 @@ impl<'a> RetryState<'a> {
 
     /// Returns the time until `timeout` or the overall timeout of the call elapses, whichever is first.
     fn remaining(&self, timeout: Duration, now: Instant) -> Duration {
-        let mut timeout = timeout.min(self.options.timeout);
+        let mut timeout = timeout.saturating_add(self.lookup_wait).min(self.options.timeout);
         if self.kind == CallKind::Write {
             timeout = timeout.min(WRITE_RETRY_TIMEOUT);
         }
@@ -265,6 +268,22 @@ mod tests {
                 panic!("gave up after failure {failure}");
             };
             assert_eq!(delay > Duration::ZERO, failure % 3 == 0, "failure {failure}: {delay:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_overall_timeout_counts_the_wait_for_dns() {
+        let refused = || Error::new("n1:7400", ErrorKind::Unreachable("refused".into()));
+        for (error, wait_s, limit_ms) in [
+            (refused(), 5, 7_000),
+            (connection_lost(), 5, 9_500),
+            (connection_lost(), 8, 10_000),
+        ] {
+            let (mut attempts, now) = new_retry_state(CallKind::Read);
+            attempts.lookup_wait = Duration::from_secs(wait_s);
+            let end = now + Duration::from_millis(limit_ms);
+            assert!(attempts.on_failure(error.clone(), end - ATTEMPT_TIMEOUT_MIN).is_ok());
+            assert!(attempts.on_failure(error, end).is_err());
         }
     }
 
