@@ -64,6 +64,7 @@ TIMED = {
     "clients/ui_keys.py": "keys-empty-and-many",
     "clients/xds/failures.py": "node-and-server-killed",
     "clients/xds/routing.py": "unknown-service invalid-target",
+    "clients/zookeeper/watches.py": "watches-after-lag",
 }
 
 # If one of these files started last, the other workers would be idle for minutes.

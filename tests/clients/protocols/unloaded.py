@@ -92,7 +92,7 @@ def nothing_is_read_from_a_state_that_was_never_loaded(harness):
         cluster.proxy.delay_containing(SERVICE.encode(), "n1", "n2")
         learner.flags.update(initial_cluster=None, join=leader.peer_address)
         assert_reads(learner.start(), are_answered=False)
-        with closing(Agent(harness, learner.client_address).start(wait=False)) as agent:
+        with closing(Agent(harness, learner.client_address, "--only-endpoints").start(wait=False)) as agent:
             assert_agent_is_unavailable(agent)
         learner.terminate()
         assert_reads(learner.start(), are_answered=False)

@@ -61,7 +61,7 @@ def sessions_leave_an_agent_that_cannot_renew(harness):
     with ExitStack() as stack:
         cluster = stack.enter_context(closing(harness.new_cluster("cut-off").start()))
         node = cluster.follower()
-        cut_off = stack.enter_context(closing(Agent(harness, node.client_address).start()))
+        cut_off = stack.enter_context(closing(Agent(harness, node.client_address, "--only-endpoints").start()))
         healthy = stack.enter_context(closing(Agent(harness, cluster.endpoints, name="host2").start()))
         owner = stack.enter_context(connect(cut_off, healthy, timeout_s=9))
         register(owner, "cut-off", A)
