@@ -16,6 +16,7 @@
 pub(super) mod admission;
 mod cluster_shares;
 pub(super) mod connection;
+mod credited_leases;
 mod heavy_writes;
 pub(super) mod log_throttles;
 pub(super) mod paced_input;
@@ -37,6 +38,7 @@ use self::{
     admission::{AdmissionControl, PacedQueue},
     cluster_shares::ClusterShares,
     connection::Connections,
+    credited_leases::CreditedLeases,
     heavy_writes::HeavyWrites,
     log_throttles::LogThrottles,
     queues::Queues,
@@ -57,6 +59,7 @@ pub(super) struct Limits {
     time_slices: TimeSlices,
     unauthenticated_input: PacedQueue,
     authenticated_input: PacedQueue,
+    pub(super) credited_leases: CreditedLeases,
     connections: Connections,
     pub(super) admission: AdmissionControl,
     pub(super) streams: StreamLimits,

@@ -74,8 +74,10 @@ pub(in crate::service) async fn renew_valid_ids(
         return Ok((node.revision(), None));
     }
     let (revision, outcomes) = node.renew_with_permit(valid, share, wait_until).await?;
-    let renewed = outcomes.iter().flatten().filter(|it| **it != RenewalOutcome::NotFound);
-    caller.connection().renewal_credit.earn(renewed.count());
+    let results = ids.iter().flatten().zip(outcomes.iter().flatten());
+    let renewed = results.filter_map(|(id, outcome)| (*outcome != RenewalOutcome::NotFound).then_some(*id));
+    let lease_count = caller.limits().credited_leases.record(renewed);
+    caller.connection().renewal_credit.earn(lease_count);
     Ok((revision, outcomes))
 }
 

@@ -22,7 +22,7 @@ const HALF_LIFE: Duration = Duration::from_secs(10);
 pub(in crate::service) struct RenewalCredit(Mutex<Balance>);
 
 impl RenewalCredit {
-    /// Adds the credit for a request that has renewed this many leases.
+    /// Adds the credit for a request in which this many leases have earned it.
     pub(in crate::service) fn earn(&self, lease_count: usize) {
         if lease_count > 0 {
             let mut balance = self.0.lock();
