@@ -1,5 +1,7 @@
 """Clients survive DNS that is outdated, slow or down."""
 
+import json
+
 import pytest
 
 from clients.mounted import OUTAGE_LOGS
@@ -91,6 +93,18 @@ def test_command_fails_over_after_a_slow_lookup(harness, resolver, network, star
         endpoints = network.endpoints([*alive[:position], dead, *alive[position:]])
         result = run_cli(harness.binary, endpoints, "resolve", "web")
         assert result.stdout == "127.0.0.1:1\n", result
+
+
+def test_command_retries_an_unconfirmed_renewal_after_a_slow_lookup(harness, resolver, network, start_cluster):
+    cluster = start_cluster("home", 1, 2, 3).cluster
+    alone = cluster.follower()
+    for server in cluster.others(alone.name):
+        server.kill()
+    resolver.publish(**FAULTS["slow"])
+    result = run_cli(harness.binary, network.endpoints([alone]), "lease", "renew", "1", "-o", "json")
+    response = json.loads(result.stdout)
+    assert response["results"][0]["outcome"] == "UNCONFIRMED"
+    assert int(response.get("seq", 0)) > 0, "the renewal was sent only once"
 
 
 def test_library_returns_from_another_cluster(resolver, network, start_cluster, start_driver):

@@ -19,8 +19,8 @@ const DEADLINE_GRACE_PERIOD: Duration = Duration::from_millis(50);
 /// Client configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The timeout for a call, including all its attempts. It is the only limit that counts the wait for the first
-    /// lookup of a host name.
+    /// The timeout for a call, including all its attempts. Unlike `unavailable_timeout` and `unreachable_timeout`, it
+    /// counts the wait for the first lookup of a host name.
     pub timeout: Duration,
     /// The time limit for retries while nodes report that they have no leader or no quorum. The default is long enough
     /// for an election, but short enough to report a real outage promptly.
@@ -74,6 +74,8 @@ pub(crate) struct TimedResponse<R> {
     /// True if an earlier attempt may have been applied. In that case, the server may have returned that attempt's
     /// cached result, which could be out of date.
     pub(crate) is_retry: bool,
+    /// The time that all attempts have waited for the first lookups of host names.
+    pub(crate) lookup_wait: Duration,
 }
 
 /// A client for a Roster cluster. Clones are cheap, and share the connections and the current node.
@@ -251,7 +253,9 @@ impl Client {
                 let call = send(node.channel(&self.options)?, request);
                 node.await_response(timeout + DEADLINE_GRACE_PERIOD, call).await
             };
-            let error = match attempt.await {
+            let result = attempt.await;
+            attempts.lookup_wait += node.lookup_wait_since(started_at);
+            let error = match result {
                 Ok(response) => {
                     if kind != CallKind::Read {
                         self.nodes.commit_speed.on_write(started_at, Instant::now());
@@ -262,6 +266,7 @@ impl Client {
                         node,
                         sent_at,
                         is_retry: attempts.maybe_applied,
+                        lookup_wait: attempts.lookup_wait,
                     });
                 }
                 Err(error) => error,
@@ -270,7 +275,6 @@ impl Client {
             if error.is_retryable() {
                 self.nodes.fail_over(&node);
             }
-            attempts.lookup_wait += node.lookup_wait_since(started_at);
             let delay = attempts.on_failure(error.clone(), Instant::now())?;
             tokio::time::sleep(delay).await;
             if kind == CallKind::Write && retry_deadline.has_passed() {

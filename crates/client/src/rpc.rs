@@ -170,13 +170,14 @@ impl Client {
     /// elapses. The response may then still contain `UNCONFIRMED` results.
     pub async fn renew(&self, lease_ids: Vec<i64>) -> Result<v1::RenewResponse, Error> {
         let started_at = Instant::now();
-        let timeout = self.options.timeout.min(self.options.unavailable_timeout);
+        let mut timeout = self.options.unavailable_timeout;
         let mut backoff = self.backoff(RENEW_BACKOFF_MAX);
         let mut request = v1::RenewRequest { seq: 0, lease_ids };
         loop {
-            let node = self.nodes.current();
             let call = self.call(CallKind::Write, request.clone(), stub!(LeasesClient::renew));
-            let response = call.await?.response;
+            let timed = call.await?;
+            let (response, node) = (timed.response, timed.node);
+            timeout = timeout.saturating_add(timed.lookup_wait).min(self.options.timeout);
             let is_unconfirmed = |result: &v1::RenewResult| result.outcome() == Outcome::Unconfirmed;
             if !response.results.iter().any(is_unconfirmed) || started_at.elapsed() >= timeout {
                 return Ok(response);
