@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .checks import assert_equal, check, poll, require
-from .client import WatchStream, grant_lease, list_all, new_instance, register, select_all, to_seconds
+from .client import WatchStream, grant_lease, list_all, new_instance, register, renew_and_wait, select_all, to_seconds
 from .cluster import run_cli
 from .load import BackgroundWriter, register_many
 from .logs import NO_QUORUM_LOGS
@@ -143,7 +143,7 @@ def assert_old_renewals_are_harmless(node, backup: Backup) -> None:
     """Verifies that the leases in the backup can be renewed, and that later ones don't match any new lease."""
 
     def outcomes(leases):
-        return {result.outcome for result in node.leases.Renew(pb.RenewRequest(lease_ids=leases)).results}
+        return {result.outcome for result in renew_and_wait(node, leases).results}
 
     for _ in range(2 * LATER_LEASES):
         grant_lease(node, TTL_S)

@@ -19,6 +19,7 @@ from .client import (
     new_instance,
     parse_error,
     register,
+    renew_and_wait,
     select_all,
     select_services,
     stale_read,
@@ -206,7 +207,7 @@ def bad_unknown_lease(harness):
     expect_error(lambda: node.leases.GetLease(pb.GetLeaseRequest(lease_id=unknown_id)), *not_found)
     revoked = node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=unknown_id))
     require(not revoked.existed, "Revoke reported that an unknown lease existed")
-    response = node.leases.Renew(pb.RenewRequest(lease_ids=[unknown_id]))
+    response = renew_and_wait(node, [unknown_id])
     assert_equal(response.results[0].outcome, pb.RenewResult.NOT_FOUND, "renewal")
     assert_equal(list_all(node, select_services("bad"))[1], {}, "records")
     return "rejected by Register, Batch and Get, reported by Revoke and Renew"

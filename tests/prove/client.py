@@ -138,8 +138,8 @@ class _UnaryWithDeadline:
     def __init__(self, method, metadata: tuple):
         self._method, self._metadata = method, metadata
 
-    def __call__(self, request, timeout=CALL_TIMEOUT_S, **kwargs):
-        return self._method(request, timeout=timeout, metadata=self._metadata, **kwargs)
+    def __call__(self, request, timeout=CALL_TIMEOUT_S, metadata: tuple = (), **kwargs):
+        return self._method(request, timeout=timeout, metadata=(*self._metadata, *metadata), **kwargs)
 
     def future(self, request, timeout=CALL_TIMEOUT_S, **kwargs):
         """Starts the call asynchronously and returns a future."""
@@ -239,6 +239,12 @@ def batch_register(node: NodeClient, instances, *, lease=None, timeout=CALL_TIME
 def grant_lease(node: NodeClient, ttl: float, lease_id: int = 0):
     """Grants a lease."""
     return node.leases.GrantLease(pb.GrantLeaseRequest(lease_id=lease_id, ttl=to_duration(ttl)))
+
+
+def renew_and_wait(node: NodeClient, lease_ids: list[int], seq: int = 0):
+    """Renews leases, and waits for the commit. If one of them is missing, a node would otherwise only wait 250 ms."""
+    request = pb.RenewRequest(seq=seq, lease_ids=lease_ids)
+    return node.leases.Renew(request, metadata=(("roster-wait-for-commit", "true"),))
 
 
 def select_services(*services: str, namespace: str = "", **fields):

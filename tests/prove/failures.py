@@ -20,6 +20,7 @@ from .client import (
     parse_error,
     parse_status,
     register,
+    renew_and_wait,
     select_services,
     stale_read,
     to_duration,
@@ -217,7 +218,7 @@ def minority_returns_errors_and_ends_no_lease(harness):
         ended_after_s <= 3.0 + 1.0 + recovery_s + 2.0,
         f"the lease expired {ended_after_s:.1f} s after the nodes were restarted",
     )
-    renewal = survivor.node.leases.Renew(pb.RenewRequest(lease_ids=[registration.instance.lease_id]))
+    renewal = renew_and_wait(survivor.node, [registration.instance.lease_id])
     assert_equal(renewal.results[0].outcome, pb.RenewResult.NOT_FOUND, "renewal of the expired lease")
     register(survivor.node, new_instance("minority", "after"), permanent=True)
     fixture.verify_watchers()

@@ -20,6 +20,7 @@ from .client import (
     new_instance,
     parse_error,
     register,
+    renew_and_wait,
     select_services,
     to_duration,
 )
@@ -315,7 +316,7 @@ def _test_list_leases(node):
 @rpc_test("Leases/Renew")
 def _test_renew(node):
     lease = grant_lease(node, 30).lease.lease_id
-    response = check_header(node.leases.Renew(pb.RenewRequest(seq=5, lease_ids=[lease, 999_999_999])))
+    response = check_header(renew_and_wait(node, [lease, 999_999_999], seq=5))
     assert_equal(response.seq, 5, "seq")
     outcomes = [result.outcome for result in response.results]
     assert_equal(outcomes, [pb.RenewResult.RENEWED, pb.RenewResult.NOT_FOUND], "outcomes")
@@ -324,7 +325,9 @@ def _test_renew(node):
 @rpc_test("Leases/KeepAlive")
 def _test_keep_alive(node):
     lease = grant_lease(node, 30).lease.lease_id
-    requests = [pb.RenewRequest(seq=i, lease_ids=[lease] if i != 3 else [999_999_999]) for i in range(1, 6)]
+    # The node only waits 250 ms for the commit of a lease that it doesn't have. A negative id needs no commit.
+    node.leases.GetLease(pb.GetLeaseRequest(lease_id=lease))
+    requests = [pb.RenewRequest(seq=i, lease_ids=[lease] if i != 3 else [-1]) for i in range(1, 6)]
     responses = sorted(node.leases.KeepAlive(iter(requests), timeout=CALL_TIMEOUT_S), key=lambda response: response.seq)
     assert_equal([response.seq for response in responses], [1, 2, 3, 4, 5], "sequence numbers on a pipelined stream")
     renewed, missing = pb.RenewResult.RENEWED, pb.RenewResult.NOT_FOUND

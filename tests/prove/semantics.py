@@ -17,6 +17,7 @@ from .client import (
     list_pages,
     new_instance,
     register,
+    renew_and_wait,
     select_all,
     select_services,
     stale_read,
@@ -243,7 +244,7 @@ def leases_hold_their_instances(harness):
     poll("both leases expire", lambda: sorted_ids(list_all(n2, select_services("lease-modes"))[1]) == ["permanent"], 5)
     permanent = n1.registry.Get(pb.GetRequest(key=instance_key("lease-modes", "permanent"))).instance
     assert_equal(permanent.lease_id, 0, "lease of a permanent record")
-    response = n3.leases.Renew(pb.RenewRequest(seq=7, lease_ids=[shared]))
+    response = renew_and_wait(n3, [shared], seq=7)
     assert_equal(
         (response.seq, response.results[0].outcome), (7, pb.RenewResult.NOT_FOUND), "renewal of an expired lease"
     )
@@ -260,19 +261,19 @@ def register_takes_over_instances(harness):
     second = register(n2, new_instance("taken", "a"), lease=shared)
     assert_equal(outcome_name(second), "TOOK_OVER", "outcome of moving from a dedicated to a shared lease")
     assert_equal(second.instance.lease_id, shared, "lease")
-    response = n3.leases.Renew(pb.RenewRequest(lease_ids=[first.instance.lease_id, shared]))
+    response = renew_and_wait(n3, [first.instance.lease_id, shared])
     assert_equal([r.outcome for r in response.results], [pb.RenewResult.NOT_FOUND, pb.RenewResult.RENEWED], "renewals")
     assert_equal(response.results[1].instances, 1, "instances of the shared lease")
     third = register(n3, new_instance("taken", "a"), permanent=True)
     assert_equal(outcome_name(third), "TOOK_OVER", "outcome of making a leased instance permanent")
-    response = n1.leases.Renew(pb.RenewRequest(lease_ids=[shared]))
+    response = renew_and_wait(n1, [shared])
     renewal = response.results[0]
     assert_equal((renewal.outcome, renewal.instances), (pb.RenewResult.RENEWED, 0), "renewal of the empty shared lease")
     newer = register(n1, new_instance("taken", "b", incarnation=10), ttl=60)
     newest = register(n1, new_instance("taken", "b", incarnation=11), ttl=60)
     assert_equal(outcome_name(newest), "TOOK_OVER", "outcome of a newer incarnation")
     require(newest.instance.lease_id != newer.instance.lease_id, "a newer incarnation kept its predecessor's lease")
-    response = n2.leases.Renew(pb.RenewRequest(lease_ids=[newer.instance.lease_id]))
+    response = renew_and_wait(n2, [newer.instance.lease_id])
     assert_equal(response.results[0].outcome, pb.RenewResult.NOT_FOUND, "the predecessor's renewal")
     return "3 takeovers: dedicated to shared, shared to permanent, older to newer incarnation"
 
@@ -340,7 +341,7 @@ def repeated_writes_change_nothing(harness):
         assert_equal(n2.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=chosen_id)).existed, existed, "Revoke")
     for _ in range(2):
         assert_equal(
-            n1.leases.Renew(pb.RenewRequest(lease_ids=[chosen_id])).results[0].outcome,
+            renew_and_wait(n1, [chosen_id]).results[0].outcome,
             pb.RenewResult.NOT_FOUND,
             "Renew",
         )

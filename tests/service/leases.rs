@@ -16,7 +16,7 @@ use crate::{
     client::subprocess::run_roster,
     service::{
         harness::processes::Cluster,
-        support::{error_detail, next_message, proto_duration},
+        support::{error_detail, next_message, proto_duration, waiting_for_commit},
     },
 };
 
@@ -44,10 +44,10 @@ async fn renewal_results_are_in_request_order() {
     }
     let lease_ids = vec![granted[0], -5, 0, granted[1], 1 << 50, granted[0]];
     let response = client
-        .renew(RenewRequest {
+        .renew(waiting_for_commit(RenewRequest {
             seq: -3,
             lease_ids: lease_ids.clone(),
-        })
+        }))
         .await
         .expect("the node responds");
     let response = response.into_inner();
@@ -86,7 +86,7 @@ async fn keep_alive_is_pipelined_and_echoes_seq() {
         let lease_ids = if seq % 2 == 0 {
             vec![lease_id]
         } else {
-            vec![lease_id, 1 << 50]
+            vec![lease_id, -1]
         };
         sender
             .send(RenewRequest { seq, lease_ids })

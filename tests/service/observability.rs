@@ -14,7 +14,7 @@ use crate::{
             poll,
             processes::{Cluster, Node},
         },
-        support::{fetch_page, key, new_instance, put, register_request, watch_service_request},
+        support::{fetch_page, key, new_instance, put, register_request, waiting_for_commit, watch_service_request},
     },
 };
 
@@ -129,7 +129,7 @@ async fn metrics_follow_leases_and_watches() {
         seq: 0,
         lease_ids: vec![lease_id, lease_id + 1_000, lease_id + 1_001],
     };
-    node.leases().await.renew(renew).await.unwrap();
+    node.leases().await.renew(waiting_for_commit(renew)).await.unwrap();
     let register = ["register", "web/b", "--address=10.0.0.1", "--ttl=1s"];
     run_roster(&cluster.endpoints(), &register).assert_success();
     for (series, expected) in [

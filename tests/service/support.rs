@@ -229,3 +229,12 @@ impl View {
         }
     }
 }
+
+/// Makes a renewal wait for its commit. If one of its leases is missing, a node would otherwise only wait 250 ms.
+pub(crate) fn waiting_for_commit<T>(renewal: T) -> tonic::Request<T> {
+    let (mut request, key) = (tonic::Request::new(renewal), roster::wire::lease::WAIT_FOR_COMMIT_KEY);
+    request
+        .metadata_mut()
+        .insert(key, "true".parse().expect("the value is ASCII"));
+    request
+}

@@ -60,8 +60,14 @@ def leases_renew_without_undoing_a_drain(harness):
     request(server, "DELETE", f"/v1/leases/{neglected}").ok()
 
     assert_equal(request(server, "DELETE", f"/v1/leases/{lease}").ok()["removed"], 1, "instances removed")
-    for method in ("GET", "PUT"):
-        request(server, method, f"/v1/leases/{lease}").error(404, "LEASE_NOT_FOUND")
+    request(server, "GET", f"/v1/leases/{lease}").error(404, "LEASE_NOT_FOUND")
+
+    def confirmed_renewal():
+        response = request(server, "PUT", f"/v1/leases/{lease}")
+        return response.status != 503 and response
+
+    # The node only waits 250 ms for the commit of a lease that it doesn't have.
+    poll("a renewal is confirmed", confirmed_renewal, 10).error(404, "LEASE_NOT_FOUND")
     return "grant, renew, list, list late, revoke; 404 afterwards"
 
 
