@@ -33,7 +33,7 @@ const SERVICE_ORDER: Order = &[
 const AGENT_ORDER: Order = &[
     &["consul_model", "protocol"],
     &["error"],
-    &["import"],
+    &["import", "policy"],
     &["config"],
     &["limits"],
     &["copy"],

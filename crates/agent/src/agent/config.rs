@@ -17,6 +17,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use super::{
     consul_model::{CheckKind, CheckSpec, Extras, Identity, Node, Registration, ServiceDefinition},
     import::Import,
+    policy::Policy,
     protocol::Protocol,
 };
 use crate::{
@@ -78,7 +79,28 @@ pub struct Settings {
     /// Directory for persisting Consul registrations across restarts; created if missing
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Allow non-loopback addresses; traffic is neither encrypted nor authenticated
+    /// Serve TLS on all TCP ports, with tls.crt and tls.key from this directory; they are reloaded when they change
+    #[arg(long, value_name = "DIR")]
+    pub client_tls: Option<PathBuf>,
+    /// With --client-tls, also accept plain text on the same ports, for a migration
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub tls_optional: bool,
+    /// What callers without a token may do: write, read or none [default: write, or none with --client-tls]
+    #[arg(long, value_name = "ROLE")]
+    pub anonymous: Option<String>,
+    /// Only show these services in DNS, which has no tokens: NAME or PREFIX*, optionally after NAMESPACE/; can be repeated
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+    #[serde(deserialize_with = "config_file::list")]
+    pub dns_allow: Vec<String>,
+    /// Let these services appear under a Eureka VIP other than their name; can be repeated
+    #[arg(long, value_name = "VIP=PATTERN")]
+    #[serde(deserialize_with = "config_file::list")]
+    pub eureka_vip: Vec<String>,
+    /// Directory with a CA that health checks trust (ca.crt), and a certificate that they present (tls.crt, tls.key)
+    #[arg(long, value_name = "DIR")]
+    pub check_tls: Option<PathBuf>,
+    /// Allow non-loopback addresses without --client-tls; traffic is not encrypted
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub insecure: Option<bool>,
@@ -163,6 +185,10 @@ pub struct Config {
     /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
+    pub(super) client_tls: Option<PathBuf>,
+    pub(super) tls_optional: bool,
+    pub(super) check_tls: Option<PathBuf>,
+    pub(super) policy: Policy,
     pub(super) allowed_hosts: AllowedHosts,
     pub(super) identity: Arc<Identity>,
     pub(super) datacenter: Option<Text>,
@@ -212,6 +238,12 @@ impl Settings {
             name: self.name.or(file.name),
             address: self.address.or(file.address),
             data_dir: self.data_dir.or(file.data_dir),
+            client_tls: self.client_tls.or(file.client_tls),
+            tls_optional: self.tls_optional || file.tls_optional,
+            anonymous: self.anonymous.or(file.anonymous),
+            dns_allow: [self.dns_allow, file.dns_allow].concat(),
+            eureka_vip: [self.eureka_vip, file.eureka_vip].concat(),
+            check_tls: self.check_tls.or(file.check_tls),
             insecure: self.insecure.or(file.insecure),
             allowed_host: [self.allowed_host, file.allowed_host].concat(),
             datacenter: self.datacenter.or(file.datacenter),
@@ -233,6 +265,7 @@ impl Settings {
     /// Validates the settings and fills in defaults. `default_address` is used if `--address` isn't set.
     pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
         let listeners = self.listeners()?;
+        let policy = self.policy()?;
         if self.keys && !self.all && self.consul.is_none() && self.zookeeper.is_none() {
             return Err("--keys: only Consul and ZooKeeper use keys: add --consul, --zookeeper or --all".into());
         }
@@ -280,6 +313,10 @@ impl Settings {
             address,
             namespace,
             data_dir: self.data_dir,
+            client_tls: self.client_tls,
+            tls_optional: self.tls_optional,
+            check_tls: self.check_tls,
+            policy,
             keys: self.keys,
             dns_ttl: duration("dns-ttl", self.dns_ttl)?.unwrap_or_default(),
             dns_max_age: duration("dns-max-age", self.dns_max_age)?,
@@ -290,6 +327,26 @@ impl Settings {
     /// Returns true if `--address` isn't set and the agent needs an address for its node or its services.
     pub fn needs_default_address(&self) -> bool {
         self.address.is_none() && (self.all || self.consul.is_some() || self.dns.is_some() || !self.services.is_empty())
+    }
+
+    fn policy(&self) -> Result<Policy, String> {
+        let default = if self.client_tls.is_some() { "none" } else { "write" };
+        let anonymous = self.anonymous.as_deref().unwrap_or(default);
+        let policy = Policy::parse(anonymous, &self.dns_allow, &self.eureka_vip)?;
+        let serves_dns = self.all || self.dns.is_some();
+        let conflict = if self.tls_optional && self.client_tls.is_none() {
+            "--tls-optional: needs --client-tls"
+        } else if serves_dns && policy.anonymous.is_none() && self.dns_allow.is_empty() {
+            "--dns: DNS has no tokens, and callers without one may read nothing: name the services that it may show \
+             with --dns-allow PATTERN"
+        } else if !serves_dns && !self.dns_allow.is_empty() {
+            "--dns-allow: needs --dns or --all"
+        } else if self.eureka.is_none() && !self.eureka_vip.is_empty() {
+            "--eureka-vip: needs --eureka"
+        } else {
+            return Ok(policy);
+        };
+        Err(conflict.into())
     }
 
     fn listeners(&self) -> Result<Vec<(Protocol, SocketAddr)>, String> {
@@ -303,10 +360,10 @@ impl Settings {
                 .all
                 .then(|| SocketAddr::from(([127, 0, 0, 1], protocol.default_port())));
             let Some(address) = address.or(usual) else { continue };
-            if self.insecure != Some(true) && !address.ip().to_canonical().is_loopback() {
+            if self.insecure != Some(true) && self.client_tls.is_none() && !address.ip().to_canonical().is_loopback() {
                 return Err(format!(
                     "--{}: {address} is not a loopback address, and traffic would be neither encrypted nor \
-                     authenticated. Use 127.0.0.1, or allow this with --insecure",
+                     authenticated. Use 127.0.0.1 or --client-tls, or allow this with --insecure",
                     protocol.name()
                 ));
             }
@@ -356,7 +413,7 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     let invalid = |reason: &str| format!("invalid address {text:?}: {reason}");
     let address = Address::parse(text).map_err(|error| invalid(&error.to_string()))?;
     if address.scheme == Some(Scheme::Https) {
-        return Err(invalid("the agent doesn't serve TLS"));
+        return Err(invalid("leave out https://, and turn on TLS with --client-tls"));
     }
     let ip: Option<IpAddr> = match address.host {
         None => Some(Ipv4Addr::UNSPECIFIED.into()),

@@ -1,0 +1,1 @@
+"""Tests of TLS and tokens on the ports of nodes and agents."""
