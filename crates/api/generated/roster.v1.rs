@@ -225,6 +225,9 @@ pub struct Token {
     /// The creation time, according to the leader's wall clock.
     #[prost(message, optional, tag = "3")]
     pub created_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// The time from which the token is refused. Unset if it never expires.
+    #[prost(message, optional, tag = "4")]
+    pub expires_at: ::core::option::Option<::prost_types::Timestamp>,
 }
 impl ::prost::Name for Token {
     const NAME: &'static str = "Token";
@@ -252,6 +255,9 @@ pub struct CreateTokenRequest {
     /// The idempotency key. See `request_id` in RegisterRequest. Requires `secret_hash`.
     #[prost(string, tag = "4")]
     pub request_id: ::prost::alloc::string::String,
+    /// The token's lifetime in whole milliseconds, from 1 s to 36,500 days. Unset if it never expires. Needs log format 3.
+    #[prost(message, optional, tag = "5")]
+    pub valid_for: ::core::option::Option<::prost_types::Duration>,
 }
 impl ::prost::Name for CreateTokenRequest {
     const NAME: &'static str = "CreateTokenRequest";
@@ -333,6 +339,10 @@ pub struct RevokeTokenRequest {
     /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
+    /// If true, agents also drop the Consul services that they keep registered for a token of this name, even if that
+    /// token is already gone. Needs log format 3.
+    #[prost(bool, tag = "3")]
+    pub deregister: bool,
 }
 impl ::prost::Name for RevokeTokenRequest {
     const NAME: &'static str = "RevokeTokenRequest";
@@ -504,6 +514,101 @@ impl ::prost::Name for GetCallerResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.GetCallerResponse".into()
+    }
+}
+/// A request for the tokens that have certain secrets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LookUpTokensRequest {
+    /// The SHA-256 hashes of the secrets: at most 7.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub secret_hashes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// If true, the usage statistics count a call for each token that is found.
+    #[prost(bool, tag = "2")]
+    pub in_use: bool,
+}
+impl ::prost::Name for LookUpTokensRequest {
+    const NAME: &'static str = "LookUpTokensRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.LookUpTokensRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.LookUpTokensRequest".into()
+    }
+}
+/// The response to a LookUpTokensRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LookUpTokensResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One result for each hash, in the order of the request.
+    #[prost(message, repeated, tag = "2")]
+    pub results: ::prost::alloc::vec::Vec<TokenLookup>,
+}
+impl ::prost::Name for LookUpTokensResponse {
+    const NAME: &'static str = "LookUpTokensResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.LookUpTokensResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.LookUpTokensResponse".into()
+    }
+}
+/// The result of looking up one secret.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TokenLookup {
+    /// The token. Unset if it is unknown, revoked or expired.
+    #[prost(message, optional, tag = "1")]
+    pub token: ::core::option::Option<Token>,
+}
+impl ::prost::Name for TokenLookup {
+    const NAME: &'static str = "TokenLookup";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.TokenLookup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.TokenLookup".into()
+    }
+}
+/// A request for the effect of revocations with `deregister`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetTokenCutoffsRequest {
+    /// The names of the tokens: at most 5,000.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GetTokenCutoffsRequest {
+    const NAME: &'static str = "GetTokenCutoffsRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetTokenCutoffsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetTokenCutoffsRequest".into()
+    }
+}
+/// The response to a GetTokenCutoffsRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetTokenCutoffsResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// One revision for each name, in the order of the request. Services that were registered under the name before this
+    /// revision must be dropped. It is 0 without such a revocation, and 2^63 - 1 until a new token takes the name.
+    #[prost(int64, repeated, tag = "2")]
+    pub revisions: ::prost::alloc::vec::Vec<i64>,
+}
+impl ::prost::Name for GetTokenCutoffsResponse {
+    const NAME: &'static str = "GetTokenCutoffsResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetTokenCutoffsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetTokenCutoffsResponse".into()
     }
 }
 /// A node in the configuration of the cluster.
@@ -4531,7 +4636,7 @@ pub mod auth_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages tokens. All calls except GetCaller need the role ADMIN.
+    /// Manages tokens. All calls except GetCaller, LookUpTokens and GetTokenCutoffs need the role ADMIN.
     #[derive(Debug, Clone)]
     pub struct AuthClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4612,7 +4717,7 @@ pub mod auth_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a token. Succeeds if an identical token exists.
+        /// Creates a token. Succeeds if an identical token exists that never expires.
         ///
         /// Fails with INVALID_FIELD if the name or the secret is in use, or if the cluster has 5,000 tokens.
         pub async fn create_token(
@@ -4762,6 +4867,50 @@ pub mod auth_client {
             let path = http::uri::PathAndQuery::from_static("/roster.v1.Auth/GetCaller");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "GetCaller"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the tokens that have certain secrets, so that an agent can check its callers. Always linearizable.
+        pub async fn look_up_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LookUpTokensRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LookUpTokensResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/roster.v1.Auth/LookUpTokens");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "LookUpTokens"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Tells an agent which of its services a revocation has deregistered. Always linearizable.
+        pub async fn get_token_cutoffs(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetTokenCutoffsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetTokenCutoffsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/roster.v1.Auth/GetTokenCutoffs");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "GetTokenCutoffs"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -101,6 +101,15 @@ unary_methods! {
     fn create_token(CreateTokenRequest) -> CreateTokenResponse = write_rpc(AuthClient::create_token);
     /// Reads one page of tokens.
     fn list_tokens(ListTokensRequest) -> ListTokensResponse = read_rpc(AuthClient::list_tokens);
+    /// Revokes a token, with the options of the request.
+    #[doc(hidden)]
+    fn revoke_token_with(RevokeTokenRequest) -> RevokeTokenResponse = write_rpc(AuthClient::revoke_token);
+    /// Reads the tokens that have certain secrets.
+    #[doc(hidden)]
+    fn look_up_tokens(LookUpTokensRequest) -> LookUpTokensResponse = read_rpc(AuthClient::look_up_tokens);
+    /// Reads the revisions before which the services of certain tokens count as deregistered.
+    #[doc(hidden)]
+    fn token_cutoffs(GetTokenCutoffsRequest) -> GetTokenCutoffsResponse = read_rpc(AuthClient::get_token_cutoffs);
 }
 
 /// Defines methods that read all pages of a list by calling `$read_page`, and concatenate their `$items` fields.
