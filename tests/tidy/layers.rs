@@ -54,7 +54,7 @@ pub(crate) const BACKEND_USERS: &[&str] = &["agent::adapters", "agent::shared"];
 pub(crate) const BEHIND_BACKEND: &[&str] = &["agent::copy", "key_client", "roster_client::Client", "tonic::transport"];
 
 /// The layers that log under the name of another, because the log filters of a release know their code by that name.
-pub(crate) const LOG_TARGETS: &[(&str, &str)] = &[("key_client", "agent")];
+pub(crate) const LOG_TARGETS: &[(&str, &str)] = &[("key_client", "agent"), ("tls", "transport")];
 
 /// The rules of one layer.
 pub(crate) struct Layer {
@@ -101,6 +101,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "files", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "query", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "listen", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "tls", imports: &["throttle"], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "registry", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer { name: "lease_clock", imports: &["model"], banned: NONDETERMINISTIC_ITEMS },
     Layer {
@@ -123,7 +124,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "transport",
-        imports: &["blocking", "budget", "files", "listen", "model", "quota", "throttle"],
+        imports: &["blocking", "budget", "files", "listen", "model", "quota", "throttle", "tls"],
         banned: &["openraft", "rocksdb"],
     },
     Layer {
@@ -175,7 +176,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "agent",
         imports: &[
             "allowed_hosts", "blocking", "file_limit", "listen", "model", "throttle", "wire", "mount", "health_check",
-            "budget", "files", "query", "metrics", "key_client",
+            "budget", "files", "query", "metrics", "key_client", "tls",
         ],
         banned: &["openraft", "rocksdb"],
     },

@@ -9,4 +9,4 @@ pub mod storage;
 pub mod transport;
 
 use roster_core::{lease_clock, model, registry, watch, wire};
-use roster_runtime::{blocking, budget, files, listen, metrics, quota, throttle};
+use roster_runtime::{blocking, budget, files, listen, metrics, quota, throttle, tls};

@@ -6,6 +6,8 @@ pub mod files;
 mod limits;
 pub mod metrics;
 mod net;
+#[doc(hidden)]
+pub mod tls;
 
 pub use self::{
     limits::{blocking, budget, fair_queue, quota, throttle},

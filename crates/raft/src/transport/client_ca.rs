@@ -9,7 +9,8 @@ use rustls::{
 };
 use x509_parser::{certificate::X509Certificate, parse_x509_certificate};
 
-use super::{TlsError, pem_file::PemFile, verifier::ChainVerifier};
+use super::{TlsError, verifier::ChainVerifier};
+use crate::tls::{PemFile, parse_each};
 
 pub(super) struct ClientCa {
     pub(super) file: PemFile,
@@ -91,10 +92,4 @@ impl ClientCertificate {
         }
         is_valid
     }
-}
-
-fn parse_each<'a>(certificates: &'a [CertificateDer<'_>]) -> impl Iterator<Item = X509Certificate<'a>> {
-    certificates
-        .iter()
-        .filter_map(|der| Some(parse_x509_certificate(der).ok()?.1))
 }

@@ -1,38 +1,22 @@
 //! Establishes connections with or without TLS. If only one side uses TLS, reports the mismatch with a clear error.
 
-use std::{
-    io,
-    num::NonZero,
-    sync::{Arc, LazyLock},
-    thread,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use http::Uri;
 use roster_api::{
     tls::{explain_handshake_error, handshake},
     transport::{ByteStream, Connector, connect_tcp},
 };
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    runtime::{Builder, Runtime},
-    time::timeout,
-};
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::{io::AsyncBufReadExt as _, net::TcpStream, time::timeout};
+use tokio_rustls::server::TlsStream;
 
 use super::{ClientCertificate, Port, ReadFilter, Tls, cert_validity::CertValidityFilter};
-use crate::{budget::Share, throttle::Throttle};
+use crate::{
+    budget::Share,
+    throttle::Throttle,
+    tls::handshake::{CLIENT_THREADS, Threads, is_disconnect, refuse, starts_with_tls},
+};
 
-#[doc(hidden)]
-pub const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
-/// The first byte of every TLS connection: the type of a handshake record.
-const TLS_FIRST_BYTE: u8 = 0x16;
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-const CPUS_PER_HANDSHAKE_THREAD: usize = 4;
-/// The maximum time that a refused connection stays open, so that the client can read the error response.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const TLS_REFUSED: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nthis port doesn't use TLS: use http://\n";
@@ -94,13 +78,10 @@ pub(super) async fn accept(
     tls: Option<Tls>,
 ) -> io::Result<Accepted> {
     static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
-    let mut first = [0];
-    if stream.peek(&mut first).await? == 0 {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
+    let is_tls = starts_with_tls(&stream).await?;
     let from = stream.peer_addr()?;
     let accepted = |stream, handshake| Accepted { stream, handshake };
-    let result = match (tls, first == [TLS_FIRST_BYTE]) {
+    let result = match (tls, is_tls) {
         (Some(tls), true) => accept_tls(stream, permit, port, tls)
             .await
             .map(|stream| accepted(stream, Handshake::Complete)),
@@ -127,16 +108,7 @@ async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls)
     let socket: Box<dyn ByteStream> = Box::new(stream);
     // Read the CA first. If it is replaced in between, the certificate is then verified again.
     let client_ca = tls.client_ca();
-    let accept = TlsAcceptor::from(tls.server_config(port)).accept(socket);
-    // An aborted task keeps its socket open until the runtime drops the task. Move the permit into the task, so that
-    // the socket counts towards the connection limit until then.
-    let accept = async move {
-        let _permit = permit;
-        accept.await
-    };
-    let accept = AbortOnDropHandle::new(handshake_runtime(port)?.spawn(accept));
-    let stream = timeout(HANDSHAKE_TIMEOUT, accept).await??;
-    let stream = stream.map_err(explain_handshake_error)?;
+    let stream = threads(port).accept(tls.server_config(port), socket, permit).await?;
     Ok(match port {
         Port::Client => {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -150,37 +122,12 @@ async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls)
     })
 }
 
-/// Returns the runtime for a port's TLS handshakes. A handshake uses far more CPU time than a call, and unauthenticated
-/// clients can start handshakes, so handshakes must not share a thread with Raft or with renewals.
-fn handshake_runtime(port: Port) -> io::Result<&'static Runtime> {
-    fn start() -> io::Result<Runtime> {
-        let cpus = thread::available_parallelism().map_or(1, NonZero::get);
-        let threads = cpus.div_ceil(CPUS_PER_HANDSHAKE_THREAD);
-        Builder::new_multi_thread()
-            .thread_name("tls")
-            .worker_threads(threads)
-            .build()
+fn threads(port: Port) -> &'static Threads {
+    static PEER_THREADS: Threads = Threads::on_demand();
+    match port {
+        Port::Client => &CLIENT_THREADS,
+        Port::Peer => &PEER_THREADS,
     }
-    static CLIENT: LazyLock<io::Result<Runtime>> = LazyLock::new(start);
-    static PEER: LazyLock<io::Result<Runtime>> = LazyLock::new(start);
-    let runtime = match port {
-        Port::Client => &CLIENT,
-        Port::Peer => &PEER,
-    };
-    runtime.as_ref().map_err(|error| error.kind().into())
-}
-
-/// Sends `response`, and waits for the other side to close. Closing with unread data would reset the connection, which
-/// can discard the response.
-async fn refuse(mut stream: TcpStream, response: &[u8], reason: &str) -> io::Error {
-    let respond = async {
-        stream.write_all(response).await?;
-        stream.shutdown().await?;
-        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
-    };
-    // Best effort: the connection is refused whether or not the client receives the response.
-    let _ = timeout(LINGER_TIMEOUT, respond).await;
-    io::Error::other(reason.to_owned())
 }
 
 /// Returns the connector for calls to other nodes. `tcp_timeout` covers the TCP connect, but not the TLS handshake.
@@ -208,11 +155,6 @@ pub(crate) fn peer_connector(tls: Tls, tcp_timeout: Duration) -> Connector {
     })
 }
 
-fn is_disconnect(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
-}
-
 fn is_tls_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::InvalidData)
 }
@@ -236,7 +178,7 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use tokio::{
-        io::{AsyncRead, AsyncReadExt as _, ReadBuf},
+        io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, ReadBuf},
         net::TcpListener,
     };
     use tokio_rustls::TlsConnector;
@@ -244,6 +186,7 @@ mod tests {
     use super::*;
     use crate::{
         quota::Quota,
+        tls::handshake::HANDSHAKE_TIMEOUT,
         transport::{
             TlsConfig,
             issue::{Authority, NODE_VALIDITY},
@@ -300,7 +243,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
 
         // Block all of the runtime's worker threads until this test calls `barrier.wait()` for the second time.
-        let runtime = handshake_runtime(Port::Peer).unwrap();
+        let runtime = threads(Port::Peer).runtime().unwrap();
         let threads = runtime.metrics().num_workers();
         let barrier = Arc::new(std::sync::Barrier::new(threads + 1));
         for barrier in vec![Arc::clone(&barrier); threads] {

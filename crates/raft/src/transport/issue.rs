@@ -23,13 +23,11 @@ use rcgen::{
 use roster_api::{input::text_file, tls::parse_certificates};
 use x509_parser::extensions::GeneralName;
 
-use super::{
-    TlsError,
-    credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE},
-};
+use super::{TlsError, credentials::CA_FILE};
 use crate::{
     files,
     model::{NodeName, TokenName},
+    tls::{CERTIFICATE_FILE, KEY_FILE},
 };
 
 const CA_KEY_FILE: &str = "ca.key";

@@ -5,7 +5,7 @@
 //! | `accept` | accepts connections, and enforces the connection limit and the timeout for the first request |
 //! | `handshake` | distinguishes TLS from plaintext, and performs inbound and outbound handshakes |
 //! | `config`, `tls` | a node's certificates, which are reloaded at runtime |
-//! | `pem_file`, `credentials` | reads certificates and keys, and builds TLS configurations |
+//! | `credentials` | builds the TLS configurations of both ports |
 //! | `verifier`, `client_ca` | verifies certificates; the separate CA for those of clients |
 //! | `filtered` | streams whose reads pass through a filter, such as `cert_validity` or `frame_limits` |
 //! | `cert_validity` | closes connections between nodes whose certificates are no longer valid |
@@ -14,7 +14,7 @@
 //! | `frame_scanner` | finds the HTTP/2 frames for those two filters |
 //! | `issue` | creates CAs, and certificates for nodes and clients |
 //!
-//! ADR 22 gives the rationale.
+//! The parts that the agent also needs are in `roster_runtime::tls`. ADR 22 gives the rationale.
 
 mod accept;
 mod authority_repair;
@@ -27,7 +27,6 @@ mod frame_limits;
 mod frame_scanner;
 mod handshake;
 mod issue;
-mod pem_file;
 mod tls;
 mod verifier;
 
@@ -38,9 +37,12 @@ pub use config::{Port, TlsConfig};
 pub use credentials::CA_FILE;
 pub use filtered::ReadFilter;
 pub use frame_limits::FrameLimits;
+pub use handshake::Handshake;
 pub(crate) use handshake::peer_connector;
-pub use handshake::{Handshake, PLAIN_TEXT_REFUSED};
 pub use issue::{Authority, CLIENT_CA_FILE, NODE_VALIDITY};
-pub use pem_file::TlsError;
 pub use roster_api::transport::{ByteStream, Connector};
 pub use tls::Tls;
+
+pub use crate::tls::TlsError;
+#[doc(hidden)]
+pub use crate::tls::handshake::PLAIN_TEXT_REFUSED;

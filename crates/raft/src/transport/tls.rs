@@ -14,19 +14,17 @@ use tokio::sync::watch;
 use super::{
     Port, TlsConfig, TlsError,
     client_ca::{ClientCa, ClientCertificate},
-    credentials::{ClientPortCredentials, KeyPairFiles, PeerCredentials, PeerFiles},
-    pem_file::PemFile,
+    credentials::{ClientPortCredentials, PeerCredentials, PeerFiles},
 };
-use crate::{blocking, throttle::Throttle};
+use crate::{
+    blocking,
+    throttle::Throttle,
+    tls::{EXPIRY_WARNING_PERIOD, KeyPairFiles, PemFile, ReloadSchedule},
+};
 
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval at which a node reconnects to its peers, to pick up their renewed certificates. Otherwise, a connection
 /// would be closed when the certificate from its handshake expires, even if the peer has a new certificate by then.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(3_600);
-const RELOAD_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The period before a certificate expires during which the node logs warnings.
-const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3_600);
-const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// A node's current certificates. Clones share their state.
 #[derive(Clone)]
@@ -74,7 +72,7 @@ impl Tls {
 
     pub(super) fn server_config(&self, port: Port) -> Arc<ServerConfig> {
         match port {
-            Port::Client => Arc::clone(&self.0.client_port.load().server),
+            Port::Client => Arc::clone(&self.0.client_port.load().server.config),
             Port::Peer => Arc::clone(&self.0.peer.load().server),
         }
     }
@@ -102,10 +100,13 @@ impl Tls {
         }
     }
 
-    /// Returns the shortest time until expiry among the node's certificates.
+    /// Returns the shortest time until expiry among the node's certificates and their issuers.
     #[doc(hidden)]
     pub fn time_until_expiry(&self) -> Duration {
-        let expires_at = self.0.peer.load().expires_at.min(self.0.client_port.load().expires_at);
+        let mut expires_at = self.0.peer.load().expires_at;
+        if self.0.config.client_directory != self.0.config.directory {
+            expires_at = expires_at.min(self.0.client_port.load().server.expires_at);
+        }
         expires_at.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
@@ -141,47 +142,14 @@ impl Tls {
         // A new throttle always allows the first call. Make that call now, so that the first periodic reconnect happens
         // after a full interval.
         reconnects.allow();
-        let error_log = Throttle::new(RELOAD_ERROR_LOG_INTERVAL);
-        let expiry_log = Throttle::new(EXPIRY_LOG_INTERVAL);
-        let (mut last_error, mut reported_error) = (None, None);
+        let mut schedule = ReloadSchedule::default();
         loop {
-            if self.expires_soon() && expiry_log.allow() {
-                let hours_left = self.time_until_expiry().as_secs() / 3_600;
-                tracing::warn!(
-                    target: "roster::transport::tls",
-                    hours_left,
-                    "a certificate expires soon or has expired: renew it"
-                );
-            }
-            tokio::time::sleep(RELOAD_INTERVAL).await;
+            schedule.wait(self.time_until_expiry()).await;
             let tls = self.clone();
             let Ok(results) = blocking::run(move || tls.reload()).await else {
                 return;
             };
-            let error = results
-                .iter()
-                .find_map(|result| result.as_ref().err().map(TlsError::to_string));
-            // Report an error only if it occurs twice in a row, because the certificate and key files aren't replaced
-            // atomically as a pair.
-            let persistent = error.clone().filter(|_| error == last_error);
-            self.0.reload_error.lock().clone_from(&persistent);
-            match &persistent {
-                Some(error) if error_log.allow() || persistent != reported_error => {
-                    tracing::error!(
-                        target: "roster::transport::tls",
-                        error,
-                        "cannot reload the certificates: still using the previous ones"
-                    );
-                }
-                None if reported_error.is_some() && error.is_none() => {
-                    tracing::info!(target: "roster::transport::tls", "the certificate files are valid again");
-                }
-                _ => {}
-            }
-            (last_error, reported_error) = (error, persistent);
-            if results.iter().any(|result| matches!(result, Ok(true))) {
-                tracing::info!(target: "roster::transport::tls", "certificates reloaded");
-            }
+            *self.0.reload_error.lock() = schedule.report(&results);
             if matches!(results, [Ok(true), _]) || reconnects.allow() {
                 // Reconnect now, but wait until a later iteration to re-verify the old connections, so that their calls
                 // have time to finish.
@@ -216,7 +184,7 @@ impl Tls {
     fn reload_client_port(&self) -> Result<bool, TlsError> {
         let current = self.0.client_port.load();
         let files = KeyPairFiles::read(&self.0.config.client_directory)?;
-        let mut has_changed = files != current.files;
+        let mut has_changed = files != current.server.files;
         let mut client_ca = current.client_ca.clone();
         if let Some(ca) = &mut client_ca {
             let file = PemFile::read(ca.file.path.clone())?;

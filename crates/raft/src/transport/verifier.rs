@@ -17,7 +17,7 @@ use rustls::{
     },
 };
 
-use super::{TlsError, pem_file::PemFile};
+use crate::tls::{PemFile, TlsError};
 
 /// The maximum number of intermediate certificates in a chain. Building a path to the CA takes exponential time: half a
 /// minute for a crafted chain of 89 certificates.

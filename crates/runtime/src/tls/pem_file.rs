@@ -16,7 +16,8 @@ pub struct TlsError {
 
 impl TlsError {
     /// Returns a function that attributes an error to a file.
-    pub(super) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
+    #[doc(hidden)]
+    pub fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
         move |error| Self {
             path: path.to_owned(),
             reason: error.to_string(),
@@ -26,13 +27,13 @@ impl TlsError {
 
 /// A file and its contents. It doesn't implement `Debug`, because it may hold a private key.
 #[derive(PartialEq)]
-pub(super) struct PemFile {
-    pub(super) path: PathBuf,
-    pub(super) pem: Vec<u8>,
+pub struct PemFile {
+    pub path: PathBuf,
+    pub pem: Vec<u8>,
 }
 
 impl PemFile {
-    pub(super) fn read(path: PathBuf) -> Result<Self, TlsError> {
+    pub fn read(path: PathBuf) -> Result<Self, TlsError> {
         let pem = text_file::read_bytes(&path).map_err(TlsError::at(&path))?;
         Ok(Self { path, pem })
     }

@@ -1,0 +1,14 @@
+//! The server side of TLS, as far as nodes and agents share it (ADR 22).
+
+mod chain;
+pub mod handshake;
+mod key_pair;
+mod pem_file;
+mod reload;
+
+pub use self::{
+    chain::{has_intermediate, parse_each, path_expiry},
+    key_pair::{CERTIFICATE_FILE, KEY_FILE, KeyPairFiles, ServerCredentials},
+    pem_file::{PemFile, TlsError},
+    reload::{EXPIRY_WARNING_PERIOD, ReloadSchedule},
+};
