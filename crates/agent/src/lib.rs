@@ -6,4 +6,4 @@ pub mod agent;
 pub mod health_check;
 
 use roster_core::{key_client, model, mount, wire};
-use roster_runtime::{allowed_hosts, blocking, budget, file_limit, files, listen, metrics, query, throttle};
+use roster_runtime::{allowed_hosts, blocking, budget, file_limit, files, listen, metrics, query, throttle, tls};

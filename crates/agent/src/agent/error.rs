@@ -125,4 +125,7 @@ pub enum StartError {
     InvalidService(String),
     #[error("cannot start the agent's threads: {0}")]
     Threads(#[source] io::Error),
+    #[doc(hidden)]
+    #[error("--client-tls: {0}")]
+    ClientTls(#[source] crate::tls::TlsError),
 }

@@ -11,13 +11,14 @@ use rustix::net::sockopt;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    sync::oneshot,
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::memory;
-use crate::{file_limit, listen, throttle::Throttle};
+use super::{client_tls::ClientTls, memory, stream::Stream};
+use crate::{agent::protocol::Protocol, file_limit, listen, throttle::Throttle};
 
 pub(in crate::agent) const REQUEST_MAX_BYTES: usize = 256 << 10;
 /// The maximum time from the first byte of a request to its last.
@@ -49,7 +50,7 @@ impl Drop for EvictionGuard {
 }
 
 pub(in crate::agent) struct Connection {
-    pub(in crate::agent) stream: TcpStream,
+    pub(in crate::agent) stream: Stream,
     pub(in crate::agent) peer: IpAddr,
     pub(in crate::agent) eviction_guard: Option<EvictionGuard>,
     pub(in crate::agent) request_max_bytes: usize,
@@ -95,7 +96,11 @@ impl Connection {
 
     pub(in crate::agent) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let _reservation = memory::reserve_response(bytes.len())?;
-        timeout(WRITE_TIMEOUT, self.stream.write_all(bytes)).await??;
+        let write = async {
+            self.stream.write_all(bytes).await?;
+            self.stream.flush().await
+        };
+        timeout(WRITE_TIMEOUT, write).await??;
         // The next request may already be in the buffer. Let other connections have their turn.
         tokio::task::yield_now().await;
         Ok(())
@@ -114,14 +119,16 @@ pub(in crate::agent) fn limit(adapters: usize) -> usize {
 
 /// Runs `handle` for each connection. Dropping the future closes all connections.
 pub(in crate::agent) async fn serve<F>(
-    adapter: &str,
+    protocol: Protocol,
     limit: usize,
     listener: TcpListener,
-    handle: impl Fn(Connection) -> F,
+    tls: Option<Arc<ClientTls>>,
+    handle: impl Fn(Connection) -> F + Clone + Send + 'static,
 ) -> Infallible
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
+    let adapter = protocol.name();
     let (candidates, warnings) = (EvictionQueue::default(), Throttle::new(WARNING_INTERVAL));
     let (mut tasks, mut count) = (JoinSet::new(), 0);
     let log_error = |error| {
@@ -130,7 +137,7 @@ where
         }
     };
     loop {
-        let (stream, peer) = listen::accept(&listener, configure, log_error).await;
+        let (socket, peer) = listen::accept(&listener, configure, log_error).await;
         while tasks.try_join_next().is_some() {}
         if tasks.len() >= limit {
             let Some((_, oldest)) = candidates.lock().pop_first() else {
@@ -150,21 +157,33 @@ where
         count += 1;
         let eviction = CancellationToken::new();
         candidates.lock().insert(count, eviction.clone());
-        let session = handle(Connection {
-            stream,
-            peer: peer.ip().to_canonical(),
-            eviction_guard: Some(EvictionGuard {
-                queue: Arc::clone(&candidates),
-                id: count,
-            }),
-            request_max_bytes: REQUEST_MAX_BYTES,
-            buffer: BytesMut::new(),
-            deadline: None,
+        let eviction_guard = Some(EvictionGuard {
+            queue: Arc::clone(&candidates),
+            id: count,
         });
+        let (tls, handle) = (tls.clone(), handle.clone());
+        let (permit, released) = oneshot::channel::<Infallible>();
+        let session = async move {
+            let stream = match tls {
+                Some(tls) => tls.accept(protocol, socket, permit).await?,
+                None => Stream::Plain { socket, _open: None },
+            };
+            let served = handle(Connection {
+                stream,
+                peer: peer.ip().to_canonical(),
+                eviction_guard,
+                request_max_bytes: REQUEST_MAX_BYTES,
+                buffer: BytesMut::new(),
+                deadline: None,
+            });
+            served.await
+        };
         tasks.spawn(async move {
             if let Some(Err(error)) = eviction.run_until_cancelled(session).await {
                 tracing::debug!(target: "roster::agent::connection", %peer, %error, "connection closed");
             }
+            // This task counts towards the limit, so it must last until a cancelled handshake has closed the socket.
+            let _ = released.await;
         });
     }
 }

@@ -1,5 +1,7 @@
 //! The clients' connections, and the limits on the resources that they hold.
 
 pub(super) mod budgets;
+pub(super) mod client_tls;
 pub(super) mod connection;
 pub(super) mod memory;
+pub(super) mod stream;

@@ -6,7 +6,7 @@ use tokio::runtime::Handle;
 
 use super::counts::Counts;
 use crate::{
-    agent::{backend::Backend, config::Config, error, local::LocalState},
+    agent::{backend::Backend, config::Config, error, limits::client_tls::ClientTls, local::LocalState},
     blocking::SerialQueue,
 };
 
@@ -18,6 +18,7 @@ pub(in crate::agent) struct Context {
     pub(in crate::agent) counts: Counts,
     /// The runtime that runs the tasks for the view and the local services.
     pub(in crate::agent) main_runtime: Handle,
+    pub(in crate::agent) tls: Option<Arc<ClientTls>>,
 }
 
 /// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they

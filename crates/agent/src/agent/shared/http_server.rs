@@ -13,13 +13,13 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 
 use super::{context::Context, metrics};
 use crate::{
     agent::{
         error::{Error, Result},
-        limits::{connection::READ_TIMEOUT, memory},
+        limits::{connection::READ_TIMEOUT, memory, stream::Stream},
     },
     allowed_hosts::{AllowedHosts, requested_host},
     metrics::Page,
@@ -31,7 +31,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
 const HEADERS_MAX_BYTES: usize = 32 << 10;
 
 /// Answers the requests on a connection.
-pub(in crate::agent) async fn serve<F>(stream: TcpStream, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
+pub(in crate::agent) async fn serve<F>(stream: Stream, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
 where
     F: Future<Output = Response<Vec<u8>>>,
 {

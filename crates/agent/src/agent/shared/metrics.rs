@@ -99,6 +99,9 @@ pub(in crate::agent) fn page(context: &Context) -> Page {
         "The amount of a limited resource that clients hold",
         budgets,
     );
+    if let Some(tls) = &context.tls {
+        tls.add_metrics(&mut page, &context.config.listeners);
+    }
     add_process_metrics(&mut page, counts.started_at);
     page
 }

@@ -6,7 +6,11 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::threads::BackgroundRuntime;
 use crate::{
-    agent::{adapters::Adapters, limits::connection, protocol::Protocol},
+    agent::{
+        adapters::Adapters,
+        limits::{client_tls::ClientTls, connection},
+        protocol::Protocol,
+    },
     listen::listen,
 };
 
@@ -42,7 +46,7 @@ impl Listener {
     }
 
     /// Serves up to `limit` connections until the returned threads are dropped.
-    pub(super) fn spawn(self, adapters: Arc<Adapters>, limit: usize) -> BackgroundRuntime {
+    pub(super) fn spawn(self, adapters: Arc<Adapters>, limit: usize, tls: Option<Arc<ClientTls>>) -> BackgroundRuntime {
         let Self {
             protocol,
             address,
@@ -57,7 +61,7 @@ impl Listener {
         let handle = move |connection| adapters.serve(protocol, connection);
         threads
             .handle()
-            .spawn(connection::serve(protocol.name(), limit, tcp, handle));
+            .spawn(connection::serve(protocol, limit, tcp, tls, handle));
         threads
     }
 }

@@ -7,6 +7,7 @@ use std::{convert::Infallible, net::SocketAddr, sync::Arc};
 
 use roster_client::{Client, Options};
 use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::{listener::Listener, threads::BackgroundRuntime};
 use super::{
@@ -14,7 +15,7 @@ use super::{
     backend::Backend,
     config::Config,
     error::StartError,
-    limits::connection,
+    limits::{client_tls::ClientTls, connection},
     local::LocalState,
     protocol::Protocol,
     shared::{context::Context, counts::Counts},
@@ -37,6 +38,13 @@ impl Agent {
         if let Some(address) = config.wildcard_address() {
             tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
         }
+        let load_tls = |directory| ClientTls::load(directory, config.tls_optional).map(Arc::new);
+        let tls = config
+            .client_tls
+            .as_deref()
+            .map(load_tls)
+            .transpose()
+            .map_err(StartError::ClientTls)?;
         let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
             let threads =
@@ -73,6 +81,7 @@ impl Agent {
             local,
             counts: Counts::new(runtimes),
             main_runtime: Handle::current(),
+            tls,
         });
         Ok(Self {
             client,
@@ -106,8 +115,10 @@ impl Agent {
         } = self;
         let adapters = Arc::new(Adapters::new(Arc::clone(&context)));
         let limit = connection::limit(listeners.len());
-        let spawn = |listener: Listener| listener.spawn(Arc::clone(&adapters), limit);
+        let spawn = |listener: Listener| listener.spawn(Arc::clone(&adapters), limit, context.tls.clone());
         let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
+        let reload = context.tls.clone().map(ClientTls::reload_periodically);
+        let _reload_task = reload.map(tokio::spawn).map(AbortOnDropHandle::new);
         renewal_thread
             .handle()
             .spawn(renew_leases(Arc::clone(&context), client));
