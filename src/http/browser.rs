@@ -25,8 +25,9 @@ use crate::{
 /// token, but its call then fails authentication.
 pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: &Api) -> Result<()> {
     let host = requested_host(head).map_err(|reason| Error::invalid("Host", reason))?;
-    let has_token = head.headers.get(AUTHORIZATION).is_some_and(looks_like_roster_token)
-        || api.connection().certificate_name().is_some();
+    let is_token = |value| looks_like_roster_token(value) || api.knows_token(value);
+    let has_token =
+        head.headers.get(AUTHORIZATION).is_some_and(is_token) || api.connection().certificate_name().is_some();
     let Some(host) = host.filter(|host| !has_token && !allowed_hosts.contains(host)) else {
         return Ok(());
     };

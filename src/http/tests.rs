@@ -15,12 +15,14 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary RPCs that have no REST endpoint.
-const ONLY_AT_GRPC_PATH: [&str; 12] = [
+const ONLY_AT_GRPC_PATH: [&str; 14] = [
     "Auth/CreateToken", // for operators, who have `roster auth`
     "Auth/ListTokens",
     "Auth/RevokeToken",
     "Auth/SetAnonymousAccess",
     "Auth/GetAuthStatus",
+    "Auth/LookUpTokens", // for agents
+    "Auth/GetTokenCutoffs",
     "Cluster/PromoteMembers", // for operators, who have `roster cluster`
     "Cluster/RemoveMember",
     "Cluster/TransferLeadership",

@@ -75,6 +75,8 @@ alarm_kinds! {
         "Renew the certificate. The node reloads it without a restart.",
     CertificateInvalid = "CERTIFICATE_INVALID":
         "Fix the certificate files, or the node won't be able to restart. It is still using the previous certificates.",
+    TokenExpiring = "TOKEN_EXPIRING":
+        "Create a successor with `roster auth token create NEW --like OLD`, hand it out, and revoke the old token.",
     LogOutputBlocked = "LOG_OUTPUT_BLOCKED":
         "Check the program that reads the node's standard error, such as journald or Docker.",
     UpgradeIncomplete = "UPGRADE_INCOMPLETE":

@@ -12,7 +12,7 @@ use crate::model::{NodeId, Term};
 pub trait Clock: Send + Sync + 'static {
     /// Returns monotonic time since an arbitrary epoch, on a clock that keeps running while the host is suspended.
     fn now(&self) -> Duration;
-    /// Returns the Unix time in milliseconds. It is for display only: no decision depends on it.
+    /// Returns the Unix time in milliseconds. No decision depends on it, except the expiry of tokens.
     fn wall_ms(&self) -> u64;
 }
 
@@ -29,7 +29,7 @@ impl Clock for SystemClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        // The wall clock is only informational, so clamp times before 1970 instead of failing.
+        // A wrong wall clock must not stop the node, so clamp times before 1970 instead of failing.
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }

@@ -29,6 +29,7 @@ mod renewals;
 mod space;
 mod start;
 mod status;
+mod token_expiry;
 pub(crate) mod usage;
 
 use std::{

@@ -13,6 +13,7 @@ use super::{
     format, promotion,
     proposer::Proposer,
     renewals::{RenewalBatcher, RenewalCounts},
+    token_expiry,
     usage::Usage,
 };
 
@@ -56,6 +57,10 @@ impl Node {
         tasks.spawn(Barrier::run(node.clone(), read_queue));
         tasks.spawn(node.stopping().run_until_cancelled_owned(format::upgrade(node.clone())));
         tasks.spawn(node.stopping().run_until_cancelled_owned(promotion::run(node.clone())));
+        tasks.spawn(
+            node.stopping()
+                .run_until_cancelled_owned(token_expiry::run(node.clone())),
+        );
         tasks.spawn(node.stopping().run_until_cancelled_owned(evict_pins));
         tasks.spawn(
             node.stopping()

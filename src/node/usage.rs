@@ -71,6 +71,10 @@ impl Usage {
         }
     }
 
+    pub(crate) fn activity(&self, user: &User) -> Option<Activity> {
+        self.0.lock().get(user).copied()
+    }
+
     pub(crate) fn users(&self) -> BTreeMap<User, Activity> {
         self.0.lock().clone()
     }

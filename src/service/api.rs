@@ -46,7 +46,7 @@ use super::{
 };
 use crate::{
     metrics::RequestMetrics,
-    model::{Token, limits::MESSAGE_MAX_BYTES},
+    model::{SecretHash, Token, limits::MESSAGE_MAX_BYTES},
     node::Node,
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
@@ -208,6 +208,15 @@ impl Api {
 
     pub(crate) fn connection(&self) -> &Arc<Connection> {
         &self.connection
+    }
+
+    /// Returns true if the `Authorization` header has the secret of a token, with or without Roster's prefix.
+    pub(crate) fn knows_token(&self, value: &HeaderValue) -> bool {
+        let (Some(services), Some(secret)) = (self.shared.services.get(), bearer_token(value)) else {
+            return false;
+        };
+        let view = services.node.hub().view();
+        view.state.access().token(&SecretHash::of(secret)).is_some()
     }
 
     /// Returns the time to wait before serving a new connection, if an xDS client at `address` should use another node.

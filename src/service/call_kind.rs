@@ -53,6 +53,9 @@ const METHODS: &[Method] = &[
     method("/roster.v1.Auth/SetAnonymousAccess", Change, Unary),
     method("/roster.v1.Auth/GetAuthStatus", Status, Unary).reading_registry(),
     method("/roster.v1.Auth/GetCaller", Status, Unary),
+    // Agents learn of revocations from the next two, so an overloaded node must not reject them.
+    method("/roster.v1.Auth/LookUpTokens", Status, Unary).reading_registry(),
+    method("/roster.v1.Auth/GetTokenCutoffs", Status, Unary).reading_registry(),
     method("/etcdserverpb.KV/Range", Read, Unary),
     method("/etcdserverpb.KV/Put", Registration, Unary),
     method("/etcdserverpb.KV/DeleteRange", Change, Unary),

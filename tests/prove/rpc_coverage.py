@@ -422,7 +422,7 @@ def _test_save_snapshot(node):
 def _test_get_settings(node):
     response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))
     assert_equal(
-        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 2), "settings"
+        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 3), "settings"
     )
 
 
@@ -454,6 +454,20 @@ def _test_create_token(node):
 def _test_get_caller(node):
     response = check_header(node.with_token("roster_b").auth.GetCaller(pb.GetCallerRequest()))
     assert_equal((response.token, response.grants[0].services), ("rpc-b", "default/rpc"), "token and grant")
+
+
+@rpc_test("Auth/LookUpTokens")
+def _test_look_up_tokens(node):
+    request = pb.LookUpTokensRequest(secret_hashes=[bytes(32), hashlib.sha256(b"roster_b").digest()])
+    results = check_header(node.auth.LookUpTokens(request)).results
+    assert_equal([result.token.name for result in results], ["", "rpc-b"], "names of the tokens")
+
+
+@rpc_test("Auth/GetTokenCutoffs")
+def _test_get_token_cutoffs(node):
+    node.auth.RevokeToken(pb.RevokeTokenRequest(name="rpc-gone", deregister=True))
+    response = check_header(node.auth.GetTokenCutoffs(pb.GetTokenCutoffsRequest(names=["rpc-a", "rpc-gone"])))
+    assert_equal(list(response.revisions), [0, 2**63 - 1], "cutoffs")
 
 
 @rpc_test("Auth/ListTokens")

@@ -63,7 +63,7 @@ def assert_backup_is_restored(cluster, expected):
 
 
 def assert_second_format_works(harness, cluster, expected):
-    assert cluster["n1"].node.cluster.GetSettings(pb.GetSettingsRequest()).format == 2
+    assert cluster["n1"].node.cluster.GetSettings(pb.GetSettingsRequest()).format >= 2
     assert second_format.read_keys(cluster) == expected["keys"]
     with second_format.agent_with_keys(harness, cluster) as agent:
         assert second_format.read_through_agent(agent) == expected["agent"]

@@ -57,7 +57,7 @@ def test_new_writes_wait_and_old_ones_work(upgraded):
 @pytest.mark.full
 def test_new_writes_work_after_the_switch(upgraded):
     cluster, etcd, consul = upgraded
-    cluster.cli("cluster", "settings", "format-max=auto")
+    cluster.cli("cluster", "settings", "format-max=2")
     poll("format 2", lambda: cluster["n1"].node.cluster.GetSettings(pb.GetSettingsRequest()).format == 2, 180, 1)
     for method, fields in NEW_CALLS:
         etcd.call(method, **fields)

@@ -208,6 +208,8 @@ const REQUESTS: &[(&str, Permission, &str)] = &[
     ("Auth/SetAnonymousAccess", Permission::Admin, r#"{"role": "NONE"}"#),
     ("Auth/GetAuthStatus", Permission::Admin, "{}"),
     ("Auth/GetCaller", Permission::AnyGrant, "{}"),
+    ("Auth/LookUpTokens", Permission::AnyGrant, "{}"),
+    ("Auth/GetTokenCutoffs", Permission::AnyGrant, "{}"),
 ];
 
 fn all_methods() -> BTreeSet<String> {

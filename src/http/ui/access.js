@@ -46,7 +46,7 @@ export function refusalView(cluster, screen) {
   const { refusal } = screen.sources;
   if (needsToken(cluster) || refusal?.reason === "TOKEN_INVALID") {
     return sessionStorage.getItem(TOKEN_KEY)
-      ? signInView("Your token is no longer valid", "It has been revoked, or belongs to another cluster.")
+      ? signInView("Your token is no longer valid", "It has expired, was revoked, or belongs to another cluster.")
       : signInView("This cluster requires a token", "Ask an administrator for one.");
   }
   return refusal && !screen.isForEveryToken ? notAllowedView() : null;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `local` | problems with this node's quorum, disk, load, connections, certificates and log output |
 //! | `contents` | limits that are almost reached, and instances that an expiry guard is keeping alive |
+//! | `tokens` | tokens that are still needed, and expire soon |
 //! | `replication` | members that are unreachable, lagging or quarantined |
 //! | `links` | slow links, and contact with other clusters |
 //! | `upgrade` | members with different versions, and an outdated format |
@@ -19,6 +20,7 @@ mod local;
 mod problem;
 mod replication;
 mod state_check;
+mod tokens;
 mod tracker;
 mod upgrade;
 
@@ -51,6 +53,7 @@ pub(super) async fn monitor(node: Node, sources: Sources, timings: Timings, stat
             let (now, disk) = (Instant::now(), *sources.storage.disk.lock());
             let mut problems = local::problems(&node, &sources, contact_timeout);
             problems.extend(contents::problems(&node.state()));
+            problems.extend(tokens::problem(&node));
             let (status, configuration) = (node.raft().status(), node.raft().configuration());
             problems.extend(replication.problems(&status, &configuration, now));
             problems.extend(links::problems(&node, &configuration, contact_timeout));

@@ -4,13 +4,13 @@
 //! A node with stale state could reject a new token or accept a revoked one. The node therefore catches up before it
 //! rejects an unknown token. If the node is far behind, it also catches up before it accepts a write. A token is
 //! checked again before each write and renewal, and when a read completes. A stream's token is also checked whenever
-//! the access rules change.
+//! the access rules change, and when it expires by this node's clock.
 
 use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, header::AUTHORIZATION, request::Parts};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::{Caller, Denied, Identity, Inner};
@@ -30,6 +30,9 @@ use crate::{
 const ETCD_TOKEN_KEY: &str = "token";
 /// The maximum age at which this node's copy of the access rules may still be used to authorize a write.
 const RULES_MAX_AGE: Duration = Duration::from_secs(5);
+/// The bounds on the time between two checks of a stream whose token expires. Timers don't follow the wall clock.
+const EXPIRY_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
+const EXPIRY_CHECK_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The secret that a call has presented.
 #[derive(Clone, Copy)]
@@ -62,15 +65,16 @@ impl Caller {
         let view = node.hub().view();
         let rules = view.state.access();
         let credential = Credential::find(&head.headers, rules);
+        let is_current = |token: &&Arc<Token>| !node.is_token_expired(token);
         let identity = match (connection.origin, credential) {
             (Origin::AdminSocket | Origin::Node, _) => Identity::Trusted,
             (Origin::Client(_), None) if let Some(name) = connection.certificate_name() => {
-                let token = rules.token_named(name).cloned();
+                let token = rules.token_named(name).filter(is_current).cloned();
                 token.map_or(Identity::UnknownCertificate, Identity::Token)
             }
             (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),
             (Origin::Client(_), Some(Credential { hash, .. })) => {
-                let token = rules.token(&hash).cloned();
+                let token = rules.token(&hash).filter(is_current).cloned();
                 token.map_or(Identity::UnknownToken, Identity::Token)
             }
         };
@@ -120,10 +124,14 @@ impl Caller {
         deadline: impl FnOnce() -> Instant,
     ) -> Result<Self, NodeError> {
         let node = &self.0.node;
+        let has_secret = || self.0.has_credential || head.headers.contains_key(ETCD_TOKEN_KEY);
         let must_catch_up = match self.0.identity {
             _ if !node.is_loaded() && method.reads_registry => true,
             Identity::Trusted => false,
             Identity::UnknownToken | Identity::UnknownCertificate => true,
+            // The call is about to be rejected, but its secret may be that of a new token without Roster's prefix.
+            Identity::Anonymous(None) if has_secret() => true,
+            Identity::Anonymous(Some(Role::Read)) if !method.kind.is_read() && has_secret() => true,
             Identity::Anonymous(_) | Identity::Token(_) => method.kind.is_write() && !self.has_recent_rules(),
         };
         if !must_catch_up {
@@ -137,13 +145,13 @@ impl Caller {
     pub(in crate::service) fn authenticate(&self) -> Result<(), Denied> {
         let message = match self.0.identity {
             Identity::Anonymous(None) if self.0.has_credential => {
-                "this cluster requires a token, and the one that was sent doesn't start with roster_"
+                "this cluster requires a token, and the one that was sent is unknown and doesn't start with roster_"
             }
             Identity::Anonymous(None) => "this cluster requires a token",
-            Identity::UnknownToken => "the token is unknown, or has been revoked",
+            Identity::UnknownToken => "the token is unknown, has expired, or has been revoked",
             Identity::UnknownCertificate => {
                 let name = truncate(self.0.connection.certificate_name().unwrap_or_default());
-                &format!("the client certificate stands for the token {name:?}, which is unknown or has been revoked")
+                &format!("the client certificate stands for the token {name:?}, which is unknown, revoked or expired")
             }
             Identity::Trusted | Identity::Anonymous(_) | Identity::Token(_) => {
                 return self.authorize_any(Role::Read).map(drop);
@@ -155,8 +163,9 @@ impl Caller {
     /// Checks an etcd client's password. In later calls, the client uses this password as its auth token.
     pub(in crate::service) async fn log_in(&self, password: &str) -> Result<Result<&Node, Status>, NodeError> {
         let (node, hash) = (&self.0.node, SecretHash::of(password.as_bytes()));
-        let is_accepted = |rules: &AccessRules| {
-            rules.token(&hash).is_some() || (rules.anonymous().is_some() && !password.starts_with(Token::SECRET_PREFIX))
+        let is_accepted = |rules: &AccessRules| match rules.token(&hash) {
+            Some(token) => !node.is_token_expired(token),
+            None => rules.anonymous().is_some() && !password.starts_with(Token::SECRET_PREFIX),
         };
         if !is_accepted(node.state().access()) {
             let (state, _) = node.read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT).await?;
@@ -175,7 +184,10 @@ impl Caller {
             Identity::Anonymous(_) => rules.anonymous() >= self.0.record.lock().highest_role,
             Identity::Token(token) => rules
                 .token(&token.secret_hash)
-                .is_some_and(|it| Arc::ptr_eq(it, token) || it.grants == token.grants),
+                .filter(|it| !self.0.node.is_token_expired(it))
+                .is_some_and(|it| {
+                    Arc::ptr_eq(it, token) || (it.grants == token.grants && it.expires_at_ms() == token.expires_at_ms())
+                }),
             Identity::UnknownToken | Identity::UnknownCertificate => false,
         }
     }
@@ -192,13 +204,33 @@ impl Caller {
     /// pending.
     pub(in crate::service) async fn revoked(self) -> Denied {
         let _open = OpenStream::new(&self);
+        match self.token().filter(|token| token.valid_for_ms.is_some()) {
+            // The box keeps the timer out of the memory of all other streams.
+            Some(token) => Box::pin(self.wait_for_revocation_or_expiry(token)).await,
+            None => self.wait_for_revocation().await,
+        }
+        self.deny_as_revoked()
+    }
+
+    async fn wait_for_revocation(&self) {
         let hub = self.0.node.hub();
         hub.wait_for_access(|rules| !self.is_valid_under(rules)).await;
-        self.deny_as_revoked()
+    }
+
+    /// Needs a timer, because a node that is cut off never hears that the leader has revoked an expired token.
+    async fn wait_for_revocation_or_expiry(&self, token: &Token) {
+        loop {
+            let left = self.0.node.token_time_left(token).unwrap_or_default();
+            let delay = left.clamp(EXPIRY_CHECK_DELAY_MIN, EXPIRY_CHECK_DELAY_MAX);
+            if timeout(delay, self.wait_for_revocation()).await.is_ok() {
+                return;
+            }
+        }
     }
 
     fn deny_as_revoked(&self) -> Denied {
         let message = match self.token() {
+            Some(token) if self.0.node.is_token_expired(token) => format!("token {} has expired", token.name),
             Some(token) => format!("token {} has been revoked", token.name),
             None => "this cluster now requires a token for this call".into(),
         };

@@ -6,8 +6,9 @@
 //! ownership gives access only while the lease is empty, because the owner may have guessed an id that other clients
 //! use.
 
-use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 
+use roster_api::time::format_duration;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -415,9 +416,15 @@ impl Caller {
             Command::ChangeSettings(change) => admin(format!("{change:?}")),
             Command::ChangeAccess(AccessChange::CreateToken(token)) => {
                 let grants: Vec<_> = token.grants.iter().map(Grant::to_string).collect();
-                admin(format!("create token {}: {}", token.name, grants.join(", ")))
+                let lifetime = token.valid_for_ms.map(Duration::from_millis).map(format_duration);
+                let lifetime = lifetime.map(|it| format!("; valid for {it}")).unwrap_or_default();
+                admin(format!("create token {}: {}{lifetime}", token.name, grants.join(", ")))
             }
             Command::ChangeAccess(AccessChange::RevokeToken(name)) => admin(format!("revoke token {name}")),
+            Command::ChangeAccess(AccessChange::CutOffToken(name)) => {
+                admin(format!("revoke token {name}, and deregister its services"))
+            }
+            Command::ChangeAccess(AccessChange::ExpireToken(name)) => admin(format!("expire token {name}")),
             Command::ChangeAccess(AccessChange::SetAnonymous(role)) => {
                 let role = role.map_or_else(|| "none".into(), |role| role.to_string());
                 admin(format!("set anonymous access: {role}"))

@@ -5,26 +5,27 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use prost::Message as _;
 use roster_api::time::duration_from_proto;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::members;
 use crate::{
     model::{Role, SecretHash, Token, TokenName, limits::TOKENS_MAX},
     node::{Node, usage::User},
-    registry::Outcome,
+    registry::{Outcome, State},
     service::{
-        call::{RpcResult, deadline, stale_header},
+        call::{RpcResult, deadline, header, stale_header},
         caller::Caller,
         shared::reads::read,
         shared::{
             paging::{PAGE_MAX_BYTES, fill},
             writes::{unexpected_outcome, write},
         },
-        status::invalid_write_error,
+        status::{invalid_write_error, read_error},
     },
     wire::{
-        FieldErrors, Path,
-        access::{grant_to_proto, role_to_proto, token_to_proto},
+        ApiError, FieldErrors, Path,
+        access::{grant_to_proto, role_to_proto, secret_hashes_from_proto, token_names_from_proto, token_to_proto},
         command::WriteRequest,
         internal::cluster_request::Request as ClusterCall,
         request::ReadOptions,
@@ -109,6 +110,43 @@ impl Auth for AuthService {
             grants: caller.grants().iter().map(grant_to_proto).collect(),
         }))
     }
+
+    async fn look_up_tokens(&self, request: Request<v1::LookUpTokensRequest>) -> RpcResult<v1::LookUpTokensResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let node = caller.authorize_any(Role::Read)?;
+        let v1::LookUpTokensRequest { secret_hashes, in_use } = request.into_inner();
+        let hashes = secret_hashes_from_proto(secret_hashes).map_err(|errors| ApiError::from(errors).into_status())?;
+        let (header, state) = read_with_priority(node, deadline).await?;
+        let mut results = Vec::new();
+        for hash in &hashes {
+            let token = state.access().token(hash).filter(|token| !node.is_token_expired(token));
+            if in_use && let Some(token) = token {
+                node.usage().record_call(User::Token(token.name.clone()));
+            }
+            let token = token.map(|token| token_to_proto(token));
+            results.push(v1::TokenLookup { token });
+        }
+        Ok(Response::new(v1::LookUpTokensResponse { header, results }))
+    }
+
+    async fn get_token_cutoffs(
+        &self,
+        request: Request<v1::GetTokenCutoffsRequest>,
+    ) -> RpcResult<v1::GetTokenCutoffsResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let node = caller.authorize_any(Role::Read)?;
+        let names = token_names_from_proto(request.into_inner().names)
+            .map_err(|errors| ApiError::from(errors).into_status())?;
+        let (header, state) = read_with_priority(node, deadline).await?;
+        let revisions = names.iter().map(|name| state.access().cutoff_revision(name)).collect();
+        Ok(Response::new(v1::GetTokenCutoffsResponse { header, revisions }))
+    }
+}
+
+/// Reads the state linearizably. Unlike [`read`], it doesn't queue behind a flood of reads afterwards.
+async fn read_with_priority(node: &Node, deadline: Instant) -> Result<(Option<v1::Header>, State), Status> {
+    let (state, freshness) = node.read(ReadOptions::default(), deadline).await.map_err(read_error)?;
+    Ok((Some(header(node, state.revision(), freshness)), state))
 }
 
 /// If the request has no secret hash, generates a secret, stores its hash in the request, and returns the secret.

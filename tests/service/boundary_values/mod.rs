@@ -110,8 +110,10 @@ impl Fixture {
         let mut auth = v1::auth_client::AuthClient::new(self.channel.clone());
         let response = auth.list_tokens(v1::ListTokensRequest::default()).await;
         for v1::Token { name, .. } in response.expect("the list succeeds").into_inner().tokens {
-            let request_id = String::new();
-            let revocation = auth.revoke_token(v1::RevokeTokenRequest { name, request_id });
+            let revocation = auth.revoke_token(v1::RevokeTokenRequest {
+                name,
+                ..Default::default()
+            });
             revocation.await.expect("the revocation succeeds");
         }
     }
@@ -348,10 +350,26 @@ fn valid_admin_request(method: &MethodDescriptor) -> DynamicMessage {
                 &new_token("team".parse().expect("a valid name"), grants, [7; 32]).1,
             )
         }
-        "RevokeToken" => {
-            let (name, request_id) = ("team".into(), String::new());
-            to_dynamic(&input, &v1::RevokeTokenRequest { name, request_id })
-        }
+        "RevokeToken" => to_dynamic(
+            &input,
+            &v1::RevokeTokenRequest {
+                name: "team".into(),
+                ..Default::default()
+            },
+        ),
+        "LookUpTokens" => to_dynamic(
+            &input,
+            &v1::LookUpTokensRequest {
+                secret_hashes: vec![vec![7; 32]],
+                in_use: true,
+            },
+        ),
+        "GetTokenCutoffs" => to_dynamic(
+            &input,
+            &v1::GetTokenCutoffsRequest {
+                names: vec!["team".into()],
+            },
+        ),
         "SetAnonymousAccess" => {
             let (role, request_id) = (v1::grant::Role::Admin.into(), String::new());
             to_dynamic(&input, &v1::SetAnonymousAccessRequest { role, request_id })

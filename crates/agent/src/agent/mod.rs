@@ -36,6 +36,8 @@ mod startup;
 
 #[doc(hidden)]
 pub use self::adapters::consul::instance_from_consul;
+#[doc(hidden)]
+pub use self::consul_model::consul_token_name;
 pub use self::{
     adapters::{consul, dns, eureka, redis, zookeeper},
     config::{Config, Settings},

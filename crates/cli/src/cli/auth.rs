@@ -1,21 +1,35 @@
 //! `roster auth`: manages tokens and anonymous access.
 
-use std::time::SystemTime;
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use roster_api::v1::{self, grant::Target};
+use roster_api::{
+    error::Reason,
+    input::text_file,
+    limits::TOKEN_LIFETIME_RANGE_MS,
+    time::{duration_to_proto, format_duration, parse_duration_with_unit},
+    v1::{self, grant::Target},
+};
 use roster_client::Client;
 use serde_json::json;
 
 use super::{
     failure::Failure,
     session::{Session, WARNING_TIMEOUT},
-    table::{Table, age_or_dash, duration_or_dash},
+    table::{Table, age_or_dash, duration_or_dash, format_age},
 };
 use crate::{
-    model::{Grant, Pattern, Role, ServicePattern, TokenName},
+    agent::consul_token_name,
+    model::{Grant, Pattern, Role, SecretHash, ServicePattern, TokenName},
     wire::access::new_token,
 };
+
+/// The minimum length of an adopted secret. A shorter one could be guessed from its hash, which is fast and unsalted.
+const SECRET_MIN_CHARS: usize = 32;
+const DEREGISTER_PASSES_MAX: usize = 8;
 
 #[derive(Subcommand, Debug)]
 pub enum AuthCommand {
@@ -48,14 +62,20 @@ Examples:
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
     Create(CreateArgs),
-    /// Lists the tokens and their grants
+    /// Lists the tokens, their grants, and when they expire
     #[command(after_help = "Examples:\n  roster auth token list")]
     List,
     /// Revokes a token, and closes its watch and renewal streams
-    #[command(after_help = "Examples:\n  roster auth token revoke billing")]
+    #[command(after_help = "\
+Examples:
+  roster auth token revoke billing
+  roster auth token revoke billing --deregister    # after a theft")]
     Revoke {
         /// Name of the token
         name: TokenName,
+        /// Also remove the Consul services that were registered with the token, even if it is already gone
+        #[arg(long)]
+        deregister: bool,
     },
 }
 
@@ -68,7 +88,8 @@ pub enum TokenCommand {
 Examples:
   roster auth token create ops --admin --data-dir /var/lib/roster    # the first one, on a node
   roster auth token create payments --write 'prod/payments-*' --read 'prod/*' > payments.token
-  roster auth token create payments-2 --like payments
+  roster auth token create payments-2 --like payments --valid-for 90d
+  roster auth token create legacy --write legacy --secret-file consul.token
   roster auth token create backup --write-keys 'locks/backup/*'")]
 pub struct CreateArgs {
     /// Name of the token, for the audit log
@@ -92,6 +113,12 @@ pub struct CreateArgs {
     /// Stored keys to write; use NAME/* to allow acquiring the lock NAME
     #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
     write_keys: Vec<Pattern>,
+    /// Time after which the token expires, such as 90d; by default, it never does
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
+    valid_for: Option<Duration>,
+    /// File with an existing secret to adopt, such as a Consul token; at least 32 characters
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
@@ -109,7 +136,7 @@ impl AuthCommand {
         match self {
             Self::Token(TokenCommand::Create(args)) => args.run(session).await,
             Self::Token(TokenCommand::List) => list(session).await,
-            Self::Token(TokenCommand::Revoke { name }) => revoke(session, &name).await,
+            Self::Token(TokenCommand::Revoke { name, deregister }) => revoke(session, &name, deregister).await,
             Self::Anonymous { role } => {
                 let role = match role {
                     AnonymousRole::Admin => v1::grant::Role::Admin,
@@ -145,13 +172,28 @@ impl CreateArgs {
         }
         // The secret is generated here, so that it never leaves this host, and so that the call can be retried.
         let (secret, mut request) = new_token(self.name.clone(), grants, rand::random());
+        request.valid_for = self.valid_for.map(duration_to_proto);
+        if let Some(path) = &self.secret_file {
+            // The message leaves out the path, which may be the secret itself by mistake.
+            let hash = hash_secret_file(path).map_err(|reason| Failure::Usage(format!("--secret-file: {reason}")))?;
+            request.secret_hash = hash.0.into();
+        }
         if let Some(name) = &self.like {
             let mut tokens = all_tokens(&session.client).await?.tokens.into_iter();
             let original = tokens.find(|token| token.name == name.as_str());
             request.grants.extend(original.ok_or_else(|| not_found(name))?.grants);
         }
-        let summary = describe_grants(&request.grants);
+        let mut summary = describe_grants(&request.grants);
+        summary.extend(self.valid_for.map(|it| format!("; valid for {}", format_duration(it))));
         session.client.create_token(request).await?;
+        if self.secret_file.is_some() {
+            let line = if session.output.is_json() {
+                json!({ "name": self.name.as_str() }).to_string()
+            } else {
+                format!("created {} ({summary})", self.name)
+            };
+            return session.output.print_line(&line);
+        }
         if session.output.is_json() {
             let object = json!({ "name": self.name.as_str(), "secret": secret });
             return session.output.print_line(&object.to_string());
@@ -163,6 +205,29 @@ impl CreateArgs {
         session.output.print_note(&note);
         session.output.print_line(&secret)
     }
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let ms = u64::try_from(parse_duration_with_unit(text, "d")?.as_millis()).ok();
+    let ms = ms.filter(|ms| TOKEN_LIFETIME_RANGE_MS.contains(ms));
+    let ms = ms.ok_or("expected 1s to 36500d; omit the flag for a token that never expires")?;
+    Ok(Duration::from_millis(ms))
+}
+
+/// Reads a secret as clients read their token files, and returns its hash.
+fn hash_secret_file(path: &Path) -> Result<SecretHash, String> {
+    let text = text_file::read(path).map_err(|error| error.to_string())?;
+    let secret = text.trim_start_matches('\u{feff}').trim();
+    let length = secret.chars().count();
+    if length < SECRET_MIN_CHARS {
+        return Err(format!(
+            "the secret has {length} characters; at least {SECRET_MIN_CHARS} are required"
+        ));
+    }
+    if roster_client::Token::new(secret).is_err() {
+        return Err("expected one secret of at most 1024 ASCII characters, without spaces".into());
+    }
+    Ok(SecretHash::of(secret.as_bytes()))
 }
 
 fn not_found(name: &TokenName) -> Failure {
@@ -210,12 +275,17 @@ fn open_streams_warning(before: &v1::GetAuthStatusResponse, role: v1::grant::Rol
     ))
 }
 
-async fn revoke(session: &mut Session, name: &TokenName) -> Result<(), Failure> {
+async fn revoke(session: &mut Session, name: &TokenName, deregister: bool) -> Result<(), Failure> {
     // List the tokens first, because the caller may be revoking its own. The list only serves the warning, so a failure
     // must not prevent the revocation of a stolen token.
     let before = all_tokens(&session.client.with_timeout(WARNING_TIMEOUT)).await;
-    let response = session.client.revoke_token(name.as_str()).await?;
-    if !response.existed {
+    let request = v1::RevokeTokenRequest {
+        name: name.to_string(),
+        deregister,
+        ..Default::default()
+    };
+    let response = session.client.revoke_token_with(request).await?;
+    if !response.existed && !deregister {
         return Err(not_found(name));
     }
     let is_admin = |token: &&v1::Token| token.grants.iter().any(|grant| grant.role() == v1::grant::Role::Admin);
@@ -230,7 +300,63 @@ async fn revoke(session: &mut Session, name: &TokenName) -> Result<(), Failure> 
             .output
             .print_note("no admin token is left: run `roster auth token create NAME --admin --data-dir DIR` on a node");
     }
-    session.output.print_response(&response, || [format!("revoked {name}")])
+    let mut lines = vec![if response.existed {
+        format!("revoked {name}")
+    } else {
+        format!("token {name} not found; agents drop any services that it has left")
+    }];
+    if deregister {
+        let result = deregister_services(&session.client, name).await;
+        if result.is_err() {
+            session
+                .output
+                .print_note("the token is revoked, but some of its services may be left: run the command again");
+        }
+        lines.extend(
+            result?
+                .iter()
+                .map(|key| format!("deregistered {}/{}/{}", key.namespace, key.service, key.id)),
+        );
+    }
+    session.output.print_response(&response, || lines)
+}
+
+/// Removes the Consul services of a token, and returns their keys. Agents drop theirs anyway, but no agent keeps those
+/// of the catalog.
+async fn deregister_services(client: &Client, name: &TokenName) -> Result<Vec<v1::InstanceKey>, Failure> {
+    let selector = v1::Selector {
+        all_namespaces: true,
+        scope: Some(v1::selector::Scope::AllServices(true)),
+        ..Default::default()
+    };
+    let list = v1::ListRequest {
+        selector: Some(selector),
+        ..Default::default()
+    };
+    let mut removed = Vec::new();
+    for _ in 0..DEREGISTER_PASSES_MAX {
+        let mut records = client.list_all(list.clone()).await?.instances;
+        records.retain(|record| consul_token_name(record).as_deref() == Some(name.as_str()));
+        if records.is_empty() {
+            return Ok(removed);
+        }
+        for record in records {
+            let request = v1::DeregisterRequest {
+                key: record.key.clone(),
+                expected_mod_revision: Some(record.mod_revision),
+                ..Default::default()
+            };
+            match client.deregister(request).await {
+                Ok(_) => removed.extend(record.key),
+                // Another token may have taken the service over. The next pass decides.
+                Err(error) if error.reason() == Some(Reason::RevisionMismatch) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Err(Failure::Other(format!(
+        "cannot remove all services of {name}: they keep changing"
+    )))
 }
 
 async fn all_tokens(client: &Client) -> Result<v1::ListTokensResponse, Failure> {
@@ -250,9 +376,18 @@ async fn list(session: &mut Session) -> Result<(), Failure> {
         Table::new(&response.tokens)
             .column("NAME", |token| &token.name)
             .column("AGE", |token| age_or_dash(token.created_at, now))
+            .column("EXPIRES", |token| describe_expiry(token, now))
             .column("GRANTS", |token| describe_grants(&token.grants))
             .lines()
     })
+}
+
+fn describe_expiry(token: &v1::Token, now: SystemTime) -> String {
+    let Some(Ok(end)) = token.expires_at.map(SystemTime::try_from) else {
+        return "never".into();
+    };
+    end.duration_since(now)
+        .map_or_else(|_| "expired".into(), |left| format!("in {}", format_age(left)))
 }
 
 fn status_lines(status: &v1::GetAuthStatusResponse) -> Vec<String> {

@@ -199,6 +199,9 @@ pub struct Token {
     pub grants: Vec<Grant>,
     /// The creation time in Unix milliseconds, according to the leader's wall clock.
     pub created_at_ms: u64,
+    /// The lifetime, or `None` if the token never expires.
+    #[doc(hidden)]
+    pub valid_for_ms: Option<u64>,
 }
 
 impl Token {
@@ -208,6 +211,17 @@ impl Token {
     pub fn format_secret(name: &TokenName, random: [u8; 32]) -> String {
         let digits = hex::encode(random);
         format!("{}{name}_{digits}", Self::SECRET_PREFIX)
+    }
+
+    /// Returns the Unix time in milliseconds from which the token is refused.
+    #[doc(hidden)]
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        Some(self.created_at_ms.saturating_add(self.valid_for_ms?))
+    }
+
+    #[doc(hidden)]
+    pub fn is_expired_at(&self, wall_ms: u64) -> bool {
+        self.expires_at_ms().is_some_and(|end| end <= wall_ms)
     }
 
     pub fn as_lease_owner(&self) -> LeaseOwner {

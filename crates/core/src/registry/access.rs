@@ -7,13 +7,23 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::{InvalidFieldReason, Rejection};
-use crate::model::{LeaseId, LeaseOwner, Role, SecretHash, Token, TokenName, limits::TOKENS_MAX};
+use crate::model::{LeaseId, LeaseOwner, Revision, Role, SecretHash, Token, TokenName, limits::TOKENS_MAX};
 
 #[derive(Clone, Debug)]
 pub struct AccessRules {
     pub(super) anonymous: Option<Role>,
     pub(super) by_name: OrdMap<TokenName, Arc<Token>>,
     pub(super) by_secret: OrdMap<SecretHash, Arc<Token>>,
+    pub(super) cutoffs: OrdMap<TokenName, TokenCutoff>,
+}
+
+/// A revocation that also deregisters the token's services. It outlives the token, because an agent may be down.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TokenCutoff {
+    pub(crate) revoked_at: Revision,
+    /// The revision that created the next token of the same name.
+    pub(crate) reused_at: Option<Revision>,
 }
 
 impl Default for AccessRules {
@@ -22,6 +32,7 @@ impl Default for AccessRules {
             anonymous: Some(Role::Admin),
             by_name: OrdMap::new(),
             by_secret: OrdMap::new(),
+            cutoffs: OrdMap::new(),
         }
     }
 }
@@ -50,6 +61,33 @@ impl AccessRules {
         self.anonymous == Some(Role::Admin) && self.by_name.is_empty()
     }
 
+    /// Returns the revision before which registrations under a token's name count as deregistered. That isn't the
+    /// revision of the revocation, because an agent accepts the token until its cache has caught up.
+    #[doc(hidden)]
+    pub fn cutoff_revision(&self, name: &TokenName) -> i64 {
+        match self.cutoffs.get(name) {
+            Some(cutoff) => cutoff.reused_at.map_or(i64::MAX, Revision::as_i64),
+            None => 0,
+        }
+    }
+
+    /// Records a cutoff. Beyond [`TOKENS_MAX`] names, forgets the oldest, because a revocation must not fail.
+    pub(super) fn cut_off(&mut self, name: &TokenName, revoked_at: Revision) {
+        let reused_at = None;
+        self.cutoffs.insert(name.clone(), TokenCutoff { revoked_at, reused_at });
+        if self.cutoffs.len() > TOKENS_MAX
+            && let Some((oldest, _)) = self.cutoffs.iter().min_by_key(|(_, cutoff)| cutoff.revoked_at)
+        {
+            self.cutoffs = self.cutoffs.without(oldest);
+        }
+    }
+
+    /// Returns false if there is no such token.
+    pub(super) fn remove(&mut self, name: &TokenName) -> bool {
+        let token = self.by_name.remove(name);
+        token.is_some_and(|token| self.by_secret.remove(&token.secret_hash).is_some())
+    }
+
     pub(super) fn insert(&mut self, token: Arc<Token>) -> Result<(), Rejection> {
         let (field, reason) = if self.by_name.contains_key(&token.name) {
             ("name", InvalidFieldReason::TokenExists)
@@ -68,10 +106,17 @@ impl AccessRules {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessChange {
-    /// Creates a token, and sets `created_at_ms` to the entry's wall-clock time. Does nothing if the same token exists.
+    /// Creates a token, and sets `created_at_ms` to the entry's wall-clock time. Does nothing if the same token exists
+    /// and never expires.
     CreateToken(Token),
     RevokeToken(TokenName),
     SetAnonymous(Option<Role>),
+    /// Revokes a token if it exists, and records a [`TokenCutoff`] in any case.
+    #[doc(hidden)]
+    CutOffToken(TokenName),
+    /// Revokes a token if it has expired by the entry's wall-clock time. A successor with the same name is thus safe.
+    #[doc(hidden)]
+    ExpireToken(TokenName),
 }
 
 /// A snapshot item that holds access control state. The variants are declared in canonical snapshot order.
@@ -80,6 +125,8 @@ pub enum AccessItem {
     /// The role of callers without a token. Omitted from the snapshot if it is the default role.
     Anonymous(Option<Role>),
     Token(Arc<Token>),
+    #[doc(hidden)]
+    Cutoff(TokenName, TokenCutoff),
     LeaseOwner(LeaseId, LeaseOwner),
 }
 
@@ -92,7 +139,12 @@ mod tests {
     };
 
     fn apply(registry: &mut Registry, command: Command) -> Result<Outcome, Rejection> {
+        apply_at(registry, 0, command)
+    }
+
+    fn apply_at(registry: &mut Registry, wall_ms: u64, command: Command) -> Result<Outcome, Rejection> {
         let entry = Entry {
+            wall_ms,
             requests: vec![command.into()],
             ..Entry::default()
         };
@@ -100,11 +152,24 @@ mod tests {
     }
 
     fn create(name: &str, secret: &str, grants: &[Grant]) -> Command {
+        create_for(name, secret, grants, None)
+    }
+
+    fn cut_off(name: &str) -> Command {
+        Command::ChangeAccess(AccessChange::CutOffToken(name.parse().unwrap()))
+    }
+
+    fn cutoff(registry: &Registry, name: &str) -> i64 {
+        registry.state().access().cutoff_revision(&name.parse().unwrap())
+    }
+
+    fn create_for(name: &str, secret: &str, grants: &[Grant], valid_for_ms: Option<u64>) -> Command {
         Command::ChangeAccess(AccessChange::CreateToken(Token {
             name: name.parse().unwrap(),
             secret_hash: SecretHash::of(secret.as_bytes()),
             grants: grants.into(),
             created_at_ms: 0,
+            valid_for_ms,
         }))
     }
 
@@ -155,6 +220,75 @@ mod tests {
     }
 
     #[test]
+    fn expiry_spares_a_successor_with_the_same_secret() {
+        let registry = &mut Registry::new();
+        let expire = || Command::ChangeAccess(AccessChange::ExpireToken("a".parse().unwrap()));
+        for (wall_ms, command, changed) in [
+            (500, create_for("a", "x", &[], Some(1_000)), true),
+            (1_499, expire(), false),
+            (1_500, expire(), true),
+            (1_500, create_for("a", "x", &[], Some(1_000)), true),
+            (1_501, expire(), false),
+            (2_500, expire(), true),
+            (2_500, create("a", "x", &[]), true),
+            (u64::MAX, expire(), false),
+        ] {
+            assert_eq!(
+                apply_at(registry, wall_ms, command),
+                Ok(Outcome::AccessChanged { changed }),
+                "{wall_ms}"
+            );
+        }
+    }
+
+    #[test]
+    fn creating_a_token_again_never_ignores_a_lifetime() {
+        for (first, second) in [(None, Some(1_000)), (Some(1_000), None), (Some(1_000), Some(1_000))] {
+            let registry = &mut Registry::new();
+            apply(registry, create_for("a", "x", &[], first)).unwrap();
+            let result = apply_at(registry, 5, create_for("a", "x", &[], second));
+            assert_eq!(result, rejected("name", InvalidFieldReason::TokenExists));
+        }
+    }
+
+    #[test]
+    fn expired_admin_token_cannot_close_the_cluster() {
+        let registry = &mut Registry::new();
+        apply(registry, create_for("ops", "x", &[Grant::Admin], Some(1_000))).unwrap();
+        let result = apply_at(registry, 1_000, Command::ChangeAccess(AccessChange::SetAnonymous(None)));
+        assert_eq!(result, rejected("role", InvalidFieldReason::NoAdminToken));
+    }
+
+    #[test]
+    fn cutoff_ends_at_the_first_successor() {
+        let registry = &mut Registry::new();
+        assert_eq!(
+            apply(registry, cut_off("a")),
+            Ok(Outcome::AccessChanged { changed: false })
+        );
+        assert_eq!(cutoff(registry, "a"), i64::MAX);
+        apply(registry, create("a", "x", &[])).unwrap();
+        let reused_at = registry.state().revision().as_i64();
+        apply(
+            registry,
+            Command::ChangeAccess(AccessChange::RevokeToken("a".parse().unwrap())),
+        )
+        .unwrap();
+        apply(registry, create("a", "y", &[])).unwrap();
+        assert_eq!(cutoff(registry, "a"), reused_at);
+    }
+
+    #[test]
+    fn oldest_cutoff_is_forgotten_at_the_limit() {
+        let registry = &mut Registry::new();
+        apply(registry, cut_off("oldest")).unwrap();
+        for number in 0..TOKENS_MAX {
+            apply(registry, cut_off(&format!("a{number}"))).unwrap();
+        }
+        assert_eq!([cutoff(registry, "oldest"), cutoff(registry, "a0")], [0, i64::MAX]);
+    }
+
+    #[test]
     fn lease_keeps_its_first_owner_until_it_expires() {
         let (registry, id) = (&mut Registry::new(), LeaseId::FIRST_CALLER_CHOSEN);
         apply(registry, grant(1)).unwrap();
@@ -171,7 +305,13 @@ mod tests {
     #[test]
     fn snapshot_restores_items_only_in_canonical_order() {
         let registry = &mut Registry::from_state(State::with_tokens_required());
-        for command in [create("b", "x", &[]), create("a", "y", &[Grant::Admin]), grant(1)] {
+        for command in [
+            cut_off("b"),
+            cut_off("c"),
+            create("b", "x", &[]),
+            create("a", "y", &[Grant::Admin]),
+            grant(1),
+        ] {
             apply(registry, command).unwrap();
         }
         let restore = |items: &[SnapshotItem]| State::from_items::<InvalidSnapshot>(items.iter().cloned().map(Ok));

@@ -51,6 +51,8 @@ mod summary;
 mod tombstones;
 mod txn;
 
+#[doc(hidden)]
+pub use access::TokenCutoff;
 pub use access::{AccessChange, AccessItem, AccessRules};
 pub use apply::Registry;
 pub use command::*;

@@ -1,6 +1,6 @@
 //! Determines the log format that a command needs. A node proposes no command before that format is active (ADR 16).
 
-use super::{Command, CompareTarget, Format, KeyWrite, Txn};
+use super::{AccessChange, Command, CompareTarget, Format, KeyWrite, Txn};
 use crate::model::limits::TTL_MAX_MS;
 
 /// The largest value in format 1. Its nodes can't read a snapshot item of more than 1 MiB.
@@ -23,13 +23,13 @@ impl Command {
             }
             Self::Txn(txn) => second_format_feature(txn),
             Self::Compact(_) => Some("compaction on all nodes"),
+            Self::ChangeAccess(change) => return third_format_feature(change).map(|feature| (Format::THIRD, feature)),
             Self::Update(_)
             | Self::Deregister(_)
             | Self::BatchDeregister(_)
             | Self::RevokeLease { .. }
             | Self::SetFormat(_)
             | Self::ChangeSettings(_)
-            | Self::ChangeAccess(_)
             | Self::Drain(_)
             | Self::Undrain(_) => None,
         };
@@ -54,4 +54,13 @@ fn second_format_feature(txn: &Txn) -> Option<&'static str> {
         }
         KeyWrite::Delete(_) => None,
     })
+}
+
+fn third_format_feature(change: &AccessChange) -> Option<&'static str> {
+    match change {
+        AccessChange::CreateToken(token) => token.valid_for_ms.map(|_| "a token that expires"),
+        AccessChange::ExpireToken(_) => Some("a token that expires"),
+        AccessChange::CutOffToken(_) => Some("deregistering a token's services"),
+        AccessChange::RevokeToken(_) | AccessChange::SetAnonymous(_) => None,
+    }
 }

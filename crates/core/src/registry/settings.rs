@@ -112,6 +112,8 @@ impl Format {
     pub const FIRST: u32 = 1;
     /// The format that adds what the programs of Consul and etcd need (ADR 38).
     pub const SECOND: u32 = 2;
+    /// The format that adds the lifetimes and the cutoffs of tokens (ADR 52).
+    pub(crate) const THIRD: u32 = 3;
 
     /// Returns a format as this version of Roster enables it.
     pub fn of_this_version(number: u32) -> Self {

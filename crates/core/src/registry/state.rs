@@ -287,12 +287,15 @@ impl State {
     pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
         let anonymous = Some(self.access.anonymous).filter(|role| *role != Some(Role::Admin));
         let tokens = self.access.tokens().cloned().map(AccessItem::Token);
+        let cutoffs = self.access.cutoffs.iter();
+        let cutoffs = cutoffs.map(|(name, cutoff)| AccessItem::Cutoff(name.clone(), *cutoff));
         let owners = self.lease_owners.iter();
         let owners = owners.map(|(id, owner)| AccessItem::LeaseOwner(*id, *owner));
         anonymous
             .map(AccessItem::Anonymous)
             .into_iter()
             .chain(tokens)
+            .chain(cutoffs)
             .chain(owners)
     }
 
@@ -301,13 +304,18 @@ impl State {
         let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
         match item {
             AccessItem::Anonymous(role) => {
-                let is_first = rules.is_disabled() && owners.is_empty();
+                let is_first = rules.is_disabled() && rules.cutoffs.is_empty() && owners.is_empty();
                 rules.anonymous = role;
                 is_first && role != Some(Role::Admin)
             }
             AccessItem::Token(token) => {
                 let is_in_order = rules.by_name.get_max().is_none_or(|(last, _)| *last < token.name);
-                is_in_order && owners.is_empty() && rules.insert(token).is_ok()
+                is_in_order && rules.cutoffs.is_empty() && owners.is_empty() && rules.insert(token).is_ok()
+            }
+            AccessItem::Cutoff(name, cutoff) => {
+                let is_in_order = rules.cutoffs.get_max().is_none_or(|(last, _)| *last < name);
+                rules.cutoffs.insert(name, cutoff);
+                is_in_order && owners.is_empty()
             }
             AccessItem::LeaseOwner(id, owner) => {
                 let is_in_order = owners.get_max().is_none_or(|(last, _)| *last < id);

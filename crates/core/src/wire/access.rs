@@ -1,20 +1,20 @@
 //! Validates changes to the access rules, and converts tokens and grants to and from protobuf.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
-    DecodeError,
+    DecodeError, FieldErrors,
     field::{Path, Validator},
-    internal::{LeaseOwnerItem, TokenItem, snapshot_item::Item},
-    time::timestamp_to_proto,
+    internal::{LeaseOwnerItem, TokenCutoffItem, TokenItem, snapshot_item::Item},
+    time::{duration_to_proto, timestamp_to_proto, whole_ms},
     v1::{self, grant::Target},
 };
 use crate::{
     model::{
-        Grant, Pattern, Role, SecretHash, ServicePattern, Token, TokenName,
-        limits::{GRANTS_MAX, KEY_MAX_BYTES},
+        Grant, Pattern, Revision, Role, SecretHash, ServicePattern, Token, TokenName,
+        limits::{GRANTS_MAX, KEY_MAX_BYTES, TOKEN_LIFETIME_RANGE_MS, TOKEN_LOOKUPS_MAX, TOKENS_MAX},
     },
-    registry::AccessItem,
+    registry::{AccessItem, TokenCutoff},
 };
 
 pub fn role_to_proto(role: Option<Role>) -> v1::grant::Role {
@@ -37,11 +37,34 @@ pub fn grant_to_proto(grant: &Grant) -> v1::Grant {
     }
 }
 
+/// Returns `None` if the grant is invalid, or of a kind that this version doesn't know.
+#[doc(hidden)]
+pub fn grant_from_proto(grant: &v1::Grant) -> Option<Grant> {
+    Validator::run_without_api_limits(|validator| validator.grant(&Path::Root, grant.clone())).ok()
+}
+
+/// Validates the hashes of a LookUpTokens request.
+#[doc(hidden)]
+pub fn secret_hashes_from_proto(hashes: Vec<Vec<u8>>) -> Result<Vec<SecretHash>, FieldErrors> {
+    let path = Path::Root.field("secret_hashes");
+    Validator::run(|validator| validator.list(&path, hashes, TOKEN_LOOKUPS_MAX, Validator::secret_hash))
+}
+
+/// Validates the names of a GetTokenCutoffs request.
+#[doc(hidden)]
+pub fn token_names_from_proto(names: Vec<String>) -> Result<Vec<TokenName>, FieldErrors> {
+    let parse = |validator: &mut Validator, path: &Path<'_>, name: String| {
+        validator.ok_or_reject(path, TokenName::parse(&name))
+    };
+    Validator::run(|validator| validator.list(&Path::Root.field("names"), names, TOKENS_MAX, parse))
+}
+
 pub fn token_to_proto(token: &Token) -> v1::Token {
     v1::Token {
         name: token.name.to_string(),
         grants: token.grants.iter().map(grant_to_proto).collect(),
         created_at: Some(timestamp_to_proto(token.created_at_ms)),
+        expires_at: token.expires_at_ms().map(timestamp_to_proto),
     }
 }
 
@@ -53,6 +76,7 @@ pub fn new_token(name: TokenName, grants: Vec<Grant>, random: [u8; 32]) -> (Stri
         secret_hash: SecretHash::of(secret.as_bytes()),
         grants,
         created_at_ms: 0,
+        valid_for_ms: None,
     };
     (secret, create_token_request(&token))
 }
@@ -63,6 +87,7 @@ fn create_token_request(token: &Token) -> v1::CreateTokenRequest {
         grants: token.grants.iter().map(grant_to_proto).collect(),
         secret_hash: token.secret_hash.0.into(),
         request_id: String::new(),
+        valid_for: token.valid_for_ms.map(Duration::from_millis).map(duration_to_proto),
     }
 }
 
@@ -72,6 +97,11 @@ pub(super) fn item_to_proto(item: &AccessItem) -> Item {
         AccessItem::Token(token) => Item::Token(TokenItem {
             token: Some(create_token_request(token)),
             created_at_ms: token.created_at_ms,
+        }),
+        AccessItem::Cutoff(name, TokenCutoff { revoked_at, reused_at }) => Item::TokenCutoff(TokenCutoffItem {
+            name: name.to_string(),
+            revoked_at: revoked_at.0,
+            reused_at: reused_at.map(|revision| revision.0),
         }),
         AccessItem::LeaseOwner(id, owner) => Item::LeaseOwner(LeaseOwnerItem {
             lease_id: id.0,
@@ -93,6 +123,20 @@ pub(super) fn token_item_from_proto(TokenItem { token, created_at_ms }: TokenIte
     Ok(AccessItem::Token(Arc::new(Token { created_at_ms, ..token })))
 }
 
+pub(super) fn cutoff_item_from_proto(item: &TokenCutoffItem) -> Result<AccessItem, DecodeError> {
+    let TokenCutoffItem {
+        name,
+        revoked_at,
+        reused_at,
+    } = item;
+    let name = Validator::run(|validator| validator.token_name(name))?;
+    let cutoff = TokenCutoff {
+        revoked_at: Revision(*revoked_at),
+        reused_at: reused_at.map(Revision),
+    };
+    Ok(AccessItem::Cutoff(name, cutoff))
+}
+
 impl Validator {
     /// Validates a CreateToken request. `created_at_ms` is left at 0 for the state machine to set.
     pub(super) fn token(&mut self, request: v1::CreateTokenRequest) -> Option<Token> {
@@ -101,17 +145,37 @@ impl Validator {
             grants,
             secret_hash,
             request_id: _,
+            valid_for,
         } = request;
         let name = self.token_name(&name);
         let grants = self.list(&Path::Root.field("grants"), grants, GRANTS_MAX, Self::grant);
-        let secret_hash = secret_hash.try_into().map_err(|_| "must be 32 bytes long");
-        let secret_hash = self.ok_or_reject(&Path::Root.field("secret_hash"), secret_hash);
+        let secret_hash = self.secret_hash(&Path::Root.field("secret_hash"), secret_hash);
+        let valid_for_ms = match valid_for {
+            Some(duration) => Some(self.lifetime_ms(duration)?),
+            None => None,
+        };
         Some(Token {
             name: name?,
-            secret_hash: SecretHash(secret_hash?),
+            secret_hash: secret_hash?,
             grants: grants?,
             created_at_ms: 0,
+            valid_for_ms,
         })
+    }
+
+    fn secret_hash(&mut self, path: &Path<'_>, bytes: Vec<u8>) -> Option<SecretHash> {
+        self.ok_or_reject(
+            path,
+            bytes.try_into().map(SecretHash).map_err(|_| "must be 32 bytes long"),
+        )
+    }
+
+    fn lifetime_ms(&mut self, duration: prost_types::Duration) -> Option<u64> {
+        let ms = whole_ms(duration)
+            .ok()
+            .filter(|ms| TOKEN_LIFETIME_RANGE_MS.contains(ms));
+        let ms = ms.ok_or("must be from 1 s to 36500 days, in whole milliseconds");
+        self.ok_or_reject(&Path::Root.field("valid_for"), ms)
     }
 
     pub(super) fn token_name(&mut self, name: &str) -> Option<TokenName> {

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     model::{
-        Incarnation, InstanceId, LeaseId, LeaseMode, LeaseOwner, RequestId, Revision, Ttl,
+        Incarnation, InstanceId, LeaseId, LeaseMode, LeaseOwner, RequestId, Revision, TokenName, Ttl,
         limits::{BATCH_SIZE_MAX, LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, REQUEST_ID_MAX_BYTES},
     },
     registry::{AccessChange, BatchRegister, Command, Deregister, Format, Register, Request, Update},
@@ -81,6 +81,14 @@ impl Write {
     pub fn set_format(format: Format) -> Self {
         let encoded = encode(&WriteRequest::SetFormat(format_to_proto(&format))).into();
         let request = Box::new(Command::SetFormat(format).into());
+        Self { request, encoded }
+    }
+
+    /// Creates the write that revokes a token if it has expired.
+    #[doc(hidden)]
+    pub fn expire_token(name: TokenName) -> Self {
+        let encoded = encode(&WriteRequest::ExpireToken(name.to_string())).into();
+        let request = Box::new(Command::ChangeAccess(AccessChange::ExpireToken(name)).into());
         Self { request, encoded }
     }
 
@@ -146,7 +154,9 @@ impl WriteRequest {
             Self::Drain(request) => &mut request.request_id,
             Self::Undrain(request) => &mut request.request_id,
             Self::Txn(request) => &mut request.request_id,
-            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Compact(_) => return String::new(),
+            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Compact(_) | Self::ExpireToken(_) => {
+                return String::new();
+            }
         })
     }
 
@@ -182,9 +192,21 @@ impl Validator {
             WriteRequest::CreateToken(request) => {
                 Some(Command::ChangeAccess(AccessChange::CreateToken(self.token(request)?)))
             }
-            WriteRequest::RevokeToken(v1::RevokeTokenRequest { name, request_id: _ }) => Some(Command::ChangeAccess(
-                AccessChange::RevokeToken(self.token_name(&name)?),
-            )),
+            WriteRequest::RevokeToken(v1::RevokeTokenRequest {
+                name,
+                request_id: _,
+                deregister,
+            }) => {
+                let change = if deregister {
+                    AccessChange::CutOffToken
+                } else {
+                    AccessChange::RevokeToken
+                };
+                Some(Command::ChangeAccess(change(self.token_name(&name)?)))
+            }
+            WriteRequest::ExpireToken(name) => Some(Command::ChangeAccess(AccessChange::ExpireToken(
+                self.token_name(&name)?,
+            ))),
             WriteRequest::SetAnonymousAccess(v1::SetAnonymousAccessRequest { role, request_id: _ }) => {
                 let role = self.role(&Path::Root.field("role"), role)?;
                 Some(Command::ChangeAccess(AccessChange::SetAnonymous(role)))

@@ -133,6 +133,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::Format(format)) => SnapshotItem::Format(format_from_proto(format)),
         Some(Item::AnonymousAccess(role)) => SnapshotItem::Access(access::anonymous_item_from_proto(role)?),
         Some(Item::Token(item)) => SnapshotItem::Access(access::token_item_from_proto(item)?),
+        Some(Item::TokenCutoff(item)) => SnapshotItem::Access(access::cutoff_item_from_proto(&item)?),
         Some(Item::LeaseOwner(internal::LeaseOwnerItem { lease_id, owner })) => {
             SnapshotItem::Access(AccessItem::LeaseOwner(LeaseId(lease_id), LeaseOwner(owner)))
         }

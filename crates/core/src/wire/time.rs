@@ -11,7 +11,7 @@ pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> 
     whole_ms(duration).and_then(Ttl::from_ms)
 }
 
-fn whole_ms(duration: prost_types::Duration) -> Result<u64, TtlError> {
+pub(super) fn whole_ms(duration: prost_types::Duration) -> Result<u64, TtlError> {
     let duration = duration_from_proto(duration).ok_or(TtlError)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err(TtlError);

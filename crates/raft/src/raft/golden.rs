@@ -12,6 +12,7 @@
 //! writes the files of a new version. Never change the files of a released version.
 
 mod second_format;
+mod third_format;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -433,6 +434,8 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (120, access_changes()),
         (121, second_format::writes()),
         (123, vec![]),
+        (124, third_format::writes()),
+        (126, third_format::expiries()),
     ]
 }
 

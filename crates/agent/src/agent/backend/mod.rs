@@ -4,6 +4,7 @@
 //! The client and the views are private, so every read and write of an adapter starts at a method of [`Backend`].
 
 pub(super) mod caller_grants;
+mod cutoffs;
 pub(super) mod denial;
 pub(super) mod keys;
 mod reads;

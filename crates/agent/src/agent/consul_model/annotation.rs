@@ -242,6 +242,9 @@ pub(in crate::agent) struct Annotation {
     /// The checks of the node, followed by those of the service.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::agent) checks: Vec<CheckState<'static>>,
+    /// The name of the token that registered the service.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(in crate::agent) token: Option<String>,
 }
 
 impl Annotation {
@@ -271,6 +274,10 @@ impl Annotation {
         }
         if is_too_large(record) {
             self.summarize_checks();
+            self.write(record);
+        }
+        // The agent also keeps the token's name in its own state.
+        if is_too_large(record) && self.token.take().is_some() {
             self.write(record);
         }
         if is_too_large(record) && !is_required {
@@ -304,6 +311,13 @@ impl Annotation {
         record.tags = recorded.into_iter().cloned().collect();
         self.tags = if record.tags == tags { Vec::new() } else { tags.into() };
     }
+}
+
+/// Returns the name of the token that registered a record through Consul's API.
+pub fn consul_token_name(record: &v1::Instance) -> Option<String> {
+    serde_json::from_str::<Annotation>(record.annotations.get(KEY)?)
+        .ok()?
+        .token
 }
 
 pub(in crate::agent) fn has_annotation(record: &v1::Instance) -> bool {

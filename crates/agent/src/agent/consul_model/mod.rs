@@ -11,6 +11,7 @@ mod identity;
 mod names;
 mod registration;
 
+pub use self::annotation::consul_token_name;
 pub(super) use self::{
     annotation::{
         Annotation, CheckState, CheckStatus, Extras, Locality, Node, OUTPUT_MAX_BYTES, TaggedAddress, Weights,

@@ -33,6 +33,17 @@ pub(in crate::agent) struct LocalService {
     /// The cluster that has the service's record, or `None` if the service hasn't been compared with any yet.
     #[serde(default)]
     pub(super) cluster_id: Option<String>,
+    /// The token of the latest registration, if it had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) registrant: Option<Registrant>,
+}
+
+/// The token that registered a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Registrant {
+    pub(super) token: String,
+    /// The registry's revision at the registration. It tells the token from a later one with the same name.
+    pub(super) revision: i64,
 }
 
 /// Starts the checks in `specs`. Those that `old` already has keep their status.
@@ -63,6 +74,7 @@ impl LocalService {
             incarnation,
             is_configured: old.is_some_and(|old| old.is_configured),
             cluster_id: old.and_then(|old| old.cluster_id.clone()),
+            registrant: None,
         }
     }
 
@@ -71,6 +83,10 @@ impl LocalService {
         let reason = self.maintenance.iter();
         let maintenance = reason.map(|reason| CheckState::maintenance(Some(&self.definition.id), reason));
         maintenance.chain(self.checks.values().map(|check| check.to_state(false)))
+    }
+
+    fn token_name(&self) -> Option<&str> {
+        Some(&self.registrant.as_ref()?.token)
     }
 
     pub(super) fn request_rewrite(&mut self) {
@@ -193,10 +209,12 @@ impl Host {
         self.check_states().chain(service.check_states())
     }
 
-    /// Returns true if the annotation has the current node and checks. A new output alone isn't worth a write.
+    /// Returns true if the annotation has the current node, token and checks. A new output alone isn't worth a write.
     fn is_described_by(&self, annotation: &Annotation, service: &LocalService, node: &Node) -> bool {
         let stored = annotation.checks.iter().map(|check| check.borrowed().without_output());
-        annotation.node == *node && stored.eq(self.states_for(service).map(CheckState::without_output))
+        annotation.node == *node
+            && annotation.token.as_deref() == service.token_name()
+            && stored.eq(self.states_for(service).map(CheckState::without_output))
     }
 
     /// Returns a check, and the ids of the services that it applies to.
@@ -301,6 +319,7 @@ impl Host {
         if to.has_annotations || is_required || stored.is_some() {
             let mut annotation = stored.cloned().unwrap_or(new_annotation);
             annotation.node = to.node.clone();
+            annotation.token = service.token_name().map(String::from);
             annotation.checks = self.states_for(service).map(|check| check.to_static()).collect();
             annotation.write_within_limit(&mut wanted, is_required);
         }

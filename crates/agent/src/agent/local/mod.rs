@@ -4,6 +4,7 @@
 mod alias;
 mod capacity;
 mod check;
+mod cutoff;
 mod host;
 mod reconcile;
 mod store;
@@ -30,7 +31,7 @@ use tokio::{
 
 use self::{
     capacity::{Capacity, Reservation},
-    host::start_checks,
+    host::{Registrant, start_checks},
     store::{FILE, Store},
 };
 pub(super) use self::{
@@ -214,6 +215,7 @@ impl LocalState {
         host: &str,
         registration: Registration,
         existing: ExistingChecks,
+        token_name: Option<&str>,
     ) -> Result<()> {
         let Registration {
             definition,
@@ -257,6 +259,10 @@ impl LocalState {
             let record = snapshot.instance(&key).map(Arc::as_ref);
             let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
             service.has_default_address = has_default_address;
+            service.registrant = token_name.map(|token| Registrant {
+                token: token.into(),
+                revision: snapshot.revision.as_i64(),
+            });
             if let Some(copy) = snapshot
                 .consul_entry(&key)
                 .filter(|it| old.is_none() && it.is_imported())

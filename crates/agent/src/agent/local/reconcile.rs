@@ -63,7 +63,10 @@ impl LocalState {
                 host.checks.values().for_each(Check::discard_saved_status);
             }
         }
-        self.reconcile_periodically().await
+        tokio::select! {
+            never = self.reconcile_periodically() => never,
+            never = self.apply_cutoffs_periodically() => never,
+        }
     }
 
     pub(in crate::agent) async fn renew_leases(&self, client: &Client) -> Infallible {
@@ -139,7 +142,7 @@ impl LocalState {
 
     /// Calls `visit` for each local service, and collects the `Some` results. `visit` receives a snapshot of the view,
     /// the host's name, the host, the service and the service's instance key.
-    fn filter_map_services<T>(
+    pub(super) fn filter_map_services<T>(
         &self,
         visit: impl Fn(&Snapshot, &str, &Host, &LocalService, &InstanceKey) -> Option<T>,
     ) -> Vec<T> {
@@ -222,6 +225,9 @@ impl LocalState {
             match self.plan(&snapshot, host, id) {
                 Some((key, Action::Register(record))) => {
                     let current = snapshot.instance(&key).map(Arc::as_ref);
+                    if current.is_none() && self.apply_cutoff_locked(host, id).await? {
+                        return Ok(());
+                    }
                     let (status, reason) = (record.status().as_str_name(), record.metadata.get(REASON_KEY).cloned());
                     let request = requests::register(*record, LeaseMode::Dedicated { ttl: TTL }, current);
                     // `save` logs its own errors. Ignore them here, because a failed save must not keep an unhealthy

@@ -17,28 +17,43 @@ impl Applier<'_> {
         let changed = match change {
             AccessChange::CreateToken(token) => {
                 let existing = rules.token(&token.secret_hash);
-                let is_new = existing.is_none_or(|it| it.name != token.name || it.grants != token.grants);
+                // A lifetime counts from the creation, so a token that has one never equals an existing token.
+                let is_new = token.valid_for_ms.is_some()
+                    || existing.is_none_or(|it| {
+                        it.name != token.name || it.grants != token.grants || it.valid_for_ms.is_some()
+                    });
                 if is_new {
                     rules.insert(Arc::new(Token {
                         created_at_ms: self.wall_ms,
                         ..token.clone()
                     }))?;
+                    if let Some(cutoff) = rules.cutoffs.get_mut(&token.name) {
+                        cutoff.reused_at.get_or_insert(self.next_revision());
+                    }
                 }
                 is_new
             }
             // Even the last admin token may be revoked, because it may have been stolen. The admin socket still works.
-            AccessChange::RevokeToken(name) => {
-                let token = rules.by_name.remove(name);
-                token.is_some_and(|token| rules.by_secret.remove(&token.secret_hash).is_some())
+            AccessChange::RevokeToken(name) => rules.remove(name),
+            AccessChange::CutOffToken(name) => {
+                rules.cut_off(name, self.next_revision());
+                rules.remove(name)
+            }
+            AccessChange::ExpireToken(name) => {
+                let token = rules.by_name.get(name);
+                token.is_some_and(|token| token.is_expired_at(self.wall_ms)) && rules.remove(name)
             }
             AccessChange::SetAnonymous(role) => {
-                if *role < rules.anonymous && !rules.tokens().any(|token| token.grants.contains(&Grant::Admin)) {
+                let is_admin =
+                    |token: &Arc<Token>| token.grants.contains(&Grant::Admin) && !token.is_expired_at(self.wall_ms);
+                if *role < rules.anonymous && !rules.tokens().any(is_admin) {
                     return Err(Rejection::invalid_field("role", InvalidFieldReason::NoAdminToken));
                 }
                 std::mem::replace(&mut rules.anonymous, *role) != *role
             }
         };
-        if changed {
+        // The outcome of a revocation says whether the token existed, but a cutoff is recorded in any case.
+        if changed || matches!(change, AccessChange::CutOffToken(_)) {
             self.state.revision = self.next_revision();
             self.state.access = Arc::new(rules);
         }

@@ -51,7 +51,10 @@ pub(super) async fn register(context: &Context, access: &Access, request: &Catal
     if let Some(service) = &request.service {
         access.require(Role::Write, &service.name)?;
     }
-    change_node(context, access, &request.node.name, |edit| edit.register(request)).await
+    change_node(context, access, &request.node.name, |edit| {
+        edit.register(request, access.token_name())
+    })
+    .await
 }
 
 pub(super) async fn deregister(context: &Context, access: &Access, request: &CatalogDeregistration) -> Result<()> {
@@ -228,7 +231,7 @@ impl<'a> NodeEdit<'a> {
         Ok(&mut self.services.entry(id.into()).or_insert(draft).annotation)
     }
 
-    fn register(&mut self, request: &CatalogRegistration) -> Result<()> {
+    fn register(&mut self, request: &CatalogRegistration, token_name: Option<&str>) -> Result<()> {
         let old = request.service.as_ref().and_then(|service| self.stored(&service.id));
         if let (Some(service), Some(old)) = (&request.service, old)
             && !old.is_external()
@@ -247,6 +250,7 @@ impl<'a> NodeEdit<'a> {
         let node = node.clone();
         if let Some(service) = &request.service {
             let mut draft = Draft::new(service, self.namespace, &node);
+            draft.annotation.token = token_name.map(String::from);
             if let Some(old) = old {
                 let Draft { record, annotation } = Draft::load(old)?;
                 draft.annotation.checks = annotation.checks;

@@ -37,7 +37,11 @@ impl LocalWrite<'_> {
         } else {
             ExistingChecks::Keep
         };
-        self.context.local.register(self.host, registration, existing).await
+        let token = self.access.token_name();
+        self.context
+            .local
+            .register(self.host, registration, existing, token)
+            .await
     }
 
     pub(super) async fn deregister_service(&self, id: &str) -> Result<()> {

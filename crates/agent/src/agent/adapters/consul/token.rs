@@ -62,6 +62,12 @@ impl Access {
         Self::new(context, self.token.map(|(secret, _)| secret)).await
     }
 
+    /// Returns the name that a generated secret contains.
+    pub(super) fn token_name(&self) -> Option<&str> {
+        let (secret, _) = self.token.as_ref()?;
+        Some(secret.strip_prefix(Token::SECRET_PREFIX)?.rsplit_once('_')?.0)
+    }
+
     fn has_grant(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
         let Some((_, grants)) = &self.token else { return true };
         grants
