@@ -70,15 +70,22 @@ jobs:
           name: dist
           path: dist
 
-  advisories:
-    if: github.event_name == 'schedule'
+  dependencies:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: cargo install --locked cargo-deny@0.19.0
-      - run: cargo deny --locked check --config .config/deny.toml advisories
+      - run: cargo deny --locked check --config .config/deny.toml advisories licenses sources
+      - run: cargo install --locked cargo-cyclonedx@0.5.7
+      - run: cargo cyclonedx --format json
+      - uses: actions/upload-artifact@v4
+        with:
+          name: sbom
+          path: roster.cdx.json
+          if-no-files-found: error
 
   # A second opinion, which doesn't hold up a release: the tool misses re-exports and the types of parameters.
   semver:
@@ -94,7 +101,7 @@ jobs:
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')
-    needs: [test, behaviour, shipping]
+    needs: [test, behaviour, shipping, dependencies]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
@@ -110,6 +117,10 @@ jobs:
         with:
           name: dist
           path: dist
+      - uses: actions/download-artifact@v4
+        with:
+          name: sbom
+          path: dist
       - name: Publish the image and the packages
         env:
           GH_TOKEN: ${{ github.token }}
@@ -119,4 +130,4 @@ jobs:
           docker build --file cluster/Dockerfile --target runtime --tag "$image" .
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           docker push "$image"
-          gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*.{tar.xz,deb,whl} dist/SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*.{tar.xz,deb,whl,cdx.json} dist/SHA256SUMS
