@@ -170,7 +170,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         banned: &["openraft", "rocksdb"],
     },
     Layer { name: "telemetry", imports: &["model"], banned: &["openraft", "rocksdb"] },
-    Layer { name: "health_check", imports: &[], banned: &["openraft", "rocksdb"] },
+    Layer { name: "health_check", imports: &["blocking", "tls"], banned: &["openraft", "rocksdb"] },
     // The agent is a client of the cluster, so it must not import server-side code.
     Layer {
         name: "agent",

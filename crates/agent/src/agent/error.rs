@@ -128,4 +128,7 @@ pub enum StartError {
     #[doc(hidden)]
     #[error("--client-tls: {0}")]
     ClientTls(#[source] crate::tls::TlsError),
+    #[doc(hidden)]
+    #[error("--check-tls: {0}")]
+    CheckTls(#[source] crate::tls::TlsError),
 }

@@ -1,14 +1,21 @@
 //! Opens the connections of probes, and limits what they read.
 
-use std::{fmt::Display, io};
+use std::{fmt::Display, io, sync::Arc};
 
 use rustix::io::Errno;
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
     net::TcpStream,
 };
+use tokio_rustls::client::TlsStream;
 
-use super::resolver;
+use super::{
+    credentials::Credentials,
+    reach::{Effect, Reach},
+    resolver,
+    tls::{self, Connectors, Handshake},
+};
 
 pub(super) const NO_FILE_DESCRIPTORS: &str = "out of file descriptors";
 /// The maximum number of response bytes that a probe buffers. An agent runs thousands of probes against untrusted
@@ -22,16 +29,62 @@ pub(super) fn lacks_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
-pub(super) async fn connect(address: &str) -> Result<TcpStream, String> {
-    let reason = |error: &io::Error| match error.kind() {
+/// Opens connections. By default, it reaches every address, trusts the system's CAs, and has no certificate.
+#[derive(Default)]
+pub(crate) struct Dialer {
+    reach: Reach,
+    credentials: Option<Arc<Credentials>>,
+}
+
+impl Dialer {
+    pub(crate) fn new(reach: Reach, credentials: Option<Arc<Credentials>>) -> Self {
+        Self { reach, credentials }
+    }
+
+    /// Tries each address of a host that is within reach. It resolves the name once, so that it connects to the same
+    /// addresses that it checks.
+    pub(super) async fn connect(&self, address: &str, effect: Effect) -> Result<TcpStream, String> {
+        let mut result = Err("cannot connect".into());
+        for target in resolver::resolve(address)
+            .await
+            .map_err(|error| connect_failure(&error))?
+        {
+            result = match self.reach.refusal(target, effect) {
+                Ok(None) => TcpStream::connect(target)
+                    .await
+                    .map_err(|error| connect_failure(&error)),
+                Ok(Some(refusal)) => Err(refusal.into()),
+                Err(error) => Err(connect_failure(&error)),
+            };
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        handshake: Handshake<'_>,
+    ) -> Result<TlsStream<S>, String> {
+        let name = ServerName::try_from(handshake.server_name.to_owned());
+        let name = name.map_err(log_and_map_error("invalid tls server name"))?;
+        let connector = match &self.credentials {
+            Some(credentials) => credentials.current().connectors.choose(handshake),
+            None => Connectors::system().choose(handshake),
+        };
+        let result = connector.connect(name, stream).await;
+        result.map_err(|error| log_and_map_error(tls::failure_reason(&error))(error))
+    }
+}
+
+fn connect_failure(error: &io::Error) -> String {
+    match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".into(),
         _ if lacks_descriptors(error) => NO_FILE_DESCRIPTORS.into(),
         _ => log_and_map_error("cannot connect")(error),
-    };
-    let addresses = resolver::resolve(address).await.map_err(|error| reason(&error))?;
-    TcpStream::connect(addresses.as_slice())
-        .await
-        .map_err(|error| reason(&error))
+    }
 }
 
 pub(super) fn limit_input(stream: TcpStream) -> impl AsyncRead + AsyncWrite + Send + Unpin {

@@ -8,13 +8,13 @@ use hyper_util::rt::TokioIo;
 use iri_string::types::{UriAbsoluteStr, UriReferenceStr};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use roster_client::host_port;
-use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
-    connection::{RESPONSE_MAX_BYTES, connect, limit_input, log_and_map_error},
-    tls,
+    connection::{Dialer, RESPONSE_MAX_BYTES, limit_input, log_and_map_error},
+    reach::Effect,
+    tls::{Handshake, validate_server_name},
 };
 
 const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
@@ -65,10 +65,20 @@ impl HttpOptions {
             HeaderName::try_from(name).map_err(|_| format!("invalid header name {name:?}"))?;
             HeaderValue::try_from(value).map_err(|_| format!("invalid header {name}: it has a control character"))?;
         }
-        if let Some(name) = self.tls_server_name.as_deref() {
-            ServerName::try_from(name).map_err(|_| format!("invalid TLS server name {name:?}"))?;
+        self.tls_server_name.as_deref().map_or(Ok(()), validate_server_name)
+    }
+
+    fn is_get_or_head(&self) -> bool {
+        ["GET", "HEAD"].contains(&self.method())
+    }
+
+    fn effect(&self) -> Effect {
+        // A port for another protocol could take the body of any request for commands.
+        if self.is_get_or_head() && self.body.is_empty() {
+            Effect::Read
+        } else {
+            Effect::Write
         }
-        Ok(())
     }
 
     fn method(&self) -> &str {
@@ -145,20 +155,19 @@ impl HttpTarget {
         Ok(request)
     }
 
-    async fn send(&self) -> Result<Parts, String> {
+    async fn send(&self, dialer: &Dialer, presents_certificate: bool) -> Result<Parts, String> {
         let request = self.to_request().map_err(log_and_map_error("invalid address"))?;
-        let stream = limit_input(connect(&self.address()).await?);
+        let stream = limit_input(dialer.connect(&self.address(), self.options.effect()).await?);
         if !self.options.uses_tls {
             return exchange(stream, request).await;
         }
-        let name = self.options.tls_server_name.as_ref().unwrap_or(&self.host);
-        let over_tls = async {
-            exchange(
-                tls::handshake(stream, name, self.options.tls_skip_verify).await?,
-                request,
-            )
-            .await
+        let handshake = Handshake {
+            server_name: self.options.tls_server_name.as_ref().unwrap_or(&self.host),
+            skip_verify: self.options.tls_skip_verify,
+            presents_certificate,
+            is_http2: false,
         };
+        let over_tls = async { exchange(dialer.handshake(stream, handshake).await?, request).await };
         // The state of TLS is large, and would otherwise be part of every check's task.
         Box::pin(over_tls).await
     }
@@ -200,11 +209,15 @@ fn basic_auth(credentials: &str) -> String {
 }
 
 /// Succeeds if the request, after any redirects, gets a 2xx status.
-pub(super) async fn run(address: &str, path: &str, options: &HttpOptions) -> Result<(), String> {
+pub(super) async fn run(dialer: &Dialer, address: &str, path: &str, options: &HttpOptions) -> Result<(), String> {
     let mut target = HttpTarget::parse(&format!("http://{address}{path}")).ok_or("invalid address")?;
     target.options = options.clone();
+    let first_host = target.host.clone();
+    let mut presents_certificate = options.is_get_or_head();
     for _ in 0..REQUESTS_MAX {
-        let Parts { status, headers, .. } = target.send().await?;
+        // Like the other credentials, the certificate doesn't follow a redirect to another host.
+        presents_certificate &= target.host.eq_ignore_ascii_case(&first_host);
+        let Parts { status, headers, .. } = target.send(dialer, presents_certificate).await?;
         match (status.as_u16(), headers.get(header::LOCATION)) {
             (200..=299, _) => return Ok(()),
             (301..=303 | 307 | 308, Some(location)) if !options.disable_redirects => {

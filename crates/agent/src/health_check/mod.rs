@@ -4,9 +4,11 @@
 //! health to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
 
 mod connection;
+mod credentials;
 mod http_probe;
 mod probe;
 mod publish;
+mod reach;
 mod resolver;
 mod tls;
 mod tracker;
@@ -20,13 +22,20 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
+pub(crate) use self::{
+    connection::Dialer,
+    credentials::Credentials,
+    probe::{GrpcTls, Probe},
+    reach::Reach,
+    tls::validate_server_name,
+    tracker::FLAPPING_REASON,
+};
 use self::{connection::NO_FILE_DESCRIPTORS, tracker::Tracker};
 pub use self::{
     http_probe::{HttpOptions, HttpTarget},
     probe::ProbeSpec,
     publish::{Publisher, REASON_KEY, apply_health},
 };
-pub(crate) use self::{probe::Probe, tracker::FLAPPING_REASON};
 
 /// The initial probe interval while an instance is starting. The interval doubles until it reaches the normal probe
 /// interval.
@@ -76,9 +85,9 @@ impl HealthCheck {
         }
     }
 
-    async fn probe_once(&self) -> Result<(), String> {
+    async fn probe_once(&self, dialer: &Dialer) -> Result<(), String> {
         let permit = PROBES.acquire().await;
-        let mut probe = pin!(self.probe.run(self.timeout));
+        let mut probe = pin!(self.probe.run(dialer, self.timeout));
         if let Ok(result) = timeout(PERMIT_TIME_MAX, &mut probe).await {
             return result;
         }
@@ -100,13 +109,17 @@ impl HealthCheck {
     }
 
     /// Probes the instance, starting immediately, and calls `on_change` whenever its health changes.
-    pub async fn run(&self, mut on_change: impl FnMut(&Health)) -> Infallible {
+    pub async fn run(&self, on_change: impl FnMut(&Health)) -> Infallible {
+        self.run_with(&Dialer::default(), on_change).await
+    }
+
+    pub(crate) async fn run_with(&self, dialer: &Dialer, mut on_change: impl FnMut(&Health)) -> Infallible {
         let mut tracker = Tracker::new(self.fall, self.rise);
         let mut reported = tracker.health().clone();
         let mut startup_interval = STARTUP_INTERVAL;
         loop {
             let started_at = Instant::now();
-            let result = self.probe_once().await;
+            let result = self.probe_once(dialer).await;
             // Ignore a probe that failed because this process ran out of file descriptors.
             let is_out_of_descriptors = result.as_ref().is_err_and(|reason| reason == NO_FILE_DESCRIPTORS);
             if !is_out_of_descriptors

@@ -5,7 +5,7 @@ use std::{process::Stdio, str::FromStr, time::Duration};
 use http::{Response, Uri};
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
-use roster_api::v1;
+use roster_api::{transport::ByteStream, v1};
 use roster_client::host_port;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,10 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 use tower::ServiceExt as _;
 
 use super::{
-    connection::{NO_FILE_DESCRIPTORS, RESPONSE_MAX_BYTES, connect, lacks_descriptors, limit_input, log_and_map_error},
+    connection::{Dialer, NO_FILE_DESCRIPTORS, RESPONSE_MAX_BYTES, lacks_descriptors, limit_input, log_and_map_error},
     http_probe::{self, HttpOptions, HttpTarget},
+    reach::Effect,
+    tls::Handshake,
 };
 
 const SYNTAX: &str = "tcp, http[s]://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
@@ -101,6 +103,7 @@ impl ProbeSpec {
                 Probe::Grpc {
                     address: to_address(port),
                     service,
+                    tls: None,
                 }
             }
             Self::Exec { command } => Probe::Exec { command },
@@ -121,11 +124,23 @@ pub enum Probe {
         options: HttpOptions,
     },
     /// Succeeds if the standard gRPC health service reports SERVING.
-    Grpc { address: String, service: String },
+    Grpc {
+        address: String,
+        service: String,
+        #[serde(default)]
+        tls: Option<GrpcTls>,
+    },
     /// Succeeds if the shell command exits with 0.
     Exec { command: String },
     /// Succeeds if the program, which runs without a shell, exits with 0.
     Script { program: String, arguments: Vec<String> },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrpcTls {
+    pub(crate) skip_verify: bool,
+    /// The name that the certificate must have, which is the probe's host by default.
+    pub(crate) server_name: Option<String>,
 }
 
 impl Probe {
@@ -139,12 +154,12 @@ impl Probe {
 
     /// Runs the probe once, on a new connection. On failure, returns a short reason that never includes output from the
     /// instance.
-    pub(super) async fn run(&self, timeout: Duration) -> Result<(), String> {
+    pub(super) async fn run(&self, dialer: &Dialer, timeout: Duration) -> Result<(), String> {
         let probe = async {
             match self {
-                Self::Tcp { address } => connect(address).await.map(drop),
-                Self::Http { address, path, options } => http_probe::run(address, path, options).await,
-                Self::Grpc { address, service } => grpc_check(address, service).await,
+                Self::Tcp { address } => dialer.connect(address, Effect::Read).await.map(drop),
+                Self::Http { address, path, options } => http_probe::run(dialer, address, path, options).await,
+                Self::Grpc { address, service, tls } => grpc_check(dialer, address, service, tls.as_ref()).await,
                 Self::Exec { command } => exec(Command::new("sh").args(["-c", command])).await,
                 Self::Script { program, arguments } => exec(Command::new(program).args(arguments)).await,
             }
@@ -155,12 +170,25 @@ impl Probe {
     }
 }
 
-async fn grpc_check(address: &str, service: &str) -> Result<(), String> {
+async fn grpc_check(dialer: &Dialer, address: &str, service: &str, tls: Option<&GrpcTls>) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(log_and_map_error("invalid address"))?;
-    let endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
-    let stream = connect(address).await?;
+    let mut endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
+    let stream = dialer.connect(address, Effect::Read).await?;
     stream.set_nodelay(true).map_err(log_and_map_error("cannot connect"))?;
-    let mut stream = Some(TokioIo::new(limit_input(stream)));
+    let mut stream: Box<dyn ByteStream> = Box::new(limit_input(stream));
+    if let Some(tls) = tls {
+        let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']);
+        let handshake = Handshake {
+            server_name: tls.server_name.as_deref().unwrap_or(host),
+            skip_verify: tls.skip_verify,
+            presents_certificate: true,
+            is_http2: true,
+        };
+        stream = Box::new(Box::pin(dialer.handshake(stream, handshake)).await?);
+        let origin = format!("https://{address}").parse::<Uri>();
+        endpoint = endpoint.origin(origin.map_err(log_and_map_error("invalid address"))?);
+    }
+    let mut stream = Some(TokioIo::new(stream));
     let connector = tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or("connection closed")));
     let probe_ended = CancellationToken::new();
     let endpoint = endpoint.executor(ProbeExecutor(probe_ended.clone()));
@@ -243,6 +271,8 @@ impl Drop for ProcessGroup {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpListener,
@@ -251,6 +281,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
+    static DIALER: LazyLock<Dialer> = LazyLock::new(Dialer::default);
 
     fn resolve(text: &str) -> Option<Probe> {
         let ports = ["dns=53/udp", "http=80", "grpc=90"].map(|text| {
@@ -285,7 +316,8 @@ mod tests {
             resolve("grpc:a.B"),
             Some(Probe::Grpc {
                 address: "[::1]:90".into(),
-                service: "a.B".into()
+                service: "a.B".into(),
+                tls: None
             })
         );
         assert_eq!(resolve("http://:81/health?full"), http("[::1]:81", "/health?full"));
@@ -325,10 +357,13 @@ mod tests {
                 assert!(stream.read(&mut [0; 1_024]).await.unwrap() > 0);
                 stream.write_all(response.as_bytes()).await.unwrap();
             };
-            let (result, ()) = tokio::join!(probe.run(TIMEOUT), serve);
+            let (result, ()) = tokio::join!(probe.run(&DIALER, TIMEOUT), serve);
             assert_eq!(result, expected.map_err(String::from), "{response:?}");
         }
-        assert_eq!(probe.run(Duration::from_millis(50)).await, Err("timeout".into()));
+        assert_eq!(
+            probe.run(&DIALER, Duration::from_millis(50)).await,
+            Err("timeout".into())
+        );
     }
 
     #[tokio::test]
@@ -346,7 +381,10 @@ mod tests {
         };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
         for place in ["headers", "trailers"] {
-            assert_eq!(grpc_check(&address, place).await, Err("grpc UNAVAILABLE".into()));
+            assert_eq!(
+                grpc_check(&DIALER, &address, place, None).await,
+                Err("grpc UNAVAILABLE".into())
+            );
         }
     }
 
@@ -360,16 +398,22 @@ mod tests {
         let router = axum::Router::new().route("/", axum::routing::get(header));
         tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());
         assert_eq!(
-            http_probe::run(&address, "/", &HttpOptions::default()).await,
+            http_probe::run(&DIALER, &address, "/", &HttpOptions::default()).await,
             Err("http headers too large".into())
         );
-        assert_eq!(grpc_check(&address, "").await, Err("grpc OUT_OF_RANGE".into()));
+        assert_eq!(
+            grpc_check(&DIALER, &address, "", None).await,
+            Err("grpc OUT_OF_RANGE".into())
+        );
     }
 
     #[tokio::test]
     async fn exec_probe_reports_the_exit_code() {
-        assert_eq!(resolve("exec:true").unwrap().run(TIMEOUT).await, Ok(()));
-        assert_eq!(resolve("exec:exit 3").unwrap().run(TIMEOUT).await, Err("exit 3".into()));
+        assert_eq!(resolve("exec:true").unwrap().run(&DIALER, TIMEOUT).await, Ok(()));
+        assert_eq!(
+            resolve("exec:exit 3").unwrap().run(&DIALER, TIMEOUT).await,
+            Err("exit 3".into())
+        );
     }
 
     #[tokio::test]
@@ -382,7 +426,7 @@ mod tests {
         ))
         .unwrap();
         let mut stream = tokio::select! {
-            result = probe.run(TIMEOUT) => panic!("the probe ended: {result:?}"),
+            result = probe.run(&DIALER, TIMEOUT) => panic!("the probe ended: {result:?}"),
             accepted = listener.accept() => accepted.unwrap().0,
         };
         assert_eq!(
@@ -405,7 +449,7 @@ mod tests {
             stream.write_all(SETTINGS).await.unwrap();
             while stream.write_all(&pings).await.is_ok() {}
         };
-        let both = async { tokio::join!(grpc_check(&address, ""), flood) };
+        let both = async { tokio::join!(grpc_check(&DIALER, &address, "", None), flood) };
         let (result, ()) = tokio::time::timeout(TIMEOUT, both).await.unwrap();
         result.unwrap_err();
     }

@@ -1,59 +1,78 @@
-//! TLS for HTTPS probes.
+//! TLS for HTTPS and gRPC probes.
 
 use std::{
     io,
     sync::{Arc, LazyLock},
 };
 
-use roster_api::tls::provider;
+use roster_api::tls::{ALPN_HTTP2, provider};
 use rustls::{
-    ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, WantsVerifier,
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::{
         Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     pki_types::{CertificateDer, ServerName, UnixTime},
+    sign::{CertifiedKey, SingleCertAndKey},
 };
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_rustls::TlsConnector;
 
-use super::connection::log_and_map_error;
-
-static VERIFYING: LazyLock<TlsConnector> = LazyLock::new(|| {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    connector(builder().with_root_certificates(roots).with_no_client_auth())
-});
-static NOT_VERIFYING: LazyLock<TlsConnector> = LazyLock::new(|| {
-    let builder = builder()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate));
-    connector(builder.with_no_client_auth())
-});
-
-fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    builder.expect("the provider supports the default versions")
+/// The choices of one probe.
+#[derive(Clone, Copy)]
+pub(super) struct Handshake<'a> {
+    pub(super) server_name: &'a str,
+    pub(super) skip_verify: bool,
+    pub(super) presents_certificate: bool,
+    pub(super) is_http2: bool,
 }
 
-fn connector(mut config: ClientConfig) -> TlsConnector {
-    // A resumed session would hide an expired certificate.
-    config.resumption = Resumption::disabled();
-    Arc::new(config).into()
+pub(super) struct Connectors {
+    verifying: ClientConfig,
+    pair: Option<Arc<SingleCertAndKey>>,
 }
 
-pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: S,
-    server_name: &str,
-    skip_verify: bool,
-) -> Result<TlsStream<S>, String> {
-    let name = ServerName::try_from(server_name.to_owned()).map_err(log_and_map_error("invalid tls server name"))?;
-    let connector = if skip_verify { &NOT_VERIFYING } else { &VERIFYING };
-    let result = connector.connect(name, stream).await;
-    result.map_err(|error| log_and_map_error(failure_reason(&error))(error))
+impl Connectors {
+    /// Trusts `roots` besides the system's CAs.
+    pub(super) fn new(roots: Option<RootCertStore>, pair: Option<Arc<CertifiedKey>>) -> Self {
+        let mut roots = roots.unwrap_or_else(RootCertStore::empty);
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let builder = builder.expect("the provider supports the default versions");
+        let mut verifying = builder.with_root_certificates(roots).with_no_client_auth();
+        // A resumed session would hide an expired certificate, and pass on the identity of another probe.
+        verifying.resumption = Resumption::disabled();
+        let pair = pair.map(|pair| Arc::new(pair.into()));
+        Self { verifying, pair }
+    }
+
+    pub(super) fn system() -> &'static Self {
+        static SYSTEM: LazyLock<Connectors> = LazyLock::new(|| Connectors::new(None, None));
+        &SYSTEM
+    }
+
+    pub(super) fn choose(&self, handshake: Handshake<'_>) -> TlsConnector {
+        let mut config = self.verifying.clone();
+        if handshake.skip_verify {
+            config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
+        }
+        if let Some(pair) = self.pair.clone().filter(|_| handshake.presents_certificate) {
+            config.client_auth_cert_resolver = pair;
+        }
+        if handshake.is_http2 {
+            config.alpn_protocols = vec![ALPN_HTTP2.into()];
+        }
+        Arc::new(config).into()
+    }
 }
 
-fn failure_reason(error: &io::Error) -> &'static str {
+pub(crate) fn validate_server_name(name: &str) -> Result<(), String> {
+    let result = ServerName::try_from(name);
+    result
+        .map(drop)
+        .map_err(|_| format!("invalid TLS server name {name:?}"))
+}
+
+pub(super) fn failure_reason(error: &io::Error) -> &'static str {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(_)) => "tls certificate not trusted",
         _ => "tls handshake failed",

@@ -16,6 +16,8 @@ pub(in crate::agent) struct CheckDefinition {
     pub(in crate::agent) tcp: Option<String>,
     pub(in crate::agent) udp: Option<String>,
     pub(in crate::agent) grpc: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::agent) grpc_use_tls: bool,
     pub(in crate::agent) method: Option<String>,
     pub(in crate::agent) tls_server_name: Option<String>,
     pub(in crate::agent) tls_skip_verify: bool,
@@ -33,6 +35,7 @@ impl CheckDefinition {
             ("TCP", self.tcp.into()),
             ("UDP", self.udp.into()),
             ("GRPC", self.grpc.into()),
+            ("GRPCUseTLS", self.grpc_use_tls.then_some(true).into()),
             ("Method", self.method.into()),
             ("TLSServerName", self.tls_server_name.into()),
             ("TLSSkipVerify", self.tls_skip_verify.then_some(true).into()),

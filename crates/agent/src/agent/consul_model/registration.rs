@@ -55,6 +55,9 @@ pub(in crate::agent) struct CheckSpec {
     /// A lower limit on the output than the default.
     #[serde(default)]
     pub(in crate::agent) output_max_bytes: Option<usize>,
+    /// True if a caller on another host has registered the check, which limits what its probes may reach.
+    #[serde(default)]
+    pub(in crate::agent) is_remote: bool,
 }
 
 impl CheckSpec {
@@ -67,6 +70,7 @@ impl CheckSpec {
             status: CheckStatus::default(),
             deregister_after: None,
             output_max_bytes: None,
+            is_remote: false,
         }
     }
 }

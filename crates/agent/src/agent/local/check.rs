@@ -1,6 +1,6 @@
 //! The checks of a local service: probes that the agent runs, and TTL checks that the service updates.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     agent::consul_model::{CheckKind, CheckSpec, CheckState, CheckStatus, OUTPUT_MAX_BYTES},
-    health_check::{FLAPPING_REASON, Health, HealthCheck},
+    health_check::{Dialer, FLAPPING_REASON, Health, HealthCheck},
 };
 
 #[derive(Debug)]
@@ -45,14 +45,14 @@ impl State {
     }
 }
 
-/// A running health check. Serializing a check saves its spec and current status, and deserializing restarts the check.
-/// The check stops when its last clone is dropped.
+/// A health check. Serializing it saves its spec and current status. Its probes run from [`Self::start_probes`] until
+/// its last clone is dropped.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "CheckSpec", into = "CheckSpec")]
 pub(in crate::agent) struct Check {
     pub(in crate::agent) spec: Arc<CheckSpec>,
     state: watch::Sender<State>,
-    _probes: Option<Arc<AbortOnDropHandle<()>>>,
+    probes: Arc<OnceLock<AbortOnDropHandle<()>>>,
 }
 
 impl From<CheckSpec> for Check {
@@ -70,9 +70,9 @@ impl From<Check> for CheckSpec {
     }
 }
 
-async fn run_probes(check: HealthCheck, state: watch::Sender<State>) {
+async fn run_probes(check: HealthCheck, dialer: Arc<Dialer>, state: watch::Sender<State>) {
     match check
-        .run(|health| state.send_modify(|state| state.set_health(health)))
+        .run_with(&dialer, |health| state.send_modify(|state| state.set_health(health)))
         .await {}
 }
 
@@ -103,14 +103,18 @@ impl Check {
             critical_since: (spec.status == CheckStatus::Critical).then_some(now),
             registered_at: now,
         });
-        let probes = match &spec.kind {
-            CheckKind::Probe(check) => Some(tokio::spawn(run_probes(check.clone(), state.clone()))),
-            CheckKind::Ttl(_) | CheckKind::Alias { .. } => None,
-        };
         Self {
             spec: Arc::new(spec),
             state,
-            _probes: probes.map(|task| Arc::new(AbortOnDropHandle::new(task))),
+            probes: Arc::default(),
+        }
+    }
+
+    /// Starts the probes, unless the check has none, or they are already running.
+    pub(super) fn start_probes(&self, dialer: &Arc<Dialer>) {
+        if let CheckKind::Probe(check) = &self.spec.kind {
+            let probes = run_probes(check.clone(), Arc::clone(dialer), self.state.clone());
+            self.probes.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(probes)));
         }
     }
 
@@ -251,7 +255,6 @@ mod tests {
     #[tokio::test]
     async fn saved_status_of_a_pending_probe_is_discarded() {
         let (probe, second) = (Probe::Tcp { address: "h:1".into() }, Duration::from_secs(1));
-        // The probe doesn't run, because this test never yields.
         let check = Check::from(CheckSpec {
             status: CheckStatus::Passing,
             ..CheckSpec::new("a".into(), CheckKind::Probe(HealthCheck::new(probe, second, second)))

@@ -5,6 +5,7 @@ mod alias;
 mod capacity;
 mod check;
 mod cutoff;
+mod dialers;
 mod host;
 mod reconcile;
 mod store;
@@ -36,6 +37,7 @@ use self::{
 };
 pub(super) use self::{
     check::Check,
+    dialers::Dialers,
     host::{Host, LocalService},
 };
 pub(super) use super::consul_model::CheckStatus;
@@ -80,6 +82,7 @@ pub(super) struct LocalState {
     old_format_seen_at: Mutex<Option<Instant>>,
     hosts: Mutex<BTreeMap<String, Host>>,
     capacity: Capacity,
+    dialers: Dialers,
     store: Option<Store>,
     /// Striped locks, indexed by a hash of the host and the service id. A service's lock serializes both local changes
     /// to the service and writes to its record in the registry.
@@ -112,7 +115,7 @@ fn check_imported(config: &Config, hosts: &BTreeMap<String, Host>) -> Result<(),
 impl LocalState {
     /// Loads the saved services. Services that came from the configuration file are replaced with the services that the
     /// file defines now.
-    pub(super) async fn open(config: &Config, backend: Arc<Backend>) -> Result<Self, StartError> {
+    pub(super) async fn open(config: &Config, backend: Arc<Backend>, dialers: Dialers) -> Result<Self, StartError> {
         let to_error = |error| {
             let path = config.data_dir.clone().unwrap_or_default();
             StartError::DataDir { path, error }
@@ -166,6 +169,9 @@ impl LocalState {
             .services
             .extend(configured);
         check_imported(config, &hosts)?;
+        for (name, host) in &hosts {
+            dialers.start_probes(name, host.all_checks().map(|(_, check)| check));
+        }
         let services = Self {
             backend,
             identity: Arc::clone(&config.identity),
@@ -173,6 +179,7 @@ impl LocalState {
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
             capacity: Capacity::default(),
+            dialers,
             store,
             locks: std::array::from_fn(|_| AsyncMutex::default()),
             hasher: RandomState::new(),
@@ -235,6 +242,7 @@ impl LocalState {
             takeover::inherit_statuses(copy, &mut checks);
         }
         let new_checks = start_checks(checks, old.as_ref());
+        self.dialers.start_probes(host, new_checks.values());
         // A check without a result keeps its initial status.
         let _ = timeout(
             FIRST_PROBE_TIMEOUT,
@@ -330,6 +338,7 @@ impl LocalState {
         let id = spec.id.clone();
         let old = self.with_host(host, |host| host.find_check(&id));
         let check = Check::start(spec, old.as_ref().map(|(check, _)| check));
+        self.dialers.start_probes(host, [&check]);
         let _ = timeout(FIRST_PROBE_TIMEOUT, check.wait_for_result()).await;
         let affected = self.with_host(host, |host| {
             if let Some(service_id) = service_id.filter(|service_id| !host.services.contains_key(*service_id)) {

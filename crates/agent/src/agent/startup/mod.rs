@@ -16,7 +16,7 @@ use super::{
     config::Config,
     error::StartError,
     limits::{client_tls::ClientTls, connection},
-    local::LocalState,
+    local::{Dialers, LocalState},
     protocol::Protocol,
     shared::{context::Context, counts::Counts},
 };
@@ -66,7 +66,8 @@ impl Agent {
         }
         let client = client.with_runtime(Handle::current());
         let backend = Arc::new(Backend::new(&config, client.clone()));
-        let local = LocalState::open(&config, Arc::clone(&backend)).await?;
+        let dialers = Dialers::new(&config, listeners.iter().map(|listener| listener.address).collect())?;
+        let local = LocalState::open(&config, Arc::clone(&backend), dialers).await?;
         let threads = listeners
             .iter()
             .map(|listener| &listener.threads)

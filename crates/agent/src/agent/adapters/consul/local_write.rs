@@ -20,18 +20,22 @@ pub(super) struct LocalWrite<'a> {
     pub(super) host: &'a str,
     /// The default address of the host's services.
     pub(super) address: &'a str,
+    pub(super) is_remote: bool,
     pub(super) may_run_scripts: bool,
 }
 
 impl LocalWrite<'_> {
     pub(super) async fn register_service(&self, body: &[u8], params: &Params) -> Result<()> {
-        let registration = input::parse_service(body, self.address).map_err(Error::Invalid)?;
+        let mut registration = input::parse_service(body, self.address).map_err(Error::Invalid)?;
         self.access.require(Role::Write, &registration.definition.name)?;
         self.authorize_service(Some(&registration.definition.id))?;
         registration
             .checks
             .iter()
             .try_for_each(|check| self.authorize_script(check))?;
+        for check in &mut registration.checks {
+            check.is_remote = self.is_remote;
+        }
         let existing = if params.flag("replace-existing-checks")? {
             ExistingChecks::Replace
         } else {
@@ -89,7 +93,8 @@ impl LocalWrite<'_> {
     }
 
     pub(super) async fn register_check(&self, body: &[u8]) -> Result<()> {
-        let (service_id, spec) = input::parse_check(body, self.address).map_err(Error::Invalid)?;
+        let (service_id, mut spec) = input::parse_check(body, self.address).map_err(Error::Invalid)?;
+        spec.is_remote = self.is_remote;
         self.authorize_service(service_id.as_deref())?;
         self.authorize_check(&spec.id)?;
         self.authorize_script(&spec)?;

@@ -68,6 +68,7 @@ struct Caller {
     host: String,
     /// The default address of the host's services.
     address: String,
+    is_remote: bool,
     may_run_scripts: bool,
     eviction_guard: Mutex<Option<EvictionGuard>>,
 }
@@ -88,6 +89,7 @@ pub(super) async fn serve(
     };
     let eviction_guard = Mutex::new(connection.eviction_guard);
     let caller = Arc::new(Caller {
+        is_remote: !is_local,
         may_run_scripts: is_local && context.config.enable_script_checks,
         context,
         session_keeper,
@@ -181,6 +183,7 @@ impl Caller {
             access,
             host: &self.host,
             address: &self.address,
+            is_remote: self.is_remote,
             may_run_scripts: self.may_run_scripts,
         };
         let note = params.first("note").unwrap_or_default();

@@ -5,6 +5,7 @@ use serde_json::Value as Json;
 
 use super::{
     object::{Object, Result},
+    redact::{without_queries, without_users},
     service::{take_checks, take_definition},
 };
 use crate::{
@@ -66,9 +67,7 @@ impl CatalogRegistration {
             node: take_node(&mut node, "meta")?,
             skip_node_update: false,
             service: entry.take("service")?.map(parse_service).transpose()?,
-            checks: checks
-                .map(|check| take_check(&mut Object::new(check)?))
-                .collect::<Result<_>>()?,
+            checks: checks.map(parse_imported_check).collect::<Result<_>>()?,
         })
     }
 }
@@ -112,7 +111,7 @@ fn take_check(object: &mut Object) -> Result<(Option<String>, CheckState<'static
     let service_id = object.take_text("serviceid")?;
     let name = object.take_text("name")?;
     let id = object.take_text("checkid")?.or_else(|| name.clone());
-    let mut output: String = object.take("output")?.unwrap_or_default();
+    let mut output = without_users(&object.take::<String>("output")?.unwrap_or_default()).into_owned();
     output.truncate(output.floor_char_boundary(OUTPUT_MAX_BYTES));
     let check = CheckState {
         id: id.ok_or("CheckID or Name is required")?.into(),
@@ -124,6 +123,12 @@ fn take_check(object: &mut Object) -> Result<(Option<String>, CheckState<'static
         is_node_check: service_id.is_none(),
         definition: None,
     };
+    Ok((service_id, check))
+}
+
+fn parse_imported_check(json: Json) -> Result<(Option<String>, CheckState<'static>)> {
+    let (service_id, mut check) = take_check(&mut Object::new(json)?)?;
+    check.output = without_queries(&check.output).into_owned().into();
     Ok((service_id, check))
 }
 
@@ -150,6 +155,7 @@ fn parse_check_definition(json: Json) -> Result<Option<Box<CheckDefinition>>> {
         tcp: object.take_text("tcp")?,
         udp: object.take_text("udp")?,
         grpc: object.take_text("grpc")?,
+        grpc_use_tls: object.take_flag("grpcusetls")?,
         method: object.take_text("method")?,
         tls_server_name: object.take_text("tlsservername")?,
         tls_skip_verify: object.take_flag("tlsskipverify")?,

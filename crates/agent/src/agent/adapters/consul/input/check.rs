@@ -11,7 +11,7 @@ use crate::{
         consul_model::{CheckKind, CheckSpec, OUTPUT_MAX_BYTES},
         local::CheckStatus,
     },
-    health_check::{HealthCheck, Probe, ProbeSpec},
+    health_check::{GrpcTls, HealthCheck, Probe, ProbeSpec, validate_server_name},
     wire::text::parse_digits,
 };
 
@@ -58,6 +58,7 @@ pub(super) fn parse_check_spec(mut object: Object, id: String, name: String, add
         status: object.take("status")?.unwrap_or_default(),
         deregister_after: deregister_after.map(|duration| duration.max(DEREGISTER_AFTER_MIN)),
         output_max_bytes: object.take("outputmaxsize")?.filter(|bytes| *bytes < OUTPUT_MAX_BYTES),
+        is_remote: false,
     };
     object.finish().map(|()| spec)
 }
@@ -100,8 +101,6 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
     if let Some(url) = object.take_text("http")? {
         probes.push(take_http_probe(object, &url, address)?);
     }
-    // As in Consul, these mean nothing for other kinds of checks.
-    object.discard(&["method", "tlsskipverify"]);
     if let Some(target) = object.take_text("tcp")? {
         probes.push(Probe::Tcp {
             address: parse_socket_address("TCP", &target, address)?,
@@ -112,7 +111,13 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
         probes.push(Probe::Grpc {
             address: parse_socket_address("GRPC", target, address)?,
             service: service.into(),
+            tls: take_grpc_tls(object)?,
         });
+    }
+    // As in Consul, these mean nothing for other kinds of checks.
+    object.discard(&["method", "tlsskipverify"]);
+    if object.contains("grpcusetls") {
+        return Err("GRPCUseTLS: needs GRPC".into());
     }
     let command: Vec<String> = object.take("args")?.or(object.take("scriptargs")?).unwrap_or_default();
     if command.join(" ").len() > SCRIPT_MAX_BYTES {
@@ -128,6 +133,19 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
         return Err("only one of HTTP, TCP, GRPC and Args is allowed".into());
     }
     Ok(probes.pop())
+}
+
+fn take_grpc_tls(object: &mut Object) -> Result<Option<GrpcTls>> {
+    if !object.take_flag("grpcusetls")? {
+        return Ok(None);
+    }
+    let server_name = object.take_text("tlsservername")?;
+    server_name.as_deref().map_or(Ok(()), validate_server_name)?;
+    let skip_verify = object.take_flag("tlsskipverify")?;
+    Ok(Some(GrpcTls {
+        skip_verify,
+        server_name,
+    }))
 }
 
 fn take_http_probe(object: &mut Object, url: &str, address: &str) -> Result<Probe> {

@@ -6,6 +6,7 @@
 mod catalog;
 mod check;
 pub(super) mod object;
+mod redact;
 mod service;
 
 pub(super) use self::{
@@ -56,6 +57,7 @@ mod tests {
             (r#""Connect":{"Native":true}"#, "Connect: unsupported field"),
             (r#""Check":{"DockerContainerID":"a","Interval":"1s"}"#, "Docker"),
             (r#""Check":{"HTTP":"exec:true","Interval":"1s"}"#, "HTTP"),
+            (r#""Check":{"TCP":"a:1","GRPCUseTLS":true}"#, "needs GRPC"),
             (r#""Check":{"TCP":"a:1"}"#, "Interval"),
             (r#""Check":{"TTL":"999999999y"}"#, "ttl"),
         ] {

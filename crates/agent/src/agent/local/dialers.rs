@@ -1,0 +1,48 @@
+//! Decides what the probes of a check may reach, from who has registered it.
+
+use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+
+use tokio_util::task::AbortOnDropHandle;
+
+use super::check::Check;
+use crate::{
+    agent::{config::Config, error::StartError},
+    health_check::{Credentials, Dialer, Reach},
+};
+
+pub(in crate::agent) struct Dialers {
+    own_host: String,
+    local: Arc<Dialer>,
+    remote: Arc<Dialer>,
+    _reload_task: Option<AbortOnDropHandle<Infallible>>,
+}
+
+impl Dialers {
+    /// Takes the addresses that the agent's ports are bound to.
+    pub(in crate::agent) fn new(config: &Config, listeners: Vec<SocketAddr>) -> Result<Self, StartError> {
+        let credentials = config.check_tls.as_deref().map(Credentials::load).transpose();
+        let credentials = credentials.map_err(StartError::CheckTls)?.map(Arc::new);
+        let dialer = |reach| Arc::new(Dialer::new(reach, credentials.clone()));
+        let remote_reach = if config.policy.is_closed() {
+            Reach::OtherHosts
+        } else {
+            Reach::NoWritesTo(listeners)
+        };
+        let reload = credentials.clone().map(Credentials::reload_periodically);
+        Ok(Self {
+            own_host: config.name.clone(),
+            local: dialer(Reach::Anywhere),
+            remote: dialer(remote_reach),
+            _reload_task: reload.map(tokio::spawn).map(AbortOnDropHandle::new),
+        })
+    }
+
+    /// Starts the probes of a host's checks, unless they are already running.
+    pub(super) fn start_probes<'a>(&self, host: &str, checks: impl IntoIterator<Item = &'a Check>) {
+        for check in checks {
+            // For a check that an earlier release has saved, only the host tells.
+            let is_remote = check.spec.is_remote || host != self.own_host;
+            check.start_probes(if is_remote { &self.remote } else { &self.local });
+        }
+    }
+}
