@@ -1,4 +1,4 @@
-//! `roster cert`: creates CAs, and certificates for nodes and clients.
+//! `roster cert`: creates CAs, and certificates for nodes, agents and clients.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     transport::{Authority, CA_FILE, CLIENT_CA_FILE, NODE_VALIDITY, TlsError},
 };
 
-/// Creates TLS certificates for nodes and clients
+/// Creates TLS certificates for nodes, agents and clients
 ///
 /// Creates a CA in DIR if none exists. Then, for each node, writes a directory DIR/NAME to pass to `roster server
 /// --tls`. Clients need DIR/ca.crt. Don't copy DIR/ca.key to the nodes: anyone who has it can issue node certificates.
@@ -25,14 +25,18 @@ use crate::{
 Examples:
   roster cert certs n1=registry-1.internal n2=registry-2.internal n3=registry-3.internal
   roster cert certs n4=registry-4.internal,roster.internal,10.0.0.4
+  roster cert certs --agent web-1=web-1.internal
   roster cert certs --client kube-apiserver")]
 pub(super) struct CertArgs {
     /// Directory for the CA and the certificates
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Node name, and the host names and IP addresses that clients connect to; localhost is always included
-    #[arg(value_name = "NAME[=HOST,…]", required_unless_present = "clients", value_parser = parse_node)]
+    #[arg(value_name = "NAME[=HOST,…]", required_unless_present_any = ["agents", "clients"], value_parser = parse_node)]
     nodes: Vec<(NodeName, Vec<String>)>,
+    /// Create a certificate for `roster agent --client-tls` in DIR/agents/NAME; it can't act as a node; can be repeated
+    #[arg(long = "agent", value_name = "NAME[=HOST,…]", value_parser = parse_node)]
+    agents: Vec<(NodeName, Vec<String>)>,
     /// Create a client certificate that stands for the token with this name, from the separate CA DIR/client-ca.crt
     #[arg(long = "client", value_name = "NAME", value_delimiter = ',')]
     clients: Vec<TokenName>,
@@ -47,8 +51,8 @@ fn tls_failure(error: &TlsError) -> Failure {
 
 impl CertArgs {
     pub(super) fn run(self, output: &mut Output) -> Result<(), Failure> {
-        if !self.nodes.is_empty() {
-            self.issue_for_nodes(output)?;
+        if !self.nodes.is_empty() || !self.agents.is_empty() {
+            self.issue_for_servers(output)?;
         }
         if !self.clients.is_empty() {
             self.issue_for_clients(output)?;
@@ -76,22 +80,32 @@ impl CertArgs {
         Ok(())
     }
 
-    fn issue_for_nodes(&self, output: &mut Output) -> Result<(), Failure> {
+    fn issue_for_servers(&self, output: &mut Output) -> Result<(), Failure> {
         let authority = Authority::open(&self.directory).map_err(|error| tls_failure(&error))?;
         let ca = self.directory.join(CA_FILE);
         if authority.is_new {
             output.print_note(&format!("created a CA; clients need --ca {}", ca.display()));
         }
-        for (name, hosts) in &self.nodes {
-            let directory = authority
-                .issue(name, hosts, self.valid_for.unwrap_or(NODE_VALIDITY))
-                .map_err(|error| tls_failure(&error))?;
+        let validity = self.valid_for.unwrap_or(NODE_VALIDITY);
+        let mut print = |kind: &str, flag: &str, name: &NodeName, issued: Result<PathBuf, TlsError>| {
+            let directory = issued.map_err(|error| tls_failure(&error))?;
             let (directory, ca) = (directory.to_string_lossy(), ca.to_string_lossy());
             output.print_line(&if output.is_json() {
-                json!({ "node": name.as_str(), "directory": directory, "ca": ca }).to_string()
+                json!({ kind: name.as_str(), "directory": directory, "ca": ca }).to_string()
             } else {
-                format!("{name}: --tls {directory}")
-            })?;
+                format!("{name}: {flag} {directory}")
+            })
+        };
+        for (name, hosts) in &self.nodes {
+            print("node", "--tls", name, authority.issue(name, hosts, validity))?;
+        }
+        for (name, hosts) in &self.agents {
+            print(
+                "agent",
+                "--client-tls",
+                name,
+                authority.issue_agent(name, hosts, validity),
+            )?;
         }
         Ok(())
     }

@@ -9,9 +9,18 @@ mod datacenters;
 mod deprecated;
 mod first_start;
 
-use std::{net::SocketAddr, num::NonZeroUsize, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    num::NonZeroUsize,
+    ops::RangeInclusive,
+    path::PathBuf,
+    time::Duration,
+};
 
-use roster_api::{input::text_file, time::parse_duration_with_unit};
+use roster_api::{
+    input::{address::normalize_host, text_file},
+    time::parse_duration_with_unit,
+};
 use serde::Deserialize;
 
 use self::address::{Schemes, is_unspecified};
@@ -87,6 +96,10 @@ pub struct Settings {
     /// Use TLS on both ports, with tls.crt, tls.key and ca.crt from this directory; see `roster cert`
     #[arg(long, env = "ROSTER_TLS", value_name = "DIR")]
     pub tls: Option<PathBuf>,
+    /// Only accept nodes whose certificate lists exactly this DNS name; needed with a shared CA; can be repeated
+    #[arg(long, env = "ROSTER_PEER_NAME", value_name = "NAME", value_delimiter = ',')]
+    #[serde(deserialize_with = "config_file::list")]
+    pub peer_name: Option<Vec<String>>,
     /// Directory with a separate tls.crt and tls.key for the client port
     #[arg(long, env = "ROSTER_CLIENT_TLS", value_name = "DIR")]
     pub client_tls: Option<PathBuf>,
@@ -204,6 +217,8 @@ pub struct Config {
     /// The backup that a new cluster starts from.
     pub restore: Option<PathBuf>,
     pub tls: Option<TlsConfig>,
+    /// The DNS names of which a node's certificate must list one. If there are none, its names are ignored.
+    pub(crate) peer_names: Vec<String>,
     /// The file with the CAs of client certificates.
     pub client_ca: Option<PathBuf>,
     /// True if the node may listen on addresses other than loopback.
@@ -250,6 +265,7 @@ impl Settings {
             role: self.role.or(fallback.role),
             restore: self.restore.or(fallback.restore),
             tls: self.tls.or(fallback.tls),
+            peer_name: self.peer_name.or(fallback.peer_name),
             client_tls: self.client_tls.or(fallback.client_tls),
             client_ca: self.client_ca.or(fallback.client_ca),
             tls_optional: self.tls_optional.or(fallback.tls_optional),
@@ -322,6 +338,12 @@ impl Settings {
             bootstrap_delay,
             restore: self.restore.clone(),
             tls,
+            peer_names: self
+                .peer_name
+                .iter()
+                .flatten()
+                .map(|name| parse_peer_name(name))
+                .collect::<Result<_, _>>()?,
             client_ca: self.client_ca.clone(),
             allows_remote,
             connections_per_address: self.connections_per_address.map(NonZeroUsize::get),
@@ -402,6 +424,7 @@ impl Settings {
             })),
             None if self.client_tls.is_some() => invalid("client-tls", "requires --tls"),
             None if self.client_ca.is_some() => invalid("client-ca", "requires --tls"),
+            None if self.peer_name.is_some() => invalid("peer-name", "requires --tls"),
             None if is_optional => invalid("tls-optional", "requires --tls"),
             None => Ok(None),
         }
@@ -518,6 +541,19 @@ fn parse_role(text: &str) -> Result<MemberRole, ConfigError> {
 
 fn parse_name(setting: &'static str, text: &str) -> Result<NodeName, ConfigError> {
     NodeName::parse(text).or_else(|error| invalid(setting, format!("{text:?} {error}")))
+}
+
+fn parse_peer_name(text: &str) -> Result<String, ConfigError> {
+    let name = normalize_host(text.trim());
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let mut labels = name.strip_prefix("*.").unwrap_or(name).split('.');
+    if !labels.all(|label| !label.is_empty() && label.bytes().all(is_allowed)) || name.parse::<IpAddr>().is_ok() {
+        return invalid(
+            "peer-name",
+            format!("is {text:?}: expected a DNS name from the nodes' certificates"),
+        );
+    }
+    Ok(name.into())
 }
 
 fn parse_initial_cluster(text: &str, schemes: Schemes) -> Result<Vec<(NodeName, String)>, ConfigError> {

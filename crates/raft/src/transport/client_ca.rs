@@ -3,13 +3,13 @@
 use std::{sync::Arc, time::SystemTime};
 
 use roster_api::tls::parse_certificates;
-use rustls::{
-    pki_types::{CertificateDer, UnixTime},
-    server::danger::ClientCertVerifier as _,
-};
+use rustls::pki_types::CertificateDer;
 use x509_parser::{certificate::X509Certificate, parse_x509_certificate};
 
-use super::{TlsError, verifier::ChainVerifier};
+use super::{
+    TlsError,
+    verifier::{ChainVerifier, Holder},
+};
 use crate::tls::{PemFile, parse_each};
 
 pub(super) struct ClientCa {
@@ -18,26 +18,25 @@ pub(super) struct ClientCa {
 }
 
 impl ClientCa {
-    pub(super) fn new(file: PemFile, node_ca: &PemFile) -> Result<Self, TlsError> {
-        let verifier = Arc::new(ChainVerifier::new(&file)?.optional());
-        let ca = Self { file, verifier };
-        ca.check_separate_from(node_ca)?;
-        Ok(ca)
+    pub(super) fn new(file: PemFile) -> Result<Self, TlsError> {
+        let verifier = Arc::new(ChainVerifier::new(&file, Holder::Client)?);
+        Ok(Self { file, verifier })
     }
 
-    /// Fails if one of these CAs is in `node_ca`, or was issued by a CA in it.
-    pub(super) fn check_separate_from(&self, node_ca: &PemFile) -> Result<(), TlsError> {
+    /// Fails if one of these CAs is in `node_ca`, or was issued by a CA in it without `may_descend`.
+    pub(super) fn check_separate_from(&self, node_ca: &PemFile, may_descend: bool) -> Result<(), TlsError> {
         let of_clients = parse_certificates(&self.file.pem).map_err(TlsError::at(&self.file.path))?;
         let of_nodes = parse_certificates(&node_ca.pem).map_err(TlsError::at(&node_ca.path))?;
         for client in parse_each(&of_clients) {
             let is_root = client.issuer() == client.subject();
             let is_related = |node: X509Certificate<'_>| {
                 node.public_key().raw == client.public_key().raw
-                    || (!is_root && node.subject().as_raw() == client.issuer().as_raw())
+                    || (!may_descend && !is_root && node.subject().as_raw() == client.issuer().as_raw())
             };
             if parse_each(&of_nodes).any(is_related) {
                 return Err(TlsError::at(&self.file.path)(format!(
-                    "the client CA must be separate from {}, or clients could act as nodes; see `roster cert --client`",
+                    "the client CA must be separate from {}, or clients could act as nodes; see `roster cert \
+                     --client`, or use --peer-name and a file with only the clients' intermediate CA",
                     node_ca.path.display()
                 )));
             }
@@ -46,11 +45,7 @@ impl ClientCa {
     }
 
     pub(super) fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
-        chain.split_first().is_some_and(|(leaf, intermediates)| {
-            self.verifier
-                .verify_client_cert(leaf, intermediates, UnixTime::now())
-                .is_ok()
-        })
+        self.verifier.verify(chain).is_ok()
     }
 }
 

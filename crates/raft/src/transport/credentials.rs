@@ -1,14 +1,21 @@
 //! Reads certificates and keys, and builds TLS configurations from them.
 //!
-//! Nodes use mutual TLS 1.3. Each side verifies that the other's certificate is signed by a CA in `ca.crt`, but skips
-//! hostname verification, because addresses change. Clients use TLS 1.2 or 1.3, and need no certificates.
+//! Nodes use mutual TLS 1.3. Each side verifies that the other's certificate is signed by a CA in `ca.crt`, and lists
+//! a `--peer-name` if there is one. It ignores the other's address, because addresses change. Clients use TLS 1.2 or
+//! 1.3, and need no certificates.
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
 use roster_api::tls::{ALPN_HTTP2, parse_certificates, provider};
-use rustls::{ClientConfig, ServerConfig, client::Resumption, sign::SingleCertAndKey, version::TLS13};
+use rustls::{
+    ClientConfig, ServerConfig, client::Resumption, pki_types::CertificateDer, sign::SingleCertAndKey, version::TLS13,
+};
 
-use super::{TlsError, client_ca::ClientCa, verifier::ChainVerifier};
+use super::{
+    TlsError,
+    client_ca::ClientCa,
+    verifier::{ChainVerifier, Holder},
+};
 use crate::tls::{KeyPairFiles, PemFile, ServerCredentials, path_expiry};
 
 /// The file with the trusted CAs in a certificate directory, as in a Kubernetes secret.
@@ -48,6 +55,8 @@ impl ClientPortCredentials {
 /// The TLS configurations for inbound and outbound peer connections.
 pub(super) struct PeerCredentials {
     pub(super) files: PeerFiles,
+    pub(super) names: Vec<String>,
+    pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) verifier: Arc<ChainVerifier>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) dialer: Arc<ClientConfig>,
@@ -55,18 +64,23 @@ pub(super) struct PeerCredentials {
 }
 
 impl PeerCredentials {
-    pub(super) fn new(files: PeerFiles) -> Result<Self, TlsError> {
-        let verifier = Arc::new(ChainVerifier::new(&files.ca)?);
+    pub(super) fn new(files: PeerFiles, names: Vec<String>) -> Result<Self, TlsError> {
+        let verifier = Arc::new(ChainVerifier::new(&files.ca, Holder::Node { names: names.clone() })?);
         let pair = files.node.parse()?;
         let trusted = parse_certificates(&files.ca.pem).map_err(TlsError::at(&files.ca.path))?;
         let expires_at = path_expiry(&pair.cert, &trusted);
         let result = verifier.verify(&pair.cert).map_err(|error| {
+            let error = match error {
+                rustls::Error::General(reason) => reason,
+                error => error.to_string(),
+            };
             format!(
                 "other nodes would reject this certificate: {error}; it must be signed by {CA_FILE}, and be valid now \
                  for both server and client authentication"
             )
         });
         result.map_err(TlsError::at(&files.node.certificate.path))?;
+        let chain = pair.cert.clone();
         let pair = Arc::new(SingleCertAndKey::from(pair));
 
         let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
@@ -86,10 +100,23 @@ impl PeerCredentials {
 
         Ok(Self {
             files,
+            names,
+            chain,
             verifier,
             server: Arc::new(server),
             dialer: Arc::new(dialer),
             expires_at,
         })
+    }
+
+    /// Fails unless the certificates of clients can be told from those of nodes.
+    pub(super) fn check_client_ca(&self, ca: &ClientCa) -> Result<(), TlsError> {
+        let has_names = !self.names.is_empty();
+        ca.check_separate_from(&self.files.ca, has_names)?;
+        if has_names && ca.accepts(&self.chain) {
+            let problem = "the client CA must be separate from the CAs that issued this node's certificate";
+            return Err(TlsError::at(&ca.file.path)(problem));
+        }
+        Ok(())
     }
 }

@@ -1,8 +1,9 @@
-//! Creates CAs, and certificates for nodes and clients.
+//! Creates CAs, and certificates for nodes, agents and clients.
 //!
 //! ```text
 //! DIR/ca.crt, DIR/ca.key                                   the CA; its key must not be copied to the nodes
 //! DIR/NAME/tls.crt, DIR/NAME/tls.key, DIR/NAME/ca.crt      the directory for one node's `--tls`
+//! DIR/agents/NAME/{tls.crt,tls.key,ca.crt}                 the directory for one agent's `--client-tls`
 //! DIR/client-ca.crt, DIR/client-ca.key                     the CA for clients
 //! DIR/clients/NAME/tls.crt, DIR/clients/NAME/tls.key       the files for one client
 //! ```
@@ -17,8 +18,9 @@ use std::{
 };
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PublicKeyData as _,
+    BasicConstraints, CertificateParams, DnType,
+    ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth},
+    IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _,
 };
 use roster_api::{input::text_file, tls::parse_certificates};
 use x509_parser::extensions::GeneralName;
@@ -35,6 +37,7 @@ const CA_KEY_FILE: &str = "ca.key";
 pub const CLIENT_CA_FILE: &str = "client-ca.crt";
 const CLIENT_CA_KEY_FILE: &str = "client-ca.key";
 const CLIENTS_DIR: &str = "clients";
+const AGENTS_DIR: &str = "agents";
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3_650);
 /// The default validity of a node's certificate.
@@ -100,13 +103,34 @@ impl Authority {
     /// from the existing certificate.
     pub fn issue(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<PathBuf, TlsError> {
         let directory = self.directory.join(name.as_str());
-        let hosts = match hosts {
+        self.issue_server(directory, name, hosts, validity, &[ServerAuth, ClientAuth])
+    }
+
+    /// Like [`Self::issue`], for an agent. Nodes don't accept it from a peer, because it lacks client authentication.
+    pub fn issue_agent(&self, name: &NodeName, hosts: &[String], validity: Duration) -> Result<PathBuf, TlsError> {
+        let directory = self.directory.join(AGENTS_DIR).join(name.as_str());
+        self.issue_server(directory, name, hosts, validity, &[ServerAuth])
+    }
+
+    fn issue_server(
+        &self,
+        directory: PathBuf,
+        name: &NodeName,
+        hosts: &[String],
+        validity: Duration,
+        usages: &[ExtendedKeyUsagePurpose],
+    ) -> Result<PathBuf, TlsError> {
+        let mut hosts = match hosts {
             [] => read_hosts(&directory.join(CERTIFICATE_FILE)).unwrap_or_default(),
             hosts => hosts.to_vec(),
         };
-        let (certificate, key) = self
-            .sign_node(name, &hosts, validity)
-            .map_err(TlsError::at(&directory))?;
+        for host in LOCAL_HOSTS.map(String::from) {
+            if !hosts.contains(&host) {
+                hosts.push(host);
+            }
+        }
+        let result = new_params(name.as_str(), hosts, validity).and_then(|params| self.sign(params, usages));
+        let (certificate, key) = result.map_err(TlsError::at(&directory))?;
         write_file(&directory.join(CA_FILE), &self.certificate_pem, PUBLIC_MODE)?;
         write_file(&directory.join(KEY_FILE), &key, files::PRIVATE_MODE)?;
         write_file(&directory.join(CERTIFICATE_FILE), &certificate, PUBLIC_MODE)?;
@@ -116,34 +140,23 @@ impl Authority {
     /// Issues a certificate that stands for the token `name`, and returns the directory with it and its key.
     pub fn issue_client(&self, name: &TokenName, validity: Duration) -> Result<PathBuf, TlsError> {
         let directory = self.directory.join(CLIENTS_DIR).join(name.as_str());
-        let result = new_params(name.as_str(), Vec::new(), validity).and_then(|params| self.sign(params));
+        let result =
+            new_params(name.as_str(), Vec::new(), validity).and_then(|params| self.sign(params, &[ClientAuth]));
         let (certificate, key) = result.map_err(TlsError::at(&directory))?;
         write_file(&directory.join(KEY_FILE), &key, files::PRIVATE_MODE)?;
         write_file(&directory.join(CERTIFICATE_FILE), &certificate, PUBLIC_MODE)?;
         Ok(directory)
     }
 
-    fn sign_node(
+    /// Returns a new certificate and its key, in PEM format.
+    fn sign(
         &self,
-        name: &NodeName,
-        hosts: &[String],
-        validity: Duration,
+        mut params: CertificateParams,
+        usages: &[ExtendedKeyUsagePurpose],
     ) -> Result<(String, String), rcgen::Error> {
-        let local_hosts = LOCAL_HOSTS.map(String::from).into_iter();
-        let hosts = hosts
-            .iter()
-            .cloned()
-            .chain(local_hosts.filter(|host| !hosts.contains(host)));
-        let mut params = new_params(name.as_str(), hosts.collect(), validity)?;
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-        self.sign(params)
-    }
-
-    /// Returns a new certificate that allows client authentication, and its key, in PEM format.
-    fn sign(&self, mut params: CertificateParams) -> Result<(String, String), rcgen::Error> {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params.extended_key_usages = usages.to_vec();
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate()?;
         Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))

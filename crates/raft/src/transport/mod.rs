@@ -12,7 +12,7 @@
 //! | `frame_limits` | closes client connections that flood a node with SETTINGS frames or trailers |
 //! | `authority_repair` | replaces the invalid `:authority` that some etcd clients send |
 //! | `frame_scanner` | finds the HTTP/2 frames for those two filters |
-//! | `issue` | creates CAs, and certificates for nodes and clients |
+//! | `issue` | creates CAs, and certificates for nodes, agents and clients |
 //!
 //! The parts that the agent also needs are in `roster_runtime::tls`. ADR 22 gives the rationale.
 

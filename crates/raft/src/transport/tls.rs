@@ -19,7 +19,7 @@ use super::{
 use crate::{
     blocking,
     throttle::Throttle,
-    tls::{EXPIRY_WARNING_PERIOD, KeyPairFiles, PemFile, ReloadSchedule},
+    tls::{EXPIRY_WARNING_PERIOD, KeyPairFiles, PemFile, ReloadSchedule, has_intermediate},
 };
 
 /// The interval at which a node reconnects to its peers, to pick up their renewed certificates. Otherwise, a connection
@@ -47,9 +47,19 @@ impl Tls {
 
     /// Like [`Self::load`]. Clients may present certificates from the CAs in the file `client_ca`.
     pub fn load_with_client_ca(config: &TlsConfig, client_ca: Option<&Path>) -> Result<Self, TlsError> {
-        let peer = PeerCredentials::new(PeerFiles::read(&config.directory)?)?;
+        Self::load_with_peer_names(config, client_ca, &[])
+    }
+
+    /// Like [`Self::load_with_client_ca`]. If there are `names`, a node's certificate must list one of them.
+    #[doc(hidden)]
+    pub fn load_with_peer_names(
+        config: &TlsConfig,
+        client_ca: Option<&Path>,
+        names: &[String],
+    ) -> Result<Self, TlsError> {
+        let peer = PeerCredentials::new(PeerFiles::read(&config.directory)?, names.to_vec())?;
         let client_ca = match client_ca {
-            Some(path) => Some(Arc::new(ClientCa::new(PemFile::read(path.into())?, &peer.files.ca)?)),
+            Some(path) => Some(new_client_ca(PemFile::read(path.into())?, &peer)?),
             None => None,
         };
         let client_port = ClientPortCredentials::new(KeyPairFiles::read(&config.client_directory)?, client_ca)?;
@@ -60,6 +70,12 @@ impl Tls {
             verifications: watch::Sender::default(),
             reload_error: Mutex::new(None),
         })))
+    }
+
+    /// Returns true if the node's certificate comes from an intermediate CA, whose root probably signs others too.
+    #[doc(hidden)]
+    pub fn has_intermediate(&self) -> bool {
+        has_intermediate(&self.0.peer.load().chain)
     }
 
     pub(super) fn is_optional(&self) -> bool {
@@ -168,10 +184,11 @@ impl Tls {
         let peer = PeerFiles::read(&config.directory).and_then(|files| {
             let has_changed = files != self.0.peer.load().files;
             if has_changed {
+                let peer = PeerCredentials::new(files, self.0.peer.load().names.clone())?;
                 if let Some(client_ca) = self.client_ca() {
-                    client_ca.check_separate_from(&files.ca)?;
+                    peer.check_client_ca(&client_ca)?;
                 }
-                self.0.peer.store(Arc::new(PeerCredentials::new(files)?));
+                self.0.peer.store(Arc::new(peer));
             }
             Ok(has_changed)
         });
@@ -189,7 +206,7 @@ impl Tls {
         if let Some(ca) = &mut client_ca {
             let file = PemFile::read(ca.file.path.clone())?;
             if file != ca.file {
-                *ca = Arc::new(ClientCa::new(file, &self.0.peer.load().files.ca)?);
+                *ca = new_client_ca(file, &self.0.peer.load())?;
                 has_changed = true;
             }
         }
@@ -200,4 +217,10 @@ impl Tls {
         }
         Ok(has_changed)
     }
+}
+
+fn new_client_ca(file: PemFile, peer: &PeerCredentials) -> Result<Arc<ClientCa>, TlsError> {
+    let ca = ClientCa::new(file)?;
+    peer.check_client_ca(&ca)?;
+    Ok(Arc::new(ca))
 }

@@ -16,6 +16,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
+use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 use crate::tls::{PemFile, TlsError};
 
@@ -29,47 +30,70 @@ pub(super) struct ChainVerifier {
     roots: Arc<RootCertStore>,
     as_client: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
-    is_mandatory: bool,
+    holder: Holder,
+}
+
+/// The kind of program whose certificates a verifier accepts.
+#[derive(Debug)]
+pub(super) enum Holder {
+    /// A client, which may also connect without a certificate.
+    Client,
+    /// A node. Its certificate must allow both server and client authentication, which that of an agent doesn't. If
+    /// there are `names`, it must list one of them.
+    Node { names: Vec<String> },
 }
 
 impl ChainVerifier {
-    pub(super) fn new(ca: &PemFile) -> Result<Self, TlsError> {
+    pub(super) fn new(ca: &PemFile, holder: Holder) -> Result<Self, TlsError> {
         let roots = Arc::new(parse_roots(&ca.pem).map_err(TlsError::at(&ca.path))?);
         let as_client = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build();
         Ok(Self {
             roots,
             as_client: as_client.map_err(TlsError::at(&ca.path))?,
             algorithms: provider().signature_verification_algorithms,
-            is_mandatory: true,
+            holder,
         })
     }
 
-    /// Returns a verifier that also lets clients without a certificate connect.
-    pub(super) fn optional(self) -> Self {
-        Self {
-            is_mandatory: false,
-            ..self
-        }
-    }
-
-    /// Checks that a node can use `chain` both to accept and to open connections.
+    /// Checks that `chain` is valid now.
     pub(super) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let now = UnixTime::now();
-        self.verify_client_cert(leaf, intermediates, now)?;
-        self.verify_as_server(leaf, intermediates, now)
+        self.verify_at(leaf, intermediates, UnixTime::now())
     }
 
-    fn verify_as_server(
+    fn verify_at(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         check_length(intermediates)?;
-        let leaf = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, intermediates, now, self.algorithms.all)
+        self.as_client.verify_client_cert(leaf, intermediates, now)?;
+        let Holder::Node { names } = &self.holder else {
+            return Ok(());
+        };
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+        if !names.is_empty() && !lists_any(leaf, names) {
+            let problem = format!("the certificate doesn't list --peer-name {}", names.join(" or "));
+            return Err(rustls::Error::General(problem));
+        }
+        Ok(())
     }
+}
+
+/// Compares the DNS names as text. Otherwise, a company's wildcard certificate would match a node's name.
+fn lists_any(certificate: &CertificateDer<'_>, names: &[String]) -> bool {
+    let Ok((_, certificate)) = parse_x509_certificate(certificate) else {
+        return false;
+    };
+    let Ok(Some(listed)) = certificate.subject_alternative_name() else {
+        return false;
+    };
+    listed.value.general_names.iter().any(|listed| match listed {
+        GeneralName::DNSName(listed) => names.iter().any(|name| name.eq_ignore_ascii_case(listed)),
+        _ => false,
+    })
 }
 
 fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
@@ -82,7 +106,7 @@ fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Erro
 
 impl ClientCertVerifier for ChainVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.is_mandatory
+        matches!(self.holder, Holder::Node { .. })
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -95,8 +119,8 @@ impl ClientCertVerifier for ChainVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        check_length(intermediates)?;
-        self.as_client.verify_client_cert(leaf, intermediates, now)
+        self.verify_at(leaf, intermediates, now)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -131,7 +155,7 @@ impl ServerCertVerifier for ChainVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.verify_as_server(leaf, intermediates, now)?;
+        self.verify_at(leaf, intermediates, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -166,12 +190,13 @@ mod tests {
     fn long_chains_are_rejected_in_both_directions() {
         let certificate = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap().cert;
         let (path, pem) = ("ca.crt".into(), certificate.pem().into());
-        let verifier = ChainVerifier::new(&PemFile { path, pem }).unwrap();
+        let verifier = ChainVerifier::new(&PemFile { path, pem }, Holder::Node { names: Vec::new() }).unwrap();
         let (leaf, now) = (certificate.der(), UnixTime::now());
         for (count, is_valid) in [(INTERMEDIATES_MAX, true), (INTERMEDIATES_MAX + 1, false)] {
             let intermediates = vec![leaf.clone(); count];
             assert_eq!(verifier.verify_client_cert(leaf, &intermediates, now).is_ok(), is_valid);
-            assert_eq!(verifier.verify_as_server(leaf, &intermediates, now).is_ok(), is_valid);
+            let as_server = verifier.verify_server_cert(leaf, &intermediates, &"node".try_into().unwrap(), &[], now);
+            assert_eq!(as_server.is_ok(), is_valid);
         }
     }
 }
