@@ -179,6 +179,9 @@ impl Command {
     fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         if self.calls_cluster() {
             session.load_credentials()?;
+            if !self.is_daemon() {
+                session.warn_of_exposed_token();
+            }
         }
         match self {
             #[cfg(feature = "server")]

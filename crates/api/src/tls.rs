@@ -2,7 +2,9 @@
 
 use std::{
     io,
-    sync::{Arc, OnceLock},
+    net::SocketAddr,
+    path::{self, Path, PathBuf},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use http::Uri;
@@ -83,6 +85,7 @@ pub fn explain_handshake_error(error: io::Error) -> io::Error {
             error.kind(),
             format!("the other side rejected the connection ({alert:?})"),
         ),
+        Some(rustls::Error::General(reason)) => (error.kind(), reason.clone()),
         Some(other) => (error.kind(), other.to_string()),
     };
     io::Error::new(kind, format!("{HANDSHAKE_FAILED}: {reason}"))
@@ -93,6 +96,29 @@ impl Connector {
     /// system's.
     pub fn with_ca(pem: &[u8]) -> io::Result<Self> {
         Ok(Self::with_roots(parse_roots(pem)?))
+    }
+
+    /// Like [`Connector::with_ca`], but reads the file again for each new connection. While the file is unusable, the
+    /// previous certificates stay in use.
+    #[doc(hidden)]
+    pub fn with_ca_file(path: &Path) -> io::Result<Self> {
+        let pem = text_file::read_bytes(path)?;
+        let config = client_config(parse_roots(&pem)?);
+        let path = path::absolute(path)?;
+        let file = Arc::new(Mutex::new(CaFile { path, pem, config }));
+        Ok(Self::over_tcp(move |uri| {
+            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let reloaded = file.reload();
+            let connection = open(Arc::clone(&file.config), uri);
+            async move {
+                connection.await.map_err(|error| match reloaded {
+                    Err(cause) if error.kind() == io::ErrorKind::InvalidData => {
+                        io::Error::new(error.kind(), format!("{error}; cannot reload the CA file: {cause}"))
+                    }
+                    _ => error,
+                })
+            }
+        }))
     }
 
     pub(crate) fn with_system_roots() -> &'static Self {
@@ -106,22 +132,47 @@ impl Connector {
     }
 
     fn with_roots(roots: RootCertStore) -> Self {
-        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-        let builder = builder.expect("the provider supports the default versions");
-        let mut config = builder.with_root_certificates(roots).with_no_client_auth();
-        config.alpn_protocols = vec![ALPN_HTTP2.into()];
-        let config = Arc::new(config);
-        Self::over_tcp(move |uri| {
-            let config = Arc::clone(&config);
-            async move {
-                let stream = connect_tcp(&uri).await?;
-                let address = stream.peer_addr()?;
-                let stream: Box<dyn ByteStream> = match uri.scheme_str() {
-                    Some("https") => Box::new(handshake(config, &uri, stream).await?),
-                    _ => Box::new(stream),
-                };
-                Ok((stream, address))
-            }
-        })
+        let config = client_config(roots);
+        Self::over_tcp(move |uri| open(Arc::clone(&config), uri))
     }
+}
+
+/// A file with CA certificates, and its last usable contents.
+struct CaFile {
+    path: PathBuf,
+    pem: Vec<u8>,
+    config: Arc<ClientConfig>,
+}
+
+impl CaFile {
+    fn reload(&mut self) -> io::Result<()> {
+        // A pipe can only be read once.
+        if !self.path.metadata()?.is_file() {
+            return Ok(());
+        }
+        let pem = text_file::read_bytes(&self.path)?;
+        if pem != self.pem {
+            self.config = client_config(parse_roots(&pem)?);
+            self.pem = pem;
+        }
+        Ok(())
+    }
+}
+
+fn client_config(roots: RootCertStore) -> Arc<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder.expect("the provider supports the default versions");
+    let mut config = builder.with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![ALPN_HTTP2.into()];
+    Arc::new(config)
+}
+
+async fn open(config: Arc<ClientConfig>, uri: Uri) -> io::Result<(Box<dyn ByteStream>, SocketAddr)> {
+    let stream = connect_tcp(&uri).await?;
+    let address = stream.peer_addr()?;
+    let stream: Box<dyn ByteStream> = match uri.scheme_str() {
+        Some("https") => Box::new(handshake(config, &uri, stream).await?),
+        _ => Box::new(stream),
+    };
+    Ok((stream, address))
 }

@@ -247,7 +247,7 @@ impl Client {
             let mut request = node.request(message.clone());
             request.set_timeout(timeout);
             if let Some(token) = &self.call_token {
-                token.add_to(request.metadata_mut());
+                node.add_token(token, &mut request);
             }
             let attempt = async {
                 let call = send(node.channel(&self.options)?, request);

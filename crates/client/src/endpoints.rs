@@ -98,6 +98,17 @@ impl Endpoint {
         self.scheme == Scheme::Unix
     }
 
+    /// Returns true if calls may leave this host unencrypted. Every name but `localhost` counts as another host.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_remote_plain_text(&self) -> bool {
+        let is_local = match self.host.parse::<std::net::IpAddr>() {
+            Ok(address) => address.to_canonical().is_loopback() || address.is_unspecified(),
+            Err(_) => self.host.trim_end_matches('.').eq_ignore_ascii_case("localhost"),
+        };
+        self.scheme == Scheme::Http && !is_local
+    }
+
     pub(crate) fn has_same_scheme(&self, other: &Self) -> bool {
         self.scheme == other.scheme
     }

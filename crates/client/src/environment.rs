@@ -36,7 +36,7 @@ fn variable<T, E: ToString>(
 
 #[cfg(feature = "tls")]
 fn trust(path: &str) -> io::Result<Connector> {
-    Connector::with_ca(&roster_api::input::text_file::read_bytes(Path::new(path))?)
+    Connector::with_ca_file(Path::new(path))
 }
 
 #[cfg(not(feature = "tls"))]
@@ -46,7 +46,8 @@ fn trust(_: &str) -> io::Result<Connector> {
 
 impl Client {
     /// Creates a client from the variables that the command line reads: `ROSTER_ENDPOINTS`, `ROSTER_NAMESPACE`,
-    /// `ROSTER_CA`, and `ROSTER_TOKEN_FILE` or `ROSTER_TOKEN`. All are optional.
+    /// `ROSTER_CA`, and `ROSTER_TOKEN_FILE` or `ROSTER_TOKEN`. All are optional. The CA's file is read again for each
+    /// new connection.
     pub fn from_env() -> Result<Self, EnvironmentError> {
         let mut endpoints = variable("ROSTER_ENDPOINTS", str::parse::<Endpoints>)?
             .unwrap_or_else(|| DEFAULT_ENDPOINTS.parse().expect("the default is valid"));

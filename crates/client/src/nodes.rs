@@ -1,7 +1,7 @@
 //! Per-node connections and round-robin failover.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak},
     time::Duration,
 };
 
@@ -30,6 +30,7 @@ pub(crate) struct Node {
     /// For a discovered node, the id of the cluster that it was discovered in.
     cluster_id: Option<AsciiMetadataValue>,
     token: Option<Token>,
+    exposes_tokens: bool,
     /// Set if the node's address comes from DNS.
     address_check: Option<AddressCheck>,
     first_lookup: names::FirstLookup,
@@ -52,6 +53,8 @@ impl Node {
             address_check: uses_dns.then(AddressCheck::default),
             first_lookup: names::FirstLookup::default(),
             known_cluster,
+            // A custom connector may encrypt on its own.
+            exposes_tokens: endpoint.is_remote_plain_text() && options.connector.uses_dns(),
             endpoint,
             cluster_id,
             token: options.token.clone(),
@@ -123,9 +126,17 @@ impl Node {
             request.metadata_mut().insert(CLUSTER_ID_KEY, cluster_id);
         }
         if let Some(token) = &self.token {
-            token.add_to(request.metadata_mut());
+            self.add_token(token, &mut request);
         }
         request
+    }
+
+    pub(crate) fn add_token<T>(&self, token: &Token, request: &mut Request<T>) {
+        static WARNING: Once = Once::new();
+        if self.exposes_tokens {
+            WARNING.call_once(|| tracing::warn!(endpoint = %self.endpoint, "sending a token in plain text: use TLS"));
+        }
+        token.add_to(request.metadata_mut());
     }
 
     fn expected_cluster(&self) -> Option<AsciiMetadataValue> {

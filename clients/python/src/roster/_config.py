@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from . import _options
-from ._credentials import parse_token, read_ca, read_token
+from ._credentials import CaFile, parse_token, read_ca, read_token
 from ._endpoints import DEFAULT_ENDPOINTS, Endpoint, parse_endpoints
 from ._options import ClusterOptions
 
@@ -21,7 +21,7 @@ class Config:
     """A validated configuration. Equal ones share their connections."""
 
     endpoints: tuple[Endpoint, ...]
-    ca: str | None = field(repr=False)
+    ca: CaFile | None
     token: str | None = field(repr=False)
     token_file: Path | None
     namespace: str = field(compare=False)
@@ -71,9 +71,9 @@ def _token(value: object) -> str:
     return parse_token(value)
 
 
-def _ca(value: _options.Path) -> str:
+def _ca(value: _options.Path) -> CaFile:
     try:
-        return read_ca(Path(value))
+        return CaFile(Path(value).absolute(), read_ca(Path(value)))
     except ValueError as error:
         raise ValueError(f"cannot use {value}: {error}") from None
 

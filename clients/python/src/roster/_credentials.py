@@ -2,9 +2,11 @@
 
 import re
 import ssl
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ._clock import now
+from ._endpoints import Endpoint
 from ._tasks import log
 
 _FILE_MAX_BYTES = 1 << 20
@@ -25,11 +27,17 @@ def _read_text(path: Path) -> str:
     return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
 
 
-def read_ca(path: Path) -> str:
+def _read_pem(path: Path) -> str:
     """Returns the PEM certificates in a file, without the comments around them."""
     pem = "\n".join(re.findall(r"(?s)-----BEGIN CERTIFICATE-----[ -~\s]*?-----END CERTIFICATE-----", _read_text(path)))
     if not pem:
         raise ValueError("expected a certificate in PEM format")
+    return pem
+
+
+def read_ca(path: Path) -> str:
+    """Returns the certificates in a file, after checking that they are usable."""
+    pem = _read_pem(path)
     try:
         tls_context(pem)
     except ssl.SSLError as error:
@@ -47,6 +55,31 @@ def tls_context(ca: str | None) -> ssl.SSLContext:
     return context
 
 
+@dataclass(frozen=True)
+class CaFile:
+    path: Path
+    pem: str = field(repr=False, compare=False)
+
+
+class Trust:
+    """The trusted CAs: those in a file, whose changes it follows, or else the system's."""
+
+    def __init__(self, file: CaFile | None) -> None:
+        self._file = file
+        self._context = tls_context(file.pem if file else None)
+
+    def context(self) -> ssl.SSLContext:
+        """Returns the context for a new connection."""
+        try:
+            if self._file and (pem := _read_pem(self._file.path)) != self._file.pem:
+                self._context = tls_context(pem)
+                self._file = CaFile(self._file.path, pem)
+        except (ValueError, ssl.SSLError) as error:
+            # The file may be in the middle of being replaced.
+            log.debug("cannot read the CA file; keeping the previous certificates: %s", error)
+        return self._context
+
+
 def parse_token(text: str) -> str:
     secret = text.removeprefix("\ufeff").strip()
     if not re.fullmatch("[!-~]{1,1024}", secret):
@@ -61,10 +94,19 @@ def read_token(path: Path) -> str:
 class Token:
     """The token that is sent with each call. It follows the changes of its file."""
 
+    _has_warned = False
+
     def __init__(self, secret: str | None, file: Path | None) -> None:
         self.file = file
         self._secret = secret
         self._reload_at = now()
+
+    @classmethod
+    def warn_of_exposure(cls, endpoint: Endpoint) -> None:
+        """Warns once per process."""
+        if not cls._has_warned:
+            cls._has_warned = True
+            log.warning("sending a token in plain text to %s: use TLS", endpoint)
 
     def secret(self, reload: bool = False) -> str | None:
         if self.file is not None and (reload or now() >= self._reload_at):

@@ -18,6 +18,15 @@ class Endpoint:
     host: str
     port: int
 
+    def is_remote_plain_text(self) -> bool:
+        """Returns True if calls may leave this host unencrypted. Every name but `localhost` counts as another host."""
+        try:
+            address = ipaddress.ip_address(self.host.removeprefix("::ffff:"))
+            is_local = address.is_loopback or address.is_unspecified
+        except ValueError:
+            is_local = self.host.rstrip(".").lower() == "localhost"
+        return self.scheme == "http" and not is_local
+
     def __str__(self) -> str:
         if self.scheme == "unix":
             return f"unix:{self.host}"

@@ -6,18 +6,18 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from grpclib.client import Channel
 from grpclib.protocol import H2Protocol
 
 from ._resolver import Name
 from ._tasks import log, spawn
+from ._tcp_channel import TcpChannel
 
 _LOOKUP_INTERVAL_S = 0.5
 # The time for an address to accept the connection, if there are others to try.
 _ATTEMPT_TIMEOUT_S = 0.5
 
 
-class NamedChannel(Channel):
+class NamedChannel(TcpChannel):
     """Takes its addresses from the resolver's cache. While `is_in_doubt`, it closes a connection whose name has
     moved. Otherwise it doesn't, because a wrong DNS answer must not break a connection that works."""
 
@@ -31,7 +31,7 @@ class NamedChannel(Channel):
         self._stop_following()
         super().close()
 
-    async def _create_connection(self) -> H2Protocol:
+    async def _open(self) -> H2Protocol:
         opened_at = time.monotonic()
         address, connection = await self._connect()
         self._name.connected = address

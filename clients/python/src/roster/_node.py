@@ -1,7 +1,6 @@
-"""Calls one node. Only this module and `_named_channel` speak gRPC."""
+"""Calls one node. Only this module and its channels speak gRPC."""
 
 import asyncio
-import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -16,13 +15,14 @@ from grpclib.encoding.proto import ProtoCodec
 from grpclib.exceptions import GRPCError
 
 from . import _api as pb
-from ._credentials import Token
+from ._credentials import Token, Trust
 from ._endpoints import Endpoint
 from ._errors import Error, RejectedError, SlowNodeError, UnavailableError, UnreachableError
 from ._known_cluster import KnownCluster
 from ._named_channel import NamedChannel
 from ._resolver import find_name
 from ._tasks import ignore_result, spawn
+from ._tcp_channel import TcpChannel
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
@@ -74,7 +74,7 @@ class Node:
     def __init__(
         self,
         endpoint: Endpoint,
-        tls: ssl.SSLContext | None,
+        tls: Trust | None,
         token: Token,
         known_cluster: KnownCluster,
         cluster_id: str = "",
@@ -87,6 +87,7 @@ class Node:
         self.cluster_id = cluster_id
         self._tls = tls if endpoint.scheme == "https" else None
         self._token = token
+        self._exposes_token = endpoint.is_remote_plain_text()
         self._channel: Channel | None = None
         self._calls: Counter[Channel] = Counter()
 
@@ -138,6 +139,8 @@ class Node:
         channel = self._channel = self._channel or self._new_channel()
         secret = self._token.secret()
         if secret:
+            if self._exposes_token:
+                Token.warn_of_exposure(self.endpoint)
             metadata["authorization"] = f"Bearer {secret}"
         if cluster_id := self.cluster_id or self._known_cluster.expected_at(self.name):
             metadata["roster-cluster-id"] = cluster_id
@@ -186,8 +189,8 @@ class Node:
         if self.endpoint.scheme == "unix":
             return Channel(path=self.endpoint.host, **codecs)
         if self.name is not None:
-            return NamedChannel(self.name, self.endpoint.port, self._is_in_doubt, ssl=self._tls, **codecs)
-        return Channel(self.endpoint.host, self.endpoint.port, ssl=self._tls, **codecs)
+            return NamedChannel(self.name, self.endpoint.port, self._is_in_doubt, trust=self._tls, **codecs)
+        return TcpChannel(self.endpoint.host, self.endpoint.port, trust=self._tls, **codecs)
 
     def _close_if_unused(self, channel: Channel) -> None:
         if channel is not self._channel and not self._calls[channel]:

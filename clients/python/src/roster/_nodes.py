@@ -8,7 +8,7 @@ from contextlib import suppress
 from . import _api as pb
 from ._clock import backoff, jitter, patience
 from ._config import Config
-from ._credentials import Token, tls_context
+from ._credentials import Token, Trust
 from ._endpoints import ENDPOINTS_MAX, Endpoint, parse_endpoint
 from ._errors import Error, SlowNodeError, UnavailableError
 from ._known_cluster import KnownCluster
@@ -26,7 +26,7 @@ class Nodes:
 
     def __init__(self, config: Config) -> None:
         self._token = Token(config.token, config.token_file)
-        self._tls = tls_context(config.ca) if any(it.scheme == "https" for it in config.endpoints) else None
+        self._tls = Trust(config.ca) if any(it.scheme == "https" for it in config.endpoints) else None
         self._known_cluster = KnownCluster()
         self._nodes = [Node(endpoint, self._tls, self._token, self._known_cluster) for endpoint in config.endpoints]
         self._failed_over = asyncio.Event()

@@ -3,7 +3,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::Args;
-use roster_api::{input::text_file, transport::Connector};
+use roster_api::transport::Connector;
 use roster_client::{Client, DEFAULT_ENDPOINTS, Endpoint, Endpoints, Options, Token};
 
 use super::{
@@ -92,7 +92,7 @@ impl Session {
         let (mut endpoints, mut options) = (self.client.endpoints().clone(), self.client.options().clone());
         let invalid = |source: String| move |error| Failure::Usage(format!("{source}: {error}"));
         if let Some(path) = &self.ca {
-            let connector = text_file::read_bytes(path).and_then(|ca| Connector::with_ca(&ca));
+            let connector = Connector::with_ca_file(path);
             options.connector = connector.map_err(invalid(format!("--ca {}", path.display())))?;
             endpoints = endpoints.with_tls();
         }
@@ -116,6 +116,18 @@ impl Session {
         };
         self.client = Client::new(endpoints, options);
         Ok(())
+    }
+
+    /// Stands in for the client library's warning, in the commands that have no log.
+    pub fn warn_of_exposed_token(&mut self) {
+        let endpoints = self.client.endpoints().as_slice();
+        if self.client.options().token.is_some()
+            && let Some(endpoint) = endpoints.iter().find(|it| it.is_remote_plain_text())
+        {
+            self.output.try_print_note(&format!(
+                "warning: sending a token in plain text to {endpoint}: use TLS"
+            ));
+        }
     }
 
     /// Fails with `message` if `--namespace` was given. Setting `ROSTER_NAMESPACE` isn't an error, because the variable
