@@ -33,7 +33,8 @@ const SERVICE_ORDER: Order = &[
 const AGENT_ORDER: Order = &[
     &["consul_model", "protocol"],
     &["error"],
-    &["import", "policy"],
+    &["import"],
+    &["policy"],
     &["config"],
     &["limits"],
     &["copy"],

@@ -330,8 +330,8 @@ impl Settings {
     }
 
     fn policy(&self) -> Result<Policy, String> {
-        let default = if self.client_tls.is_some() { "none" } else { "write" };
-        let anonymous = self.anonymous.as_deref().unwrap_or(default);
+        let default = self.client_tls.is_some().then_some("none");
+        let anonymous = self.anonymous.as_deref().or(default);
         let policy = Policy::parse(anonymous, &self.dns_allow, &self.eureka_vip)?;
         let serves_dns = self.all || self.dns.is_some();
         let conflict = if self.tls_optional && self.client_tls.is_none() {

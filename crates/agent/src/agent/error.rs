@@ -22,6 +22,13 @@ pub(super) enum Error {
     Failed(String),
     #[error("{0}")]
     Forbidden(String),
+    #[error("this agent requires a token")]
+    NoToken,
+    #[error("the token is unknown, has expired or has been revoked")]
+    UnknownToken,
+    /// The caller lacks a grant.
+    #[error("{0}")]
+    NoGrant(String),
     #[error("not imported: {0}")]
     NotImported(String),
     #[error("the cluster cannot store this registration until all nodes are upgraded and use log format 2")]
@@ -62,7 +69,10 @@ impl Error {
 
     /// Returns true if the agent's or the caller's token, or an import, doesn't permit the request.
     pub(super) fn is_not_allowed(&self) -> bool {
-        matches!(self, Self::Forbidden(_) | Self::NotImported(_)) || self.reason() == Some(Reason::NotAllowed)
+        matches!(
+            self,
+            Self::Forbidden(_) | Self::NotImported(_) | Self::NoToken | Self::UnknownToken | Self::NoGrant(_)
+        ) || self.reason() == Some(Reason::NotAllowed)
     }
 
     /// Returns true if a record or a lease has changed since the write has read it.
@@ -89,11 +99,9 @@ impl Error {
     /// Returns true if the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Invalid(_) | Self::TooLarge(_) | Self::NotFound(_) | Self::Forbidden(_) | Self::NotImported(_) => {
-                false
-            }
+            Self::Invalid(_) | Self::TooLarge(_) | Self::NotFound(_) => false,
             Self::Call(error) => error.code() != Code::InvalidArgument && !self.is_not_allowed(),
-            _ => true,
+            _ => !self.is_not_allowed(),
         }
     }
 

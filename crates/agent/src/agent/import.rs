@@ -34,19 +34,6 @@ impl Import {
         !matches!(&self.0, ServicePattern::Within(own, _) if own != namespace)
     }
 
-    /// Returns true if the selector can select an imported service.
-    pub(super) fn overlaps(&self, selector: &Selector) -> bool {
-        let ServicePattern::Within(own, Pattern::Exact(text) | Pattern::Prefix(text)) = &self.0 else {
-            return true;
-        };
-        selector.namespace.as_ref().is_none_or(|namespace| namespace == own)
-            && match &selector.scope {
-                Scope::Services(names) => names.iter().any(|name| self.0.covers_service(Some(own), name)),
-                Scope::Prefix(prefix) => text.starts_with(prefix) || self.0.covers_prefix(Some(own), prefix),
-                Scope::All => true,
-            }
-    }
-
     pub(super) fn require(&self, is_imported: bool) -> Result<()> {
         if is_imported {
             return Ok(());
@@ -64,6 +51,19 @@ impl Import {
     /// Fails if there are selectors, and none of them can select an imported service.
     pub(super) fn require_overlap(&self, selectors: impl Iterator<Item = Selector>) -> Result<()> {
         let mut selectors = selectors.peekable();
-        self.require(*self == Self::ALL || selectors.peek().is_none() || selectors.any(|it| self.overlaps(&it)))
+        self.require(*self == Self::ALL || selectors.peek().is_none() || selectors.any(|it| overlaps(&self.0, &it)))
     }
+}
+
+/// Returns true if the selector can select a service that the pattern matches.
+pub(super) fn overlaps(pattern: &ServicePattern, selector: &Selector) -> bool {
+    let ServicePattern::Within(own, Pattern::Exact(text) | Pattern::Prefix(text)) = pattern else {
+        return true;
+    };
+    selector.namespace.as_ref().is_none_or(|namespace| namespace == own)
+        && match &selector.scope {
+            Scope::Services(names) => names.iter().any(|name| pattern.covers_service(Some(own), name)),
+            Scope::Prefix(prefix) => text.starts_with(prefix) || pattern.covers_prefix(Some(own), prefix),
+            Scope::All => true,
+        }
 }

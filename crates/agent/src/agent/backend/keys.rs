@@ -24,8 +24,10 @@ use crate::{
         watch::{KeyWatch, WatchEnded},
     },
     model::{KeyRange, LeaseId},
-    mount::etcd::lease_from_etcd,
-    wire::etcd::{KeyValue, LeaseGrantRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+    mount::etcd::{lease_from_etcd, lease_to_etcd},
+    wire::etcd::{
+        KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    },
 };
 
 const PAGE_KEYS: usize = 2_000;
@@ -150,6 +152,15 @@ impl KeyStore {
     /// Renews a lease. Returns `None` if it has ended.
     pub(in crate::agent) async fn renew(&self, lease_id: LeaseId) -> Result<Option<Renewal>> {
         renew(&self.client, lease_id).await
+    }
+
+    /// Returns the keys that a lease holds.
+    pub(in crate::agent) async fn keys_of_lease(&self, lease_id: LeaseId) -> Result<Vec<Vec<u8>>> {
+        let request = LeaseTimeToLiveRequest {
+            id: lease_to_etcd(lease_id),
+            keys: true,
+        };
+        Ok(self.keys().time_to_live(request).await?.keys)
     }
 
     pub(in crate::agent) async fn revoke(&self, lease_id: LeaseId) -> Result<()> {

@@ -2,26 +2,34 @@
 //! in that view.
 //!
 //! The client and the views are private, so every read and write of an adapter starts at a method of [`Backend`].
+//! Those that write a client's records take its [`Access`].
 
-pub(super) mod caller_grants;
+mod access;
 mod cutoffs;
 pub(super) mod denial;
 pub(super) mod keys;
+mod login;
 mod reads;
 pub(super) mod renewal;
 mod space;
+mod token_cache;
+mod token_lookup;
 mod writes;
 
 use std::{convert::Infallible, sync::atomic::AtomicBool};
 
 use roster_client::Client;
 
-pub(super) use self::writes::{WRITE_CONCURRENCY, lease_id_for};
-use self::{caller_grants::CallerGrants, keys::KeyStore, space::Space};
+pub(super) use self::{
+    access::Access,
+    login::trim_password,
+    writes::{WRITE_CONCURRENCY, lease_id_for},
+};
+use self::{keys::KeyStore, login::OldPasswords, space::Space, token_cache::TokenCache};
 pub(super) use super::copy::{
     datacenters::{Candidates, Place, Source, Topology},
     path_index::STORED_NODE_ANNOTATION,
-    snapshot::{PathChange, ServiceInstances, Snapshot},
+    snapshot::{GeneratedMessage, PathChange, ServiceInstances, Snapshot},
     view::{CATCH_UP_TIMEOUT, Cursor},
 };
 use super::{
@@ -36,7 +44,8 @@ pub(super) struct Backend {
     view: View,
     datacenters: Datacenters,
     space: Space,
-    caller_grants: CallerGrants,
+    tokens: TokenCache,
+    old_passwords: OldPasswords,
     /// True once the cluster is known to use log format 2.
     is_upgraded: AtomicBool,
 }
@@ -48,16 +57,18 @@ impl Backend {
             client,
             datacenters: Datacenters::new(config),
             space: Space::default(),
-            caller_grants: CallerGrants::default(),
+            tokens: TokenCache::default(),
+            old_passwords: OldPasswords::default(),
             is_upgraded: false.into(),
         }
     }
 
-    /// Keeps the views and the state of the cluster's space current.
+    /// Keeps the views, the clients' tokens and the state of the cluster's space current.
     pub(super) async fn run(&self) -> Infallible {
         tokio::select! {
             never = self.view.run() => never,
             never = self.datacenters.run(&self.client, &self.view) => never,
+            never = self.tokens.run(&self.client) => never,
             never = self.space.run(&self.client) => never,
         }
     }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{Backend, Cursor, Snapshot, Topology, caller_grants::ServiceGrants};
+use super::{Backend, Cursor, Snapshot, Topology};
 use crate::{
     agent::{error::Result, import::Import},
-    wire::v1,
+    model::Grant,
+    wire::{access::grant_from_proto, v1},
 };
 
 impl Backend {
@@ -79,12 +80,14 @@ impl Backend {
         self.client.options().token.is_some()
     }
 
-    pub(in crate::agent) async fn own_grants(&self) -> Result<Vec<v1::Grant>> {
-        Ok(self.client.caller().await?.grants)
-    }
-
-    /// Returns the grants of a token that a client has presented.
-    pub(in crate::agent) async fn caller_grants(&self, secret: &str) -> Result<ServiceGrants> {
-        self.caller_grants.look_up(&self.client, secret).await
+    pub(in crate::agent) async fn own_grants(&self) -> Result<Vec<Grant>> {
+        Ok(self
+            .client
+            .caller()
+            .await?
+            .grants
+            .iter()
+            .filter_map(grant_from_proto)
+            .collect())
     }
 }

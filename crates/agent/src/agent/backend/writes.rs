@@ -11,7 +11,7 @@ use roster_client::new_incarnation;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    Backend,
+    Access, Backend,
     renewal::{Renewal, renew},
 };
 use crate::{
@@ -79,12 +79,13 @@ impl Backend {
     /// Like [`Self::put`], for a record that a mount has parsed. In format 1, it does without annotations if it can.
     pub(in crate::agent) async fn put_mounted(
         &self,
+        access: &Access,
         snapshot: &Snapshot,
         spec: &InstanceSpec,
         lease: LeaseMode,
     ) -> Result<()> {
         if spec.annotations.is_empty() || self.has_second_format().await? {
-            match self.put(snapshot, spec, lease).await {
+            match self.put(access, snapshot, spec, lease).await {
                 Err(Error::OldFormat) => {}
                 result => return result,
             }
@@ -96,19 +97,32 @@ impl Backend {
             annotations: Default::default(),
             ..spec.clone()
         };
-        self.put(snapshot, &plain, lease).await
+        self.put(access, snapshot, &plain, lease).await
     }
 
     /// Writes a record. Fails if the stored record has changed since `snapshot`.
-    pub(in crate::agent) async fn put(&self, snapshot: &Snapshot, spec: &InstanceSpec, lease: LeaseMode) -> Result<()> {
+    pub(in crate::agent) async fn put(
+        &self,
+        access: &Access,
+        snapshot: &Snapshot,
+        spec: &InstanceSpec,
+        lease: LeaseMode,
+    ) -> Result<()> {
         let current = snapshot.instance(&spec.key).map(Arc::as_ref);
-        let put = |incarnation| self.register(requests::put(spec, lease, current, incarnation));
+        let put = |incarnation| self.register_for(access, requests::put(spec, lease, current, incarnation));
         let result = put(new_incarnation()).await;
         let result = match result.as_ref().err().and_then(Error::next_incarnation) {
             Some(incarnation) if current.is_none() => put(incarnation).await,
             _ => result,
         };
         result.map_err(fenced_to_conflict)
+    }
+
+    /// Sends a registration on behalf of a client.
+    pub(in crate::agent) async fn register_for(&self, access: &Access, request: v1::RegisterRequest) -> Result<()> {
+        let key = key_from_proto(request.instance.as_ref().and_then(|instance| instance.key.clone()));
+        access.require_write(&key.map_err(|errors| Error::Invalid(errors.to_string()))?)?;
+        self.register(request).await
     }
 
     pub(in crate::agent) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
@@ -138,18 +152,20 @@ impl Backend {
         let record = snapshot
             .instance(key)
             .filter(|record| record.spec.annotations.is_empty());
-        self.remove(record.cloned().as_slice()).await
+        self.remove(&Access::OF_AGENT, record.cloned().as_slice()).await
     }
 
     /// Removes records. Each removal fails if its record has changed since it was read.
-    pub(in crate::agent) async fn remove(&self, records: &[Arc<Instance>]) -> Result<()> {
+    pub(in crate::agent) async fn remove(&self, access: &Access, records: &[Arc<Instance>]) -> Result<()> {
+        records.iter().try_for_each(|it| access.require_write(it.key()))?;
         stream::iter((0..records.len()).map(Ok))
-            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| self.remove_one(&records[index]))
+            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| self.remove_one(access, &records[index]))
             .await
     }
 
     /// Like [`Self::remove`], without the memory for concurrent calls.
-    pub(in crate::agent) async fn remove_one(&self, record: &Instance) -> Result<()> {
+    pub(in crate::agent) async fn remove_one(&self, access: &Access, record: &Instance) -> Result<()> {
+        access.require_write(record.key())?;
         let result = self.deregister(requests::delete(record)).await;
         result.map_err(fenced_to_conflict)
     }

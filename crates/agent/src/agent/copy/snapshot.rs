@@ -93,8 +93,8 @@ pub struct Snapshot {
     /// A counter that is incremented whenever the view changes. Unlike the revision, it keeps increasing when the agent
     /// switches to a different cluster.
     pub(in crate::agent) sequence: u64,
-    /// The Redis (channel, message) pairs for the change that produced this snapshot, shared by all subscribers.
-    pub(in crate::agent) messages: OnceLock<Vec<(String, String)>>,
+    /// The Redis messages for the change that produced this snapshot, shared by all subscribers.
+    pub(in crate::agent) messages: OnceLock<Vec<GeneratedMessage>>,
     /// The changes to ZooKeeper nodes since the previous snapshot. The list is computed once and shared by all
     /// sessions.
     pub(in crate::agent) node_changes: OnceLock<Vec<PathChange>>,
@@ -102,6 +102,14 @@ pub struct Snapshot {
     pub(in crate::agent) nodes: NodeIndex,
     /// The leases whose records changed when the cluster was last restored from a backup.
     pub(in crate::agent) rolled_back_leases: OrdSet<LeaseId>,
+}
+
+/// A Redis message about an instance.
+#[derive(Clone, Debug)]
+pub(in crate::agent) struct GeneratedMessage {
+    pub(in crate::agent) subject: InstanceKey,
+    pub(in crate::agent) channel: String,
+    pub(in crate::agent) text: String,
 }
 
 /// A change at one path, with the record that clients see at that path before and after the change.

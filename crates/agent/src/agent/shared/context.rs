@@ -21,6 +21,21 @@ pub(in crate::agent) struct Context {
     pub(in crate::agent) tls: Option<Arc<ClientTls>>,
 }
 
+impl Context {
+    /// Returns true if tokens are in use, so that two spellings of a name may belong to different teams.
+    pub(in crate::agent) fn has_teams(&self) -> bool {
+        self.backend.has_token() || self.config.policy.is_closed()
+    }
+
+    /// Starts a client's call: counts it if it has no token, and fails if it needs one.
+    pub(in crate::agent) fn admit(&self, protocol: Protocol, access: &Access) -> error::Result<()> {
+        if !access.has_token() {
+            self.counts.anonymous_calls[protocol as usize].increment();
+        }
+        access.require_login()
+    }
+}
+
 /// Runs a job that scans a large part of the agent's view. Jobs run one at a time on a separate thread, so that they
 /// don't block the protocol adapters.
 pub(in crate::agent) async fn scan<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> error::Result<T> {

@@ -16,6 +16,8 @@ pub(in crate::agent) struct Counts {
     pub(in crate::agent) consul_responses: ResponseCounts,
     pub(in crate::agent) eureka_responses: ResponseCounts,
     pub(in crate::agent) dns_queries: Counter,
+    /// The calls without a token, by protocol.
+    pub(in crate::agent) anonymous_calls: [Counter; Protocol::COUNT],
     runtimes: Vec<Handle>,
 }
 
@@ -27,6 +29,7 @@ impl Counts {
             consul_responses: Default::default(),
             eureka_responses: Default::default(),
             dns_queries: Counter::new(),
+            anonymous_calls: Default::default(),
             runtimes,
         }
     }

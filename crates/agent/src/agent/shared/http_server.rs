@@ -29,6 +29,8 @@ use crate::{
 /// a request fails if it arrives just as the connection is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
 const HEADERS_MAX_BYTES: usize = 32 << 10;
+/// The number of bytes after which the agent stops reading a body that is too large.
+const DISCARDED_MAX_BYTES: u64 = 4 << 20;
 
 /// Answers the requests on a connection.
 pub(in crate::agent) async fn serve<F>(stream: Stream, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
@@ -68,12 +70,14 @@ pub(in crate::agent) fn reject_host(head: &Parts, allowed: &AllowedHosts) -> Opt
     }
 }
 
-/// Reads a request's body. One that is too large is read to its end, so that the client gets to see the error.
+/// Reads a request's body. One that is a little too large is read to its end, so that the client gets to see the error.
 pub(in crate::agent) async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes> {
     let (mut bytes, mut length) = (Vec::new(), body.size_hint().lower());
     let read = async {
         let mut received = 0;
-        while let Some(frame) = body.frame().await {
+        while received <= DISCARDED_MAX_BYTES
+            && let Some(frame) = body.frame().await
+        {
             let data = frame.ok()?.into_data().unwrap_or_default();
             received += data.len() as u64;
             length = length.max(received);
@@ -95,6 +99,13 @@ pub(in crate::agent) async fn read_body(mut body: Incoming, max_bytes: usize) ->
             READ_TIMEOUT.as_secs()
         ))),
     }
+}
+
+/// Returns the credentials in the `Authorization` header, if it has this scheme.
+pub(in crate::agent) fn authorization<'a>(head: &'a Parts, scheme: &str) -> Option<&'a str> {
+    let value = str::from_utf8(head.headers.get(header::AUTHORIZATION)?.as_bytes()).ok()?;
+    let (own, credentials) = value.split_once(' ')?;
+    own.eq_ignore_ascii_case(scheme).then_some(credentials.trim())
 }
 
 pub(in crate::agent) fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {

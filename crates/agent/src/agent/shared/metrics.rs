@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::context::Context;
 use crate::{
-    agent::{consul_model::CheckStatus, limits::budgets},
+    agent::{consul_model::CheckStatus, limits::budgets, protocol::Protocol},
     metrics::{Page, add_process_metrics},
 };
 
@@ -75,6 +75,13 @@ pub(in crate::agent) fn page(context: &Context) -> Page {
         .listeners
         .iter()
         .map(|(protocol, _)| ([("protocol", protocol.name())], *protocol));
+    let with_tokens = protocols.clone().filter(|(_, protocol)| *protocol != Protocol::Dns);
+    let anonymous = with_tokens.map(|(labels, protocol)| (labels, counts.anonymous_calls[protocol as usize].value()));
+    page.counters(
+        "agent_anonymous_calls",
+        "Calls without a token, including rejected ones",
+        anonymous,
+    );
     let open = protocols
         .clone()
         .map(|(labels, protocol)| (labels, counts.open_connections(protocol)));

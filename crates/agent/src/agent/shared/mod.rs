@@ -1,5 +1,6 @@
 //! The state and the code that the adapters have in common.
 
+pub(super) mod audit;
 pub(super) mod context;
 pub(super) mod counts;
 pub(super) mod http_server;

@@ -45,6 +45,13 @@ impl Agent {
             .map(load_tls)
             .transpose()
             .map_err(StartError::ClientTls)?;
+        let takes_writes = config.listeners.iter().any(|(protocol, _)| *protocol != Protocol::Dns);
+        if takes_writes && client.options().token.is_some() && !config.policy.is_closed() {
+            tracing::warn!(
+                target: "roster::agent",
+                "the agent is open: callers without a token may do all that its own token allows; see docs/operate/agent-access.md"
+            );
+        }
         let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
             let threads =

@@ -30,7 +30,6 @@ pub(super) async fn serve(
         };
         Box::pin(read.wait_for_index()).await?
     };
-    let access = access.refresh(context).await?;
     let cost = Cost::of(context, &query, &source.snapshot);
     let context = Arc::clone(context);
     let respond = move || {

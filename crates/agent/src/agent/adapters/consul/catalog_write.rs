@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{Snapshot, WRITE_CONCURRENCY},
+        backend::{self, Snapshot, WRITE_CONCURRENCY},
         consul_model::{Annotation, CheckState, CheckStatus, Entry, NODES_SERVICE, Node, ServiceDefinition},
         error::{Error, Result},
         shared::context::Context,
@@ -88,10 +88,11 @@ async fn change_node(
                 change(&mut edit)?;
             }
             let writes = edit.finish()?;
-            if !is_repair {
-                writes.authorize(access)?;
+            if is_repair {
+                return writes.apply(context, &backend::Access::OF_AGENT, &snapshot).await;
             }
-            writes.apply(context, &snapshot).await
+            writes.authorize(access)?;
+            writes.apply(context, &access.caller, &snapshot).await
         };
         context.backend.retry_on_conflict(attempt).await?;
     }
@@ -401,23 +402,23 @@ impl Writes {
             .try_for_each(|name| access.require(Role::Write, name))
     }
 
-    async fn apply(&self, context: &Context, snapshot: &Snapshot) -> Result<()> {
+    async fn apply(&self, context: &Context, access: &backend::Access, snapshot: &Snapshot) -> Result<()> {
         let backend = &context.backend;
         if let Some(node) = &self.node {
-            let result = backend.put(snapshot, node, LeaseMode::Permanent).await;
+            let result = backend.put(access, snapshot, node, LeaseMode::Permanent).await;
             if matches!(result, Err(Error::OldFormat)) {
                 backend.remove_unannotated(&node.key).await?;
             }
             result?;
         }
         // Remove first, so that a renamed service never leaves two records with one id.
-        backend.remove(&self.removals).await?;
+        backend.remove(access, &self.removals).await?;
         for (_, lease_id) in &self.revocations {
             backend.revoke(*lease_id).await?;
         }
         let put = |index: usize| {
             let (spec, lease) = &self.services[index];
-            backend.put(snapshot, spec, *lease)
+            backend.put(access, snapshot, spec, *lease)
         };
         stream::iter((0..self.services.len()).map(Ok))
             .try_for_each_concurrent(WRITE_CONCURRENCY, put)

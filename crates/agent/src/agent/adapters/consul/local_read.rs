@@ -106,7 +106,7 @@ impl LocalRead {
     }
 
     /// Returns one service. With the parameter `hash`, waits until the service's content hash differs.
-    pub(super) async fn service(mut self, id: &str, params: &Params) -> Result<JsonResponse> {
+    pub(super) async fn service(self, id: &str, params: &Params) -> Result<JsonResponse> {
         let Some(seen) = params.first("hash") else {
             return self.current_service(id);
         };
@@ -118,7 +118,6 @@ impl LocalRead {
                 break;
             }
         }
-        self.access = self.access.refresh(&self.context).await?;
         self.current_service(id)
     }
 

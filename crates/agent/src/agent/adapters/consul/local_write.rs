@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{input, params::Params, token::Access};
 use crate::{
     agent::{
-        consul_model::CheckSpec,
+        consul_model::{CheckKind, CheckSpec},
         error::{Error, Result},
         local::{CheckStatus, ExistingChecks},
         shared::context::Context,
@@ -32,7 +32,7 @@ impl LocalWrite<'_> {
         registration
             .checks
             .iter()
-            .try_for_each(|check| self.authorize_script(check))?;
+            .try_for_each(|check| self.authorize_kind(check))?;
         for check in &mut registration.checks {
             check.is_remote = self.is_remote;
         }
@@ -51,7 +51,7 @@ impl LocalWrite<'_> {
     pub(super) async fn deregister_service(&self, id: &str) -> Result<()> {
         self.authorize_service(Some(id))?;
         match self.imported_copy(id)? {
-            Some(copy) => self.context.backend.remove(&[copy]).await,
+            Some(copy) => self.context.backend.remove(&self.access.caller, &[copy]).await,
             None => self.context.local.deregister(self.host, id).await,
         }
     }
@@ -97,7 +97,7 @@ impl LocalWrite<'_> {
         spec.is_remote = self.is_remote;
         self.authorize_service(service_id.as_deref())?;
         self.authorize_check(&spec.id)?;
-        self.authorize_script(&spec)?;
+        self.authorize_kind(&spec)?;
         self.context
             .local
             .add_check(self.host, service_id.as_deref(), spec)
@@ -141,6 +141,41 @@ impl LocalWrite<'_> {
                 None => Ok(()),
             }
         })
+    }
+
+    fn authorize_kind(&self, check: &CheckSpec) -> Result<()> {
+        match &check.kind {
+            CheckKind::Alias { node, service_id } if self.context.config.policy.checks_passwords => {
+                let other_node = node.as_deref().filter(|node| !node.eq_ignore_ascii_case(self.host));
+                self.authorize_alias(other_node, service_id.as_deref())
+            }
+            _ => self.authorize_script(check),
+        }
+    }
+
+    /// Checks that the caller may read the target of an alias. The id of a service that is missing counts as its name.
+    fn authorize_alias(&self, other_node: Option<&str>, service_id: Option<&str>) -> Result<()> {
+        let (caller, namespace) = (&self.access.caller, &self.access.namespace);
+        let Err(denial) = caller.require_namespace(Role::Read, namespace) else {
+            return Ok(());
+        };
+        let Some(node) = other_node else {
+            let Some(id) = service_id else { return Ok(()) };
+            return self.context.local.with_host(self.host, |host| {
+                let name = host.services.get(id).map_or(id, |service| &service.definition.name);
+                self.access.require(Role::Read, name)
+            });
+        };
+        let snapshot = self.context.backend.snapshot()?;
+        let mut entries = snapshot.on_node(namespace, node);
+        match service_id {
+            Some(id) => {
+                let target = entries.filter(|entry| entry.id() == id).last();
+                self.access.require(Role::Read, target.map_or(id, |entry| entry.name()))
+            }
+            None if entries.any(|entry| self.access.may_read(entry)) => Ok(()),
+            None => Err(denial),
+        }
     }
 
     fn authorize_script(&self, check: &CheckSpec) -> Result<()> {

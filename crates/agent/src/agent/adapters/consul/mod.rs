@@ -17,7 +17,7 @@ mod render;
 mod scheduling;
 mod token;
 
-use std::{io, sync::Arc};
+use std::{io, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
@@ -43,13 +43,16 @@ use self::{
 };
 use crate::{
     agent::{
+        backend,
         consul_model::{CheckStatus, remote_host},
         error::{Error, Result},
         limits::{
             budgets::CONSUL_WRITES,
             connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
         },
+        protocol::Protocol,
         shared::{
+            audit::audit,
             context::Context,
             http_server::{self, metrics_response, read_body, reject_host, text_response},
             metrics,
@@ -65,6 +68,7 @@ const VERSION: &str = "1.17.0";
 struct Caller {
     context: Arc<Context>,
     session_keeper: Arc<SessionKeeper>,
+    peer: IpAddr,
     host: String,
     /// The default address of the host's services.
     address: String,
@@ -93,6 +97,7 @@ pub(super) async fn serve(
         may_run_scripts: is_local && context.config.enable_script_checks,
         context,
         session_keeper,
+        peer: connection.peer,
         host,
         address,
         eviction_guard,
@@ -132,46 +137,105 @@ impl Caller {
             Err(Error::TooLarge(reason)) if !is_for_keys => return text_response(StatusCode::BAD_REQUEST, reason),
             Err(error) => return error_response(&error),
         };
+        let mut access = backend::Access::anonymous(&self.context.config.policy);
+        let result = self.authenticate_and_route(&head, body, &mut access).await;
+        result.unwrap_or_else(|error| {
+            let method = format_args!("{} {}", head.method, head.uri.path());
+            audit(Protocol::Consul, self.peer, &access, method, &error);
+            error_response(&error)
+        })
+    }
+
+    /// Leaves the caller's identity in `access`, for the audit log.
+    async fn authenticate_and_route(
+        self: &Arc<Self>,
+        head: &Parts,
+        body: Bytes,
+        access: &mut backend::Access,
+    ) -> Result<Response<Vec<u8>>> {
+        let context = &self.context;
+        match (&head.method, head.uri.path()) {
+            (&Method::GET, "/metrics") => return Ok(metrics_response(context)),
+            (&Method::GET, "/readyz") => {
+                return context
+                    .backend
+                    .ensure_ready()
+                    .map(|()| json_response(json!("ready").into()));
+            }
+            _ => {}
+        }
+        let params = Params::parse(head.uri.query().unwrap_or_default())?;
+        let secret = token::presented(head, &params);
+        let is_for_keys = kv::has_route(head.uri.path());
+        let is_left_to_node =
+            is_for_keys && !context.config.policy.checks_passwords && secret.is_some_and(token::is_from_roster);
+        if !is_left_to_node {
+            *access = token::log_in(context, secret).await?;
+            context.admit(Protocol::Consul, access)?;
+        }
         self.eviction_guard.lock().take();
-        if is_for_keys {
-            let reply = Box::pin(kv::serve(&self.context, &self.session_keeper, &self.host, &head, body)).await;
-            return reply.unwrap_or_else(|error| error_response(&error));
+        let route = async {
+            if is_for_keys {
+                Box::pin(kv::serve(
+                    context,
+                    &self.session_keeper,
+                    &self.host,
+                    access,
+                    head,
+                    params,
+                    body,
+                ))
+                .await
+            } else {
+                self.route(head, params, body, access.clone()).await
+            }
+        };
+        tokio::select! {
+            biased;
+            result = route => result,
+            error = access.ended(), if head.method == Method::GET => Err(error),
         }
-        if head.method == Method::GET && head.uri.path() == "/metrics" {
-            return metrics_response(&self.context);
-        }
+    }
+
+    async fn route(
+        self: &Arc<Self>,
+        head: &Parts,
+        params: Params,
+        body: Bytes,
+        caller: backend::Access,
+    ) -> Result<Response<Vec<u8>>> {
         // Only PUT can write. Browsers send a CORS preflight before a cross-origin PUT, so a web page can't forge one.
         if ![Method::GET, Method::PUT].contains(&head.method) {
-            return text_response(StatusCode::METHOD_NOT_ALLOWED, "expected GET or PUT".into());
+            return Ok(text_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "expected GET or PUT".into(),
+            ));
         }
         if ["/v1/acl/", "/v1/agent/token/"]
             .iter()
             .any(|prefix| head.uri.path().starts_with(prefix))
         {
-            return text_response(StatusCode::UNAUTHORIZED, "ACL support disabled".into());
+            return Ok(text_response(StatusCode::UNAUTHORIZED, "ACL support disabled".into()));
         }
-        match self.route(head, body).await {
-            Ok(reply) => json_response(reply),
-            Err(error) => error_response(&error),
-        }
-    }
-
-    async fn route(self: Arc<Self>, head: Parts, body: Bytes) -> Result<JsonResponse> {
-        let params = Params::parse(head.uri.query().unwrap_or_default())?;
         let path = percent_decode_str(head.uri.path()).decode_utf8_lossy().into_owned();
-        let access = Access::new(&self.context, token::presented(&head, &params)).await?;
+        let namespace = self.context.config.namespace.clone();
+        let access = Access { namespace, caller };
         if head.method == Method::GET {
-            return self.read(&head, &path, &params, access).await;
+            return self.read(head, &path, &params, access).await.map(json_response);
+        }
+        if !access.caller.has_token() {
+            access.require_write_on_all()?;
         }
         // A write changes both the agent and the registry, so it runs to completion even if the client disconnects.
         let permit = CONSUL_WRITES.acquire(None, 1).await;
         // Run on the main runtime, so that probes started by this write don't time out when the adapter is busy.
-        let runtime = self.context.main_runtime.clone();
+        let (runtime, caller) = (&self.context.main_runtime, Arc::clone(self));
         let write = async move {
             let _permit = permit;
-            self.write(&path, &params, &body, &access).await
+            access.caller.require_login()?;
+            caller.write(&path, &params, &body, &access).await
         };
-        runtime.spawn(write.in_current_span()).await?
+        runtime.spawn(write.in_current_span()).await?.map(json_response)
     }
 
     async fn write(&self, path: &str, params: &Params, body: &[u8], access: &Access) -> Result<JsonResponse> {
@@ -250,7 +314,6 @@ impl Caller {
                 let member = Some(self.member(params.flag("wan")?)).filter(|member| filter.accepts(member));
                 Ok(Json::from_iter(member).into())
             }
-            _ if path == "/readyz" => context.backend.ensure_ready().map(|()| json!("ready").into()),
             _ if path == "/" => Ok(json!("Roster agent, serving Consul's API under /v1/").into()),
             ["agent", "services"] => local.services(params).await,
             ["agent", "checks"] => local.checks(params).await,
@@ -335,7 +398,13 @@ fn error_response(error: &Error) -> Response<Vec<u8>> {
         _ if error.is_not_allowed() => StatusCode::FORBIDDEN,
         _ => StatusCode::BAD_REQUEST,
     };
-    text_response(status, error.to_string())
+    // Consul's clients recognize these starts.
+    let start = match error {
+        Error::UnknownToken => "ACL not found: ",
+        Error::NoToken | Error::NoGrant(_) => "Permission denied: ",
+        _ => "",
+    };
+    text_response(status, format!("{start}{error}"))
 }
 
 fn json_response(reply: JsonResponse) -> Response<Vec<u8>> {

@@ -15,7 +15,7 @@ use crate::{
         import::Import,
         shared::context::Context,
     },
-    model::{Role, ServiceKey},
+    model::ServiceKey,
 };
 
 /// The form of a query's results.
@@ -213,7 +213,7 @@ impl Query {
         for ((_, name), entries) in groups {
             if source.is_local() && name.eq_ignore_ascii_case(&own.name) {
                 nodes.push((own.into(), entries));
-            } else if let Some(readable) = entries.iter().find(|entry| access.allows(Role::Read, entry.name())) {
+            } else if let Some(readable) = entries.iter().find(|entry| access.may_read(**entry)) {
                 let name = readable.node().name;
                 nodes.push((agreed_node(&entries).unwrap_or(NodeRef::new(name, name)), entries));
             }
@@ -230,7 +230,7 @@ fn spellings<'a>(context: &Context, snapshot: &'a Snapshot, name: &str) -> Vec<&
     let keys = snapshot.services_ignoring_case(namespace.as_str(), name);
     let keys: Vec<_> = keys.filter(|key| key.0 == *namespace).collect();
     match keys.iter().find(|key| key.1.as_str() == name) {
-        Some(exact) if context.backend.has_token() => vec![exact],
+        Some(exact) if context.has_teams() => vec![exact],
         _ => keys,
     }
 }

@@ -18,7 +18,7 @@ use crate::{
         local::{Check, Host},
         shared::context::Context,
     },
-    model::{Role, Status},
+    model::Status,
 };
 
 /// The size of a typical entry of a health query, with its checks.
@@ -97,7 +97,7 @@ impl Renderer<'_> {
         entries
             .iter()
             .copied()
-            .filter(|entry| self.query.selects(*entry) && self.access.allows(Role::Read, entry.name()))
+            .filter(|entry| self.query.selects(*entry) && self.access.may_read(*entry))
     }
 
     fn push(&self, array: &mut JsonWriter, result: &impl Serialize) -> Result<()> {

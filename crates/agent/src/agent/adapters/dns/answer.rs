@@ -23,6 +23,7 @@ use crate::{
         backend::{Snapshot, Source, Topology},
         consul_model::{CONSUL_SERVICE, Entry, Identity, NodeRef},
         error::Error,
+        policy::Policy,
     },
     model::{Namespace, ServiceKey},
     throttle::Throttle,
@@ -71,6 +72,7 @@ impl<'a> Endpoint<'a> {
 pub(super) struct Answer<'a> {
     pub(super) responder: &'a Responder<'a>,
     pub(super) identity: &'a Identity,
+    pub(super) policy: &'a Policy,
     pub(super) topology: &'a Topology,
     pub(super) source: &'a Source,
     pub(super) records: &'a mut Records,
@@ -115,6 +117,7 @@ impl<'a> Answer<'a> {
             source: self.source,
             namespace: self.responder.namespace,
             identity: self.identity,
+            policy: self.policy,
         }
     }
 
@@ -232,7 +235,12 @@ impl<'a> Answer<'a> {
             }]),
             Target::Node(name) => self.nodes().find(name)?.map(|node| vec![Endpoint::new(node.address)]),
             Target::Service(lookups) => match (
-                find_service(&self.source.snapshot, lookups, self.responder.rejects_ambiguity)?,
+                find_service(
+                    &self.source.snapshot,
+                    self.policy,
+                    lookups,
+                    self.responder.rejects_ambiguity,
+                )?,
                 &lookups[0],
             ) {
                 (Some((lookup, key)), _) => self.resolve_service(lookup, key),
@@ -290,12 +298,14 @@ impl<'a> Answer<'a> {
 /// lowercase name. If `rejects_ambiguity` is set and more than one service matches, fails with SERVFAIL.
 pub(super) fn find_service<'l>(
     snapshot: &'l Snapshot,
+    policy: &Policy,
     lookups: &'l [Lookup],
     rejects_ambiguity: bool,
 ) -> Result<Option<ServiceMatch<'l>>, Rcode> {
     static LOG: Throttle = Throttle::new(WARNING_INTERVAL);
     let mut matches = lookups.iter().flat_map(|lookup| {
         let services = snapshot.services_ignoring_case(&lookup.namespace, &lookup.service);
+        let services = services.filter(|key| policy.shows_in_dns(&key.0, &key.1));
         // Iterate in reverse to prefer the lowercase spelling, which sorts last.
         services.rev().map(move |key| (lookup, key))
     });

@@ -38,6 +38,7 @@ use crate::{
         consul_model::{Identity, Node},
         error::Error,
         limits::connection::{Connection, malformed},
+        policy,
         shared::context::Context,
     },
     blocking::SerialQueue,
@@ -179,7 +180,7 @@ fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> O
         ttl: config.dns_ttl,
         client,
         is_udp,
-        rejects_ambiguity: context.backend.has_token(),
+        rejects_ambiguity: context.has_teams(),
     };
     responder.respond_as(&config.identity, &sources, request)
 }
@@ -193,6 +194,7 @@ impl Responder<'_> {
             ..Node::default()
         };
         let sources = Sources {
+            policy: &policy::OPEN,
             topology: Arc::new(Topology::standalone(None)),
             local: self.snapshot.cloned().map(Arc::new),
             max_age: None,
@@ -200,7 +202,7 @@ impl Responder<'_> {
         self.respond_as(&Identity::new(self.namespace, &node, None), &sources, request)
     }
 
-    fn respond_as(&self, identity: &Identity, sources: &Sources, request: &[u8]) -> Option<Vec<u8>> {
+    fn respond_as(&self, identity: &Identity, sources: &Sources<'_>, request: &[u8]) -> Option<Vec<u8>> {
         let request = Message::from_octets(request)
             .ok()
             .filter(|request| !request.header().qr())?;
@@ -272,7 +274,7 @@ impl Responder<'_> {
     fn answer(
         &self,
         identity: &Identity,
-        sources: &Sources,
+        sources: &Sources<'_>,
         records: &mut Records,
         name: &OwnedName,
         kind: Rtype,
@@ -284,6 +286,7 @@ impl Responder<'_> {
         let mut answer = Answer {
             responder: self,
             identity,
+            policy: sources.policy,
             topology: &sources.topology,
             source: &source,
             records,
@@ -306,7 +309,11 @@ fn report_failure(name: &OwnedName, error: &Error) -> Rcode {
     if !error.is_temporary() && LOG.allow() {
         tracing::warn!(target: "roster::agent::dns", %name, %error, "rejecting a DNS query");
     }
-    Rcode::SERVFAIL
+    if matches!(error, Error::Forbidden(_)) {
+        Rcode::REFUSED
+    } else {
+        Rcode::SERVFAIL
+    }
 }
 
 /// Returns a FORMERR response that only has a header.

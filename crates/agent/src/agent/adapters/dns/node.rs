@@ -8,23 +8,30 @@ use crate::{
     agent::{
         backend::Source,
         consul_model::{Identity, NodeRef, agreed_node},
+        policy::Policy,
     },
-    model::Namespace,
+    model::{InstanceKey, Namespace},
 };
 
 pub(super) struct Nodes<'a> {
     pub(super) source: &'a Source,
     pub(super) namespace: &'a Namespace,
     pub(super) identity: &'a Identity,
+    pub(super) policy: &'a Policy,
 }
 
 impl<'a> Nodes<'a> {
+    fn shows(&self, key: &InstanceKey) -> bool {
+        self.policy.shows_in_dns(&key.namespace, &key.service)
+    }
+
     /// Returns the node with this name. Fails if its instances disagree about its address.
     pub(super) fn find(&self, name: &str) -> Result<Option<NodeRef<'a>>, Rcode> {
         if self.source.is_local() && self.identity.node().name.eq_ignore_ascii_case(name) {
             return Ok(Some(self.identity.node().into()));
         }
-        let entries: Vec<_> = self.source.snapshot.on_node(self.namespace, name).collect();
+        let entries = self.source.snapshot.on_node(self.namespace, name);
+        let entries = Vec::from_iter(entries.filter(|entry| self.shows(entry.instance.key())));
         if entries.is_empty() {
             return Ok(None);
         }
@@ -39,7 +46,7 @@ impl<'a> Nodes<'a> {
             .nodes
             .candidates(self.namespace, &address.to_string());
         let entries = keys
-            .filter(|key| key.namespace == *self.namespace)
+            .filter(|key| key.namespace == *self.namespace && self.shows(key))
             .filter_map(|key| self.source.snapshot.consul_entry(key));
         let mut service = None;
         for entry in [self.identity.entry()].into_iter().chain(entries) {

@@ -12,24 +12,27 @@ use crate::{
         consul_model::CONSUL_SERVICE,
         error::{Error, Result},
         import::Import,
+        policy::Policy,
         shared::context::Context,
     },
     model::Namespace,
 };
 
-pub(super) struct Sources {
+pub(super) struct Sources<'a> {
+    pub(super) policy: &'a Policy,
     pub(super) topology: Arc<Topology>,
     /// `None` if no sufficiently recent snapshot is available.
     pub(super) local: Option<Arc<Snapshot>>,
     pub(super) max_age: Option<Duration>,
 }
 
-impl Sources {
-    pub(super) fn of(context: &Context) -> Self {
+impl<'a> Sources<'a> {
+    pub(super) fn of(context: &'a Context) -> Self {
         let max_age = context.config.dns_max_age;
         let is_recent =
             |view: &Arc<Snapshot>| max_age.is_none() || Some(view.age().unwrap_or(Duration::MAX)) <= max_age;
         Self {
+            policy: &context.config.policy,
             topology: context.backend.topology(),
             local: context.backend.snapshot().ok().filter(is_recent),
             max_age,
@@ -48,13 +51,18 @@ impl Sources {
     }
 
     pub(super) fn choose(&self, name: &ParsedName, namespace: &Namespace, rejects_ambiguity: bool) -> Result<Source> {
+        let is_shown =
+            |it: &Lookup| self.policy.shows_any_spelling_in_dns(&it.namespace, &it.service) || is_for_agent(name, it);
+        if matches!(&name.target, Target::Service(lookups) if !lookups.iter().any(is_shown)) {
+            return Err(Error::Forbidden("--dns-allow doesn't cover this service".into()));
+        }
         let candidates = self.candidates(name, namespace)?;
         let Target::Service(lookups) = &name.target else {
             return candidates.choose(|_| true);
         };
-        let source = candidates.choose(|source| serves(&source.snapshot, lookups, rejects_ambiguity))?;
+        let source = candidates.choose(|source| serves(&source.snapshot, self.policy, lookups, rejects_ambiguity))?;
         // A name is only known not to exist if all of its readings are imported.
-        if lookups.len() > 1 && matches!(find_service(&source.snapshot, lookups, false), Ok(None)) {
+        if lookups.len() > 1 && matches!(find_service(&source.snapshot, self.policy, lookups, false), Ok(None)) {
             let place = self.topology.find(name.datacenter.as_deref())?;
             self.topology.candidates(&place, None, self.max_age, |import| {
                 lookups.iter().all(|lookup| has_lookup(name, lookup, import))
@@ -65,8 +73,11 @@ impl Sources {
 }
 
 fn has_lookup(name: &ParsedName, lookup: &Lookup, import: &Import) -> bool {
-    import.has_ignoring_case(&lookup.namespace, &lookup.service)
-        || (name.zone == Zone::Consul && lookup.service == CONSUL_SERVICE)
+    import.has_ignoring_case(&lookup.namespace, &lookup.service) || is_for_agent(name, lookup)
+}
+
+fn is_for_agent(name: &ParsedName, lookup: &Lookup) -> bool {
+    name.zone == Zone::Consul && lookup.service == CONSUL_SERVICE
 }
 
 fn is_imported(name: &ParsedName, namespace: &Namespace, import: &Import) -> bool {
@@ -77,8 +88,8 @@ fn is_imported(name: &ParsedName, namespace: &Namespace, import: &Import) -> boo
     }
 }
 
-fn serves(snapshot: &Snapshot, lookups: &[Lookup], rejects_ambiguity: bool) -> bool {
-    match find_service(snapshot, lookups, rejects_ambiguity) {
+fn serves(snapshot: &Snapshot, policy: &Policy, lookups: &[Lookup], rejects_ambiguity: bool) -> bool {
+    match find_service(snapshot, policy, lookups, rejects_ambiguity) {
         Ok(Some((lookup, key))) => snapshot
             .consul_entries(key)
             .any(|entry| lookup.endpoint(entry).is_some()),

@@ -19,10 +19,11 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{ServiceInstances, Snapshot},
+        backend::{Access, ServiceInstances, Snapshot},
         error::Result,
+        policy::Policy,
     },
-    model::{Instance, Namespace},
+    model::{Instance, Namespace, Role},
 };
 
 /// The time for which a change stays in the delta. This is Eureka's default.
@@ -100,21 +101,35 @@ impl Catalog {
         }
     }
 
-    /// Returns the response, or `None` if the application or instance doesn't exist.
-    pub(super) fn answer(&mut self, query: &Query, format: Format) -> Result<Option<String>> {
+    /// Returns the response, or `None` if the application or instance doesn't exist. `access` doesn't filter the two
+    /// queries whose responses are cached.
+    pub(super) fn answer(
+        &mut self,
+        query: &Query,
+        format: Format,
+        policy: &Policy,
+        access: &Access,
+    ) -> Result<Option<String>> {
         let key = (query.clone(), format);
         if let Some(response) = self.cache.get(&key) {
             return Ok(Some(response.clone()));
         }
+        let may_read = |entry: &Entry| access.allows_instance(Role::Read, entry.record.key());
+        let has_vip = |entry: &Entry, list: &str, vip: &str| {
+            list.split(',').any(|other| other == vip) && policy.allows_vip(vip, entry.record.key()) && may_read(entry)
+        };
         let response = match query {
-            Query::All => self.list(format, |_| true)?,
-            Query::Delta => self.delta(format)?,
-            Query::Vip(vip) => self.list(format, |entry| has_vip(&entry.vips, vip))?,
-            Query::SecureVip(vip) => self.list(format, |entry| has_vip(&entry.secure_vips, vip))?,
-            Query::Application(app) => return self.application(format, app),
+            Query::All => self.list(format, policy, |_| true)?,
+            Query::Delta => self.delta(format, policy)?,
+            Query::Vip(vip) => self.list(format, policy, |entry| has_vip(entry, &entry.vips, vip))?,
+            Query::SecureVip(vip) => self.list(format, policy, |entry| has_vip(entry, &entry.secure_vips, vip))?,
+            Query::Application(app) => return self.application(format, policy, access, app),
             Query::Instance(id) => {
-                let found = self.entries.iter().find(|(name, _)| name.id == *id);
-                return Ok(found.map(|(_, entry)| output::instance(format, &entry.record)));
+                let found = self
+                    .entries
+                    .iter()
+                    .find(|(name, entry)| name.id == *id && may_read(entry));
+                return Ok(found.map(|(_, entry)| output::instance(format, policy, &entry.record)));
             }
         };
         if matches!(query, Query::All | Query::Delta) && response.len() <= CACHED_RESPONSE_MAX_BYTES {
@@ -123,26 +138,33 @@ impl Catalog {
         Ok(Some(response))
     }
 
-    fn application(&self, format: Format, app: &str) -> Result<Option<String>> {
+    fn application(&self, format: Format, policy: &Policy, access: &Access, app: &str) -> Result<Option<String>> {
         let start = Name::new(app, "");
         let items = Vec::from_iter(
             self.entries
                 .range(&start..)
                 .map(item)
-                .take_while(|it| it.app == start.app),
+                .take_while(|it| it.app == start.app)
+                .filter(|it| access.allows_instance(Role::Read, it.record.key())),
         );
         (!items.is_empty())
-            .then(|| output::application(format, &start.app, &items))
+            .then(|| output::application(format, policy, &start.app, &items))
             .transpose()
     }
 
-    fn list(&self, format: Format, is_wanted: impl Fn(&Entry) -> bool) -> Result<String> {
+    fn list(&self, format: Format, policy: &Policy, is_wanted: impl Fn(&Entry) -> bool) -> Result<String> {
         let entries = self.entries.iter().filter(|(_, entry)| is_wanted(entry));
         let hash_code = hash_code(entries.clone().map(|(_, entry)| entry));
-        output::applications(format, self.version, &hash_code, &Vec::from_iter(entries.map(item)))
+        output::applications(
+            format,
+            policy,
+            self.version,
+            &hash_code,
+            &Vec::from_iter(entries.map(item)),
+        )
     }
 
-    fn delta(&self, format: Format) -> Result<String> {
+    fn delta(&self, format: Format, policy: &Policy) -> Result<String> {
         let written = self.written.keys().filter_map(|name| self.entries.get_key_value(name));
         let removed = self.removed.iter().map(|(name, (_, record))| Item {
             app: &name.app,
@@ -152,7 +174,7 @@ impl Catalog {
         // Removals come last, because Java's client adopts an unknown application with all that the delta lists in it.
         let mut items = Vec::from_iter(written.map(item).chain(removed));
         items.sort_by_key(|item| item.app);
-        output::applications(format, self.version, &hash_code(self.entries.values()), &items)
+        output::applications(format, policy, self.version, &hash_code(self.entries.values()), &items)
     }
 }
 
@@ -162,10 +184,6 @@ fn item<'a>((name, entry): (&'a Name, &'a Entry)) -> Item<'a> {
         record: &entry.record,
         is_deleted: false,
     }
-}
-
-fn has_vip(list: &str, vip: &str) -> bool {
-    list.split(',').any(|other| other == vip)
 }
 
 /// Counts the instances by status, as in `DOWN_1_UP_5_`.
@@ -205,7 +223,7 @@ fn key_and_versions<'a, K, V>(difference: &DiffItem<'a, 'a, K, V>) -> (&'a K, [O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::v1;
+    use crate::{agent::policy::OPEN, wire::v1};
 
     fn change(catalog: &mut Catalog, id: &str, exists: bool, now: Instant) {
         let key = Some(v1::InstanceKey {
@@ -237,7 +255,10 @@ mod tests {
         change(&mut catalog, "b", false, start + RETENTION / 2);
         for (periods, expected) in [(0, [1, 1]), (1, [0, 1]), (2, [0, 0])] {
             catalog.expire_changes(start + RETENTION * periods);
-            let delta = catalog.answer(&Query::Delta, Format::Xml).unwrap().unwrap();
+            let delta = catalog
+                .answer(&Query::Delta, Format::Xml, &OPEN, &Access::OF_AGENT)
+                .unwrap()
+                .unwrap();
             assert_eq!(
                 ["ADDED", "DELETED"].map(|action| delta.matches(action).count()),
                 expected

@@ -5,7 +5,7 @@ use super::{
     output::{self, Format},
     record::to_record,
 };
-use crate::{model::Namespace, wire::instance::instance_from_proto};
+use crate::{agent::policy, model::Namespace, wire::instance::instance_from_proto};
 
 const FORMATS: [Format; 2] = [Format::Json, Format::Xml];
 
@@ -25,7 +25,7 @@ pub fn fuzz_parsers(body: &[u8]) -> bool {
     };
     let record = instance_from_proto(record).expect("the record has been validated");
     for format in FORMATS {
-        let response = output::instance(format, &record);
+        let response = output::instance(format, &policy::OPEN, &record);
         assert_eq!(parse_registration(response.as_bytes(), format, 0).as_ref(), Ok(&info));
     }
     true

@@ -3,6 +3,7 @@
 //! `input` parses a registration into an `InstanceInfo`, which `record` converts to a record and back. `write` applies
 //! Eureka's rules to the records. `catalog` indexes them for lists and deltas, which `output` encodes.
 
+mod authorize;
 mod catalog;
 mod fuzz;
 mod input;

@@ -10,6 +10,7 @@ use crate::{
     agent::{
         error::{Error, Result},
         limits::memory::RESPONSE_MAX_BYTES,
+        policy::Policy,
     },
     model::Instance,
 };
@@ -41,7 +42,13 @@ pub(super) struct Item<'a> {
 }
 
 /// Encodes a list that is sorted by application.
-pub(super) fn applications(format: Format, version: u64, hash_code: &str, items: &[Item<'_>]) -> Result<String> {
+pub(super) fn applications(
+    format: Format,
+    policy: &Policy,
+    version: u64,
+    hash_code: &str,
+    items: &[Item<'_>],
+) -> Result<String> {
     let mut output = format.choose(
         format!(r#"{{"applications":{{"versions__delta":"{version}","apps__hashcode":"{hash_code}","application":["#),
         format!(
@@ -50,29 +57,35 @@ pub(super) fn applications(format: Format, version: u64, hash_code: &str, items:
     );
     for (index, items) in items.chunk_by(|a, b| a.app == b.app).enumerate() {
         output.extend((index > 0).then(|| format.choose(",", "")));
-        write_application(&mut output, format, items[0].app, items)?;
+        write_application(&mut output, format, policy, items[0].app, items)?;
     }
     Ok(output + format.choose("]}}", "</applications>"))
 }
 
-pub(super) fn application(format: Format, app: &str, items: &[Item<'_>]) -> Result<String> {
+pub(super) fn application(format: Format, policy: &Policy, app: &str, items: &[Item<'_>]) -> Result<String> {
     let mut output = format.choose(r#"{"application":"#, "").to_owned();
-    write_application(&mut output, format, app, items)?;
+    write_application(&mut output, format, policy, app, items)?;
     Ok(output + format.choose("}", ""))
 }
 
-pub(super) fn instance(format: Format, record: &Instance) -> String {
+pub(super) fn instance(format: Format, policy: &Policy, record: &Instance) -> String {
     let mut output = format.choose(r#"{"instance":"#, "").to_owned();
-    write_value(&mut output, format, "instance", &describe(format, record));
+    write_value(&mut output, format, "instance", &describe(format, policy, record));
     output + format.choose("}", "")
 }
 
-fn write_application(output: &mut String, format: Format, app: &str, items: &[Item<'_>]) -> Result<()> {
+fn write_application(
+    output: &mut String,
+    format: Format,
+    policy: &Policy,
+    app: &str,
+    items: &[Item<'_>],
+) -> Result<()> {
     output.push_str(format.choose(r#"{"name":"#, "<application>"));
     write_value(output, format, "name", &app.into());
     output.push_str(format.choose(r#","instance":["#, ""));
     for (index, item) in items.iter().enumerate() {
-        let mut instance = describe(format, item.record);
+        let mut instance = describe(format, policy, item.record);
         if item.is_deleted {
             instance["actionType"] = "DELETED".into();
         }
@@ -97,7 +110,7 @@ fn write_value(output: &mut String, format: Format, element: &str, value: &Json)
 }
 
 /// Returns the fields of an instance. Some numbers and booleans are text, as in Eureka's responses.
-fn describe(format: Format, record: &Instance) -> Json {
+fn describe(format: Format, policy: &Policy, record: &Instance) -> Json {
     let InstanceInfo {
         name,
         host_name,
@@ -115,7 +128,7 @@ fn describe(format: Format, record: &Instance) -> Json {
         last_dirty_ms,
         mut metadata,
         mut texts,
-    } = record::visible(record);
+    } = record::served(record, policy);
     let describe_port = |port: PortInfo| json!({ "$": port.number, "@enabled": port.is_enabled.to_string() });
     let data_center = if data_center == AMAZON {
         json!({ "@class": "com.netflix.appinfo.AmazonInfo", "name": data_center, "metadata": data_center_metadata })

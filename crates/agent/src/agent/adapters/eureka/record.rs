@@ -16,6 +16,7 @@ use crate::{
     agent::{
         backend::Snapshot,
         consul_model::{NODES_SERVICE, is_recordable, service_name, unscoped_instance_id},
+        policy::Policy,
     },
     model::{
         Instance, InstanceKey, InstanceSpec, Namespace, Port, Status,
@@ -114,6 +115,20 @@ pub(super) fn visible(record: &Instance) -> InstanceInfo {
     let mut info = registered(&record.spec).unwrap_or_else(|| from_other_protocol(record));
     if record.marks.drained || (info.status == InstanceStatus::Up && !record.is_serving()) {
         info.status = InstanceStatus::OutOfService;
+    }
+    info
+}
+
+/// Like [`visible`], without the VIPs that the instance may not claim. Any protocol can write them, so readers check.
+pub(super) fn served(record: &Instance, policy: &Policy) -> InstanceInfo {
+    let mut info = visible(record);
+    for field in [VIP, SECURE_VIP].into_iter().filter(|_| policy.restricts_vips()) {
+        let Some((field, list)) = info.texts.remove_entry(field) else {
+            continue;
+        };
+        let allowed = Vec::from_iter(list.split(',').filter(|vip| policy.allows_vip(vip, record.key())));
+        info.texts
+            .extend((!allowed.is_empty()).then(|| (field, allowed.join(","))));
     }
     info
 }

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, time::UNIX_EPOCH};
 
-use http::{HeaderName, Request, Response, StatusCode, header, request::Parts};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use tracing::Instrument as _;
 
 use super::{
+    authorize::{check_request, log_hidden_vip, password},
     catalog::Query,
     input::parse_registration,
     instance_info::{InstanceStatus, Name},
@@ -19,14 +20,18 @@ use super::{
 };
 use crate::{
     agent::{
+        backend::Access,
         consul_model::service_name,
         error::{Error, Result},
         limits::connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+        protocol::Protocol,
         shared::{
+            audit::audit,
             context::Context,
             http_server::{self, metrics_response, read_body, reject_host, text_response, typed_response},
         },
     },
+    model::Role,
     query::decode_pairs,
     wire::text::truncate,
 };
@@ -47,8 +52,14 @@ pub(in crate::agent) async fn serve(
             path = request.uri().path()
         );
         let respond = async {
-            let result = respond(&context, &state, &eviction_guard, request).await;
-            let response = result.unwrap_or_else(|error| error_response(&error));
+            let (head, body) = request.into_parts();
+            let mut access = Access::anonymous(&context.config.policy);
+            let result = respond(&context, &state, &eviction_guard, &mut access, &head, body).await;
+            let response = result.unwrap_or_else(|error| {
+                let method = format_args!("{} {}", head.method, head.uri.path());
+                audit(Protocol::Eureka, connection.peer, &access, method, &error);
+                error_response(&error)
+            });
             context.counts.eureka_responses.record(response.status());
             response
         };
@@ -57,18 +68,19 @@ pub(in crate::agent) async fn serve(
     http_server::serve(connection.stream, handle).await
 }
 
+/// Leaves the caller's identity in `access`, for the audit log.
 async fn respond(
     context: &Arc<Context>,
     state: &Arc<State>,
     eviction_guard: &Mutex<Option<EvictionGuard>>,
-    request: Request<Incoming>,
+    access: &mut Access,
+    head: &Parts,
+    body: Incoming,
 ) -> Result<Reply> {
-    let (head, body) = request.into_parts();
-    if let Some(response) = reject_host(&head, &context.config.allowed_hosts) {
+    if let Some(response) = reject_host(head, &context.config.allowed_hosts) {
         return Ok(response);
     }
     let body = read_body(body, REQUEST_MAX_BYTES).await?;
-    eviction_guard.lock().take();
     let segments = head.uri.path().split('/').filter(|segment| !segment.is_empty());
     let decoded = segments
         .map(|segment| utf8(percent_decode_str(segment).collect()))
@@ -81,19 +93,30 @@ async fn respond(
             .ensure_ready()
             .map(|()| text_response(StatusCode::OK, "ready".into())),
         (method, ["eureka", "v2", path @ ..] | ["eureka", path @ ..]) => {
+            if let Some(password) = password(head) {
+                *access = context.backend.log_in(&context.config.policy, &password).await?;
+            }
+            context.admit(Protocol::Eureka, access)?;
+            eviction_guard.lock().take();
+            let role = if matches!(method, "GET" | "HEAD") {
+                Role::Read
+            } else {
+                Role::Write
+            };
+            check_request(context, access, role, path)?;
             require_imported(context, path)?;
             match (method, path) {
-                ("GET" | "HEAD", _) => read(context, state, &head, path).await,
-                ("POST", ["apps", app]) => register(context, &head, app, &body).await,
+                ("GET" | "HEAD", _) => read(context, state, access, head, path).await,
+                ("POST", ["apps", app]) => register(context, access, head, app, &body).await,
                 (_, ["apps", app, id, rest @ ..]) => {
                     let name = Name::new(app, id);
-                    write(&Writer { context, name }, &head, rest).await?;
+                    write(&Writer { context, access, name }, head, rest).await?;
                     Ok(empty_response(StatusCode::OK))
                 }
-                _ => Err(unsupported(&head)),
+                _ => Err(unsupported(head)),
             }
         }
-        _ => Err(unsupported(&head)),
+        _ => Err(unsupported(head)),
     }
 }
 
@@ -107,7 +130,13 @@ fn require_imported(context: &Context, path: &[&str]) -> Result<()> {
     })
 }
 
-async fn read(context: &Arc<Context>, state: &Arc<State>, head: &Parts, path: &[&str]) -> Result<Reply> {
+async fn read(
+    context: &Arc<Context>,
+    state: &Arc<State>,
+    access: &Access,
+    head: &Parts,
+    path: &[&str],
+) -> Result<Reply> {
     let format = if header_text(head, &header::ACCEPT).contains("json") {
         Format::Json
     } else {
@@ -120,18 +149,24 @@ async fn read(context: &Arc<Context>, state: &Arc<State>, head: &Parts, path: &[
         ["apps", app, id] => {
             let snapshot = context.backend.snapshot()?;
             let found = record::find(&snapshot, &context.config.namespace, &Name::new(app, id));
-            return Ok(read_response(format, found.map(|it| output::instance(format, it))));
+            let found = found.filter(|it| access.allows_instance(Role::Read, it.key()));
+            let body = found.map(|it| output::instance(format, &context.config.policy, it));
+            return Ok(read_response(format, body));
         }
         ["instances", id] => Query::Instance(id.into()),
         ["vips", vip] => Query::Vip(vip.into()),
         ["svips", vip] => Query::SecureVip(vip.into()),
         _ => return Err(unsupported(head)),
     };
-    let body = with_catalog(context, state, move |catalog| catalog.answer(&query, format)).await??;
+    let access = access.clone();
+    let body = with_catalog(context, state, move |catalog, policy| {
+        catalog.answer(&query, format, policy, &access)
+    })
+    .await??;
     Ok(read_response(format, body))
 }
 
-async fn register(context: &Context, head: &Parts, app: &str, body: &[u8]) -> Result<Reply> {
+async fn register(context: &Context, access: &Access, head: &Parts, app: &str, body: &[u8]) -> Result<Reply> {
     // A web page can't send these types to another origin without a CORS preflight, so it can't forge a registration.
     let format = match header_text(head, &header::CONTENT_TYPE)
         .split(';')
@@ -160,7 +195,8 @@ async fn register(context: &Context, head: &Parts, app: &str, body: &[u8]) -> Re
             truncate(app)
         )));
     }
-    Writer { context, name }.register(&info).await?;
+    Writer { context, access, name }.register(&info).await?;
+    log_hidden_vip(&context.config, &info);
     Ok(empty_response(StatusCode::NO_CONTENT))
 }
 
@@ -234,6 +270,12 @@ fn error_response(error: &Error) -> Reply {
     let status = match error {
         // Older versions of Spring parse any body as an instance, and then fail instead of registering again.
         Error::NotFound(_) => return empty_response(StatusCode::NOT_FOUND),
+        Error::NoToken | Error::UnknownToken => {
+            let mut response = text_response(StatusCode::UNAUTHORIZED, error.to_string());
+            let challenge = HeaderValue::from_static("Basic realm=\"Roster\"");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+            return response;
+        }
         Error::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
         _ if error.is_temporary() => StatusCode::SERVICE_UNAVAILABLE,
         _ if error.is_not_allowed() => StatusCode::FORBIDDEN,

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::catalog::Catalog;
 use crate::{
-    agent::{error::Result, protocol::Protocol, shared::context::Context},
+    agent::{error::Result, policy::Policy, protocol::Protocol, shared::context::Context},
     blocking::SerialQueue,
 };
 
@@ -30,7 +30,7 @@ pub(in crate::agent) async fn run(context: &Arc<Context>, state: &Arc<State>) ->
     }
     loop {
         // This fails only while the agent starts or stops.
-        let _ = with_catalog(context, state, |catalog| catalog.expire_changes(Instant::now())).await;
+        let _ = with_catalog(context, state, |catalog, _| catalog.expire_changes(Instant::now())).await;
         sleep(UPDATE_INTERVAL).await;
     }
 }
@@ -39,7 +39,7 @@ pub(in crate::agent) async fn run(context: &Arc<Context>, state: &Arc<State>) ->
 pub(super) async fn with_catalog<T: Send + 'static>(
     context: &Arc<Context>,
     state: &Arc<State>,
-    work: impl FnOnce(&mut Catalog) -> T + Send + 'static,
+    work: impl FnOnce(&mut Catalog, &Policy) -> T + Send + 'static,
 ) -> Result<T> {
     static QUERIES: SerialQueue = SerialQueue::new();
     let context = Arc::clone(context);
@@ -47,7 +47,7 @@ pub(super) async fn with_catalog<T: Send + 'static>(
     let job = move || {
         let mut catalog = state.catalog.lock();
         catalog.advance(context.backend.snapshot()?, &context.config.namespace, Instant::now());
-        Ok(work(&mut catalog))
+        Ok(work(&mut catalog, &context.config.policy))
     };
     QUERIES.run(job).await?
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::Snapshot,
+        backend::{Access, Snapshot},
         error::{Error, Result},
         shared::context::Context,
     },
@@ -33,6 +33,7 @@ pub(super) enum Edit {
 /// Writes the instance that has a name.
 pub(super) struct Writer<'a> {
     pub(super) context: &'a Context,
+    pub(super) access: &'a Access,
     pub(super) name: Name,
 }
 
@@ -62,6 +63,7 @@ impl Writer<'_> {
 
     async fn try_renew(&self, snapshot: Arc<Snapshot>, last_dirty_ms: Option<i64>) -> Result<()> {
         let (current, info) = self.find(&snapshot).map_err(|_| not_found())?;
+        self.access.require_write(current.key())?;
         if info.status == InstanceStatus::Unknown {
             return Err(not_found());
         }
@@ -85,7 +87,10 @@ impl Writer<'_> {
     pub(super) async fn cancel(&self) -> Result<()> {
         let attempt = |snapshot: Arc<Snapshot>| async move {
             let (current, _) = self.find(&snapshot)?;
-            self.context.backend.remove(std::slice::from_ref(current)).await
+            self.context
+                .backend
+                .remove(self.access, std::slice::from_ref(current))
+                .await
         };
         self.context.backend.retry_on_conflict(attempt).await
     }
@@ -140,12 +145,12 @@ impl Writer<'_> {
 
     /// Sends a request, and raises its incarnation if that is fenced. Its expected revision protects newer records.
     async fn write(&self, mut request: v1::RegisterRequest) -> Result<()> {
-        let result = self.context.backend.register(request.clone()).await;
+        let result = self.context.backend.register_for(self.access, request.clone()).await;
         let Some(incarnation) = result.as_ref().err().and_then(Error::next_incarnation) else {
             return result;
         };
         request.instance.get_or_insert_default().incarnation = incarnation;
-        self.context.backend.register(request).await
+        self.context.backend.register_for(self.access, request).await
     }
 
     /// Returns the new record, which keeps the fields of `current` that Eureka doesn't have.

@@ -14,6 +14,26 @@ use crate::{
 
 pub(super) const SECONDS: Duration = Duration::from_secs(1);
 pub(super) const MILLISECONDS: Duration = Duration::from_millis(1);
+const WRITES: [&str; 18] = [
+    "del",
+    "eval",
+    "evalsha",
+    "expire",
+    "hdel",
+    "hmset",
+    "hset",
+    "pexpire",
+    "psetex",
+    "sadd",
+    "set",
+    "setex",
+    "setnx",
+    "srem",
+    "unlink",
+    "zadd",
+    "zrem",
+    "zremrangebyscore",
+];
 
 pub(super) struct Command {
     /// The name in lower case.
@@ -86,6 +106,11 @@ pub(super) fn now() -> Duration {
 
 pub(super) fn syntax_error() -> Error {
     Error::Invalid("syntax error".into())
+}
+
+/// Returns true if the command may change a key.
+pub(super) fn is_write(command: &str) -> bool {
+    WRITES.contains(&command)
 }
 
 pub(super) fn is_one_of(word: &str, names: &[&str]) -> bool {

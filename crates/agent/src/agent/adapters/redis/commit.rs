@@ -21,6 +21,10 @@ enum Write {
 impl Draft<'_> {
     pub(super) async fn commit(&mut self, is_transaction: bool) -> Result<()> {
         self.check_complete()?;
+        // The backend would refuse a write only after the earlier ones have taken effect.
+        for key in self.records.changes.keys() {
+            self.records.access.require_write(key)?;
+        }
         if is_transaction && self.edited.len() > 1 {
             return Err(Error::Invalid(format!(
                 "a transaction can add, change or remove one instance, and this one would change {}: use one for each \
@@ -70,17 +74,17 @@ impl Draft<'_> {
     }
 
     async fn write(&self, write: Write) -> Result<()> {
-        let (backend, base) = (&self.context.backend, &self.records.base);
+        let (backend, access, base) = (&self.context.backend, &self.records.access, &self.records.base);
         let record = match write {
             Write::Put(record) => record,
-            Write::Remove(record) => return backend.remove_one(&record).await,
+            Write::Remove(record) => return backend.remove_one(access, &record).await,
         };
         let lease = match record.lease {
             None => LeaseMode::Permanent,
             Some((lease_id, _)) if lease_id.is_caller_chosen() => LeaseMode::Shared { lease_id },
             Some((_, ttl)) => LeaseMode::Dedicated { ttl },
         };
-        backend.put_mounted(base, &record.spec, lease).await
+        backend.put_mounted(access, base, &record.spec, lease).await
     }
 
     /// Revokes the leases that this draft has granted. No other writer knows them while no record has them.

@@ -91,6 +91,7 @@ impl<'a> Draft<'a> {
 
     /// Writes a record that `mount` has parsed.
     pub(super) fn put(&mut self, mount: &Mount, mut spec: InstanceSpec, lease: Lease) -> Result<()> {
+        self.records.access.require_write(&spec.key)?;
         self.context.config.import.require_instance(&spec.key)?;
         annotate(&mut spec, DATABASE_ANNOTATION, &self.records.database);
         let current = self.records.get(&spec.key);

@@ -94,6 +94,8 @@ impl Draft<'_> {
                     .then(|| record.spec.clone()),
             };
             let Some(spec) = spec else { continue };
+            // A renewal changes no record, so the commit would not check it.
+            self.records.access.require_write(record.key())?;
             lease = lease.or_else(|| self.grant_or_renew(key, &record, ttl));
             if record.lease != lease {
                 self.set_lease(spec, lease);

@@ -6,9 +6,9 @@ use tokio::task::yield_now;
 
 use super::{
     arguments::{MILLISECONDS, SECONDS, ScanOptions, parse_ttl, unknown_command},
+    authorize::check_key_prefix,
     draft::Draft,
     glob::matches_glob,
-    imported::check_key_prefix,
     records::{Key, key_of},
     resp::Reply,
 };

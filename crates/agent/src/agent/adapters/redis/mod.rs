@@ -3,12 +3,12 @@
 //! `transaction` runs commands on a `draft`, to which the file of each type adds its commands. `commit` then writes it.
 
 mod arguments;
+mod authorize;
 mod commit;
 mod draft;
 mod expiry;
 mod glob;
 mod hash;
-mod imported;
 mod keys;
 mod pubsub;
 mod records;
@@ -22,13 +22,13 @@ mod state;
 mod string;
 mod transaction;
 
-use std::{io, sync::Arc};
+use std::{io, net::IpAddr, sync::Arc};
 
 use tracing::Instrument as _;
 
 pub(super) use self::relay::Relay;
 use self::{
-    arguments::{Command, is_one_of},
+    arguments::{Command, is_one_of, unknown_command},
     resp::{Reply, Version},
     state::ConnectionState,
 };
@@ -36,7 +36,8 @@ pub use self::{glob::matches_glob, resp::decode};
 use crate::agent::{
     error::{Error, Result},
     limits::connection::Connection,
-    shared::context::Context,
+    protocol::Protocol,
+    shared::{audit::audit, context::Context},
 };
 
 /// The Redis version that the agent reports. Some clients use it to decide which commands to send.
@@ -44,19 +45,28 @@ const VERSION: &str = "7.0.0";
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, relay: Arc<Relay>) -> io::Result<()> {
     let mut state = ConnectionState::new(context, relay);
+    // A connection makes way for new ones until it has the token that it needs.
+    let mut eviction_guard = connection
+        .eviction_guard
+        .take_if(|_| state.access.require_login().is_err());
     loop {
+        eviction_guard.take_if(|_| state.access.has_token());
         let (reply, result) = tokio::select! {
             request = connection.read(decode) => match request {
                 Ok(request) if request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"quit")) => {
                     (Reply::OK, Some(Ok(())))
                 }
-                Ok(request) => (state.respond(request).await, None),
+                Ok(request) => (state.respond(connection.peer, request).await, None),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     (Reply::Error(format!("ERR Protocol error: {error}")), Some(Err(error)))
                 }
                 Err(error) => return Err(error),
             },
-            messages = state.subscriptions.next(&state.context) => (messages?, None),
+            messages = state.subscriptions.next(&state.context, &state.access) => (messages?, None),
+            error = state.access.ended() => {
+                audit(Protocol::Redis, connection.peer, &state.access, "connection", &error);
+                return Err(io::Error::other(error));
+            }
         };
         let mut bytes = String::new();
         reply.encode(state.version, &mut bytes);
@@ -68,29 +78,39 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, rel
 }
 
 impl ConnectionState {
-    async fn respond(&mut self, request: Vec<Vec<u8>>) -> Reply {
-        let result = match Command::parse(request) {
-            Ok(command) if self.queue.is_none() || command.name == "reset" => {
-                let span = tracing::debug_span!(target: "roster::agent::redis", "redis", name = command.name);
-                self.run(&command).instrument(span).await
-            }
-            Err(error) if self.queue.is_none() => Err(error),
-            command => self.queue(command).await,
-        };
-        result.unwrap_or_else(Reply::from)
+    async fn respond(&mut self, peer: IpAddr, request: Vec<Vec<u8>>) -> Reply {
+        let command = Command::parse(request);
+        let name = command.as_ref().map(|it| it.name.clone()).unwrap_or_default();
+        let result = self.dispatch(&name, command).await;
+        result.unwrap_or_else(|error| {
+            audit(Protocol::Redis, peer, &self.access, name, &error);
+            error.into()
+        })
+    }
+
+    async fn dispatch(&mut self, name: &str, command: Result<Command>) -> Result<Reply> {
+        if !matches!(name, "auth" | "hello" | "reset") {
+            self.context.admit(Protocol::Redis, &self.access)?;
+        }
+        if self.queue.is_some() && name != "reset" {
+            return self.queue(command).await;
+        }
+        let span = tracing::debug_span!(target: "roster::agent::redis", "redis", name);
+        self.run(&command?).instrument(span).await
     }
 
     async fn run(&mut self, command: &Command) -> Result<Reply> {
         let (name, arguments) = (command.name.as_str(), &*command.arguments());
         Ok(match (name, arguments) {
-            ("hello", _) => self.hello(arguments.first().copied()),
+            ("hello", _) => self.hello(arguments).await?,
             ("ping", [] | [_]) if self.subscriptions.is_active() && self.version == Version::Resp2 => {
                 Reply::from_iter(["pong", arguments.first().unwrap_or(&"")])
             }
             ("ping", []) => Reply::Status("PONG"),
             ("ping" | "echo", [text]) => (*text).into(),
             // The agent has no users.
-            ("auth", [_] | [_, _]) => Reply::OK,
+            ("auth", [password] | [_, password]) => self.log_in(password).await.map(|()| Reply::OK)?,
+            ("auth" | "reset", [_, ..]) | ("auth", []) => return Err(unknown_command(name)),
             ("select", [number]) => {
                 self.database = number
                     .parse()
@@ -111,7 +131,7 @@ impl ConnectionState {
             }
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
                 self.subscriptions
-                    .run_command(&self.context, &self.relay, name, arguments)
+                    .run_command(&self.context, &self.access, &self.relay, name, arguments)
                     .await?
             }
             _ => self.execute(std::slice::from_ref(command), false).await?.remove(0),
@@ -130,13 +150,34 @@ impl ConnectionState {
         )
     }
 
-    fn hello(&mut self, version: Option<&str>) -> Reply {
-        self.version = match version {
+    /// As in Redis, a failure leaves the connection's token in place.
+    async fn log_in(&mut self, password: &str) -> Result<()> {
+        self.access = self
+            .context
+            .backend
+            .log_in(&self.context.config.policy, password)
+            .await?;
+        Ok(())
+    }
+
+    async fn hello(&mut self, arguments: &[&str]) -> Result<Reply> {
+        let version = match arguments.first().copied() {
             None => self.version,
             Some("2") => Version::Resp2,
             Some("3") => Version::Resp3,
-            Some(_) => return Reply::Error("NOPROTO unsupported protocol version".into()),
+            Some(_) => return Ok(Reply::Error("NOPROTO unsupported protocol version".into())),
         };
+        let options = match arguments.get(1..).unwrap_or_default() {
+            [option, _name, rest @ ..] if is_one_of(option, &["setname"]) => rest,
+            options => options,
+        };
+        if let [option, _user, password, ..] = options
+            && is_one_of(option, &["auth"])
+        {
+            self.log_in(password).await?;
+        }
+        self.access.require_login()?;
+        self.version = version;
         let fields = [
             ("server", "redis".into()),
             ("version", VERSION.into()),
@@ -149,6 +190,6 @@ impl ConnectionState {
             ("role", "master".into()),
             ("modules", Reply::Array(Vec::new())),
         ];
-        Reply::Map(fields.map(|(name, value)| (name.into(), value)).into())
+        Ok(Reply::Map(fields.map(|(name, value)| (name.into(), value)).into()))
     }
 }

@@ -9,19 +9,20 @@ use std::{
 };
 
 use super::{
+    authorize::{authorize_channel, check_channel, key_of_channel},
     glob::{PATTERN_MAX_BYTES, matches_glob},
-    imported::check_channel,
     relay::{Inbox, Relay},
     resp::Reply,
 };
 use crate::{
     agent::{
-        backend::{Cursor, PathChange, Snapshot},
+        backend::{Access, Cursor, GeneratedMessage, PathChange, Snapshot},
         error::{Error, Result},
         limits::budgets::REDIS_PATTERN_COST,
         shared::context::Context,
     },
     budget::{Budget, Share},
+    model::{Instance, Role},
     mount::Adapter,
 };
 
@@ -55,6 +56,7 @@ impl Subscriptions {
     pub(super) async fn run_command(
         &mut self,
         context: &Context,
+        access: &Access,
         relay: &Relay,
         command: &str,
         names: &[&str],
@@ -65,6 +67,9 @@ impl Subscriptions {
             {
                 let limits = format!("{SUBSCRIPTIONS_MAX} subscriptions of {PATTERN_MAX_BYTES} bytes each");
                 return Err(Error::Invalid(format!("a connection can have at most {limits}")));
+            }
+            for name in names.iter().filter(|_| !is_pattern) {
+                authorize_channel(&context.config, access, Role::Read, name)?;
             }
             names.iter().try_for_each(|name| check_channel(&context.config, name))?;
             let is_generated = |name: &&str| context.config.mounts.for_redis().any(|mount| mount.generates(name));
@@ -157,7 +162,7 @@ impl Subscriptions {
 
     /// Waits for messages. Fails if they are too large, or if some were lost.
     /// The subscriber is then disconnected, as it would be in Redis. Cancel-safe.
-    pub(super) async fn next(&mut self, context: &Context) -> io::Result<Reply> {
+    pub(super) async fn next(&mut self, context: &Context, access: &Access) -> io::Result<Reply> {
         let (Some(cursor), Some(inbox)) = (&mut self.cursor, &mut self.inbox) else {
             return std::future::pending().await;
         };
@@ -165,14 +170,18 @@ impl Subscriptions {
             previous = cursor.advance() => previous,
             message = inbox.recv() => {
                 let message = message.ok().flatten().ok_or_else(|| io::Error::other("messages were lost"))?;
-                return self.pushes([(&*message.channel, &*message.text)]);
+                let may_read = access.allows_key(Role::Read, key_of_channel(&message.channel).as_bytes());
+                return self.pushes(may_read.then_some((&*message.channel, &*message.text)));
             }
         };
         let (snapshot, own_messages) = (Arc::clone(&cursor.snapshot), OnceLock::new());
         let has_skipped = snapshot.sequence != previous.sequence + 1;
         let messages = if has_skipped { &own_messages } else { &snapshot.messages };
         let messages = messages.get_or_init(|| messages_between(context, &previous, &snapshot));
-        self.pushes(messages.iter().map(|(channel, text)| (channel.as_str(), text.as_str())))
+        let readable = messages
+            .iter()
+            .filter(|it| access.allows_instance(Role::Read, &it.subject));
+        self.pushes(readable.map(|it| (it.channel.as_str(), it.text.as_str())))
     }
 
     fn pushes<'a>(&self, messages: impl IntoIterator<Item = (&'a str, &'a str)>) -> io::Result<Reply> {
@@ -197,15 +206,20 @@ impl Subscriptions {
     }
 }
 
-/// Returns the pub/sub messages for the changes between two snapshots, as (channel, payload) pairs.
-fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<(String, String)> {
+/// Returns the pub/sub messages for the changes between two snapshots.
+fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<GeneratedMessage> {
     let (mounts, mut messages) = (context.config.mounts.for_adapter(Adapter::RedisHash), Vec::new());
     for mount in mounts.filter(|mount| mount.publishes()) {
+        let message = |event, record: &Instance| {
+            let (channel, text) = mount.message(event, record)?;
+            let subject = record.key().clone();
+            Some(GeneratedMessage { subject, channel, text })
+        };
         for PathChange { before, after, .. } in newer.path_changes(older, mount, |_| true) {
             messages.extend(match (before, after) {
                 (Some(before), Some(after)) if mount.has_same_value(&before, &after) => None,
-                (_, Some(after)) => mount.message("register", &after),
-                (before, None) => before.and_then(|before| mount.message("deregister", &before)),
+                (_, Some(after)) => message("register", &after),
+                (before, None) => before.and_then(|before| message("deregister", &before)),
             });
         }
     }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    agent::backend::Snapshot,
-    model::{Instance, InstanceKey, Selector, Text},
+    agent::backend::{Access, Snapshot},
+    model::{Instance, InstanceKey, Role, Selector, Text},
     mount::{Adapter, Mount, PathRecords},
 };
 
@@ -21,6 +21,8 @@ pub(super) struct Key<'a> {
 #[derive(Clone)]
 pub(super) struct Records {
     pub(super) base: Arc<Snapshot>,
+    /// The caller only sees the records that it may read.
+    pub(super) access: Access,
     pub(super) database: String,
     /// `None` stands for a removal.
     pub(super) changes: BTreeMap<InstanceKey, Option<Arc<Instance>>>,
@@ -44,11 +46,15 @@ impl Records {
         self.changes
             .get(key)
             .map_or_else(|| self.base.instance(key), Option::as_ref)
+            .filter(|_| self.access.allows_instance(Role::Read, key))
     }
 
     pub(super) fn select<'a>(&'a self, selector: Option<&'a Selector>) -> impl Iterator<Item = &'a Arc<Instance>> {
         let stored = selector.into_iter().flat_map(|selector| self.base.select(selector));
-        let unchanged = stored.filter(|record| !self.changes.contains_key(record.key()));
+        let may_read_all = selector.is_some_and(|selector| self.access.allows_all(Role::Read, selector));
+        let readable =
+            stored.filter(move |record| may_read_all || self.access.allows_instance(Role::Read, record.key()));
+        let unchanged = readable.filter(|record| !self.changes.contains_key(record.key()));
         let all = unchanged.chain(self.changes.values().flatten());
         all.filter(|record| database_of(record).is_none_or(|database| database == self.database))
     }

@@ -160,6 +160,9 @@ impl From<Error> for Reply {
     fn from(error: Error) -> Self {
         Self::Error(match error {
             Error::Invalid(text) if text.starts_with("WRONGTYPE ") || text.starts_with("NOSCRIPT ") => text,
+            // Clients match on the starts of these texts.
+            Error::NoToken => format!("NOAUTH Authentication required. Send a token as the password: {error}"),
+            Error::UnknownToken => format!("WRONGPASS invalid username-password pair: {error}"),
             error if error.is_full() => format!("OOM {error}"),
             error if error.is_temporary() => format!("TRYAGAIN {error}"),
             error if error.is_not_allowed() => format!("NOPERM {error}"),

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use super::{arguments::Command, pubsub::Subscriptions, relay::Relay, resp::Version};
-use crate::agent::shared::context::Context;
+use crate::agent::{backend::Access, shared::context::Context};
 
 pub(super) struct ConnectionState {
     pub(super) context: Arc<Context>,
     pub(super) relay: Arc<Relay>,
+    pub(super) access: Access,
     pub(super) version: Version,
     pub(super) subscriptions: Subscriptions,
     /// The key and the fields of the last HSET.
@@ -28,6 +29,7 @@ pub(super) struct Queue {
 impl ConnectionState {
     pub(super) fn new(context: Arc<Context>, relay: Arc<Relay>) -> Self {
         Self {
+            access: Access::anonymous(&context.config.policy),
             context,
             relay,
             version: Version::Resp2,

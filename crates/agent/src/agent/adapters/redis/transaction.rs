@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{
-    arguments::Command,
+    arguments::{Command, is_write},
+    authorize::check_command,
     draft::Draft,
-    imported::check_command,
     records::Records,
     resp::{Reply, SizeLimit},
     state::ConnectionState,
@@ -17,26 +17,6 @@ use crate::agent::{
 };
 
 const QUEUED_MAX: usize = 1_024;
-const WRITES: [&str; 18] = [
-    "del",
-    "eval",
-    "evalsha",
-    "expire",
-    "hdel",
-    "hmset",
-    "hset",
-    "pexpire",
-    "psetex",
-    "sadd",
-    "set",
-    "setex",
-    "setnx",
-    "srem",
-    "unlink",
-    "zadd",
-    "zrem",
-    "zremrangebyscore",
-];
 
 impl ConnectionState {
     /// Handles a command after MULTI. An error makes EXEC fail.
@@ -74,6 +54,7 @@ impl ConnectionState {
         let attempt = |base: Arc<Snapshot>| async move {
             let records = Records {
                 base,
+                access: state.access.clone(),
                 database: state.database.to_string(),
                 changes: Default::default(),
             };
@@ -91,7 +72,7 @@ impl ConnectionState {
             Ok((replies, draft.last_written))
         };
         let mut replies;
-        (replies, self.last_written) = if commands.iter().any(|command| WRITES.contains(&&*command.name)) {
+        (replies, self.last_written) = if commands.iter().any(|command| is_write(&command.name)) {
             Box::pin(backend.retry_on_conflict(attempt)).await?
         } else {
             Box::pin(attempt(backend.snapshot()?)).await?
@@ -119,7 +100,7 @@ fn abort(cause: &str) -> Reply {
 
 impl Draft<'_> {
     async fn run(&mut self, command: &str, arguments: &[&str]) -> Result<Reply> {
-        check_command(&self.context.config, command, arguments)?;
+        check_command(&self.context.config, &self.records.access, command, arguments)?;
         match (command, arguments) {
             ("ping", []) => Ok(Reply::Status("PONG")),
             // Messages follow the writes.

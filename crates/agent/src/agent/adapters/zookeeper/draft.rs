@@ -61,7 +61,7 @@ impl<'a> Draft<'a> {
                 stats.version = stats.version.wrapping_add(1);
                 self.events.push((Event::DataChanged, path.clone()));
             }
-            Action::SetOpenAcl { version } => {
+            Action::SetAcl { version, .. } => {
                 self.check(&path, None)?;
                 self.store_directory(&path);
                 let stats = &mut self.edit(&path).stats;

@@ -24,7 +24,7 @@ use crate::{
     model::{KeyRange, LeaseId},
     mount::etcd::lease_to_etcd,
     throttle::Throttle,
-    wire::etcd::{Compare, TxnRequest, compare::CompareTarget},
+    wire::etcd::{Compare, KeyValue, TxnRequest, compare::CompareTarget},
 };
 
 pub(super) struct Fence {
@@ -48,7 +48,7 @@ impl Fence {
         backend.require_second_format("ZooKeeper's stored nodes").await?;
         let cluster = format!("{} ", backend.sync().await?.cluster_id);
         let mut fence = Self {
-            key: format!("{SESSION_KEYS}{:x}", lease_id.0),
+            key: key_of(lease_id),
             value: format!("{cluster}{:016x}", rand::random::<u64>()),
             lease_id,
             is_stored: AtomicBool::new(false),
@@ -63,14 +63,20 @@ impl Fence {
             }
             return Ok(Some(fence));
         }
-        let previous = store.keys.get(&KeyRange::new(fence.key.as_bytes(), &[])).await?;
-        let Some(previous) = previous.filter(|key| key.value.starts_with(cluster.as_bytes())) else {
+        let Some(previous) = find(store, lease_id, &cluster).await? else {
             return Ok(None);
         };
         // Earlier releases left out leading zeros, and a full cluster would reject a longer value.
         fence.value.truncate(previous.value.len());
         fence.store_key(store, None).await?;
         Ok(Some(fence))
+    }
+
+    /// Returns false if [`Self::raise`] would refuse to resume the session.
+    pub(super) async fn exists(backend: &Backend, store: &NodeStore, lease_id: LeaseId) -> Result<bool> {
+        Ok(find(store, lease_id, &backend.sync().await?.cluster_id)
+            .await?
+            .is_some())
     }
 
     async fn store_key(&self, store: &NodeStore, condition: Option<Compare>) -> Result<()> {
@@ -133,6 +139,16 @@ impl Fence {
             ..Default::default()
         }
     }
+}
+
+fn key_of(lease_id: LeaseId) -> String {
+    format!("{SESSION_KEYS}{:x}", lease_id.0)
+}
+
+/// Returns a session's key, if it was written in this cluster.
+async fn find(store: &NodeStore, lease_id: LeaseId, cluster: &str) -> Result<Option<KeyValue>> {
+    let stored = store.keys.get(&KeyRange::new(key_of(lease_id).as_bytes(), &[])).await?;
+    Ok(stored.filter(|key| key.value.starts_with(cluster.as_bytes())))
 }
 
 fn ended() -> Error {

@@ -1,41 +1,66 @@
 //! Serves the requests of one connection in order. The events for a change precede any response that reflects it.
 
-use std::{cmp::Ordering, io, pin::pin, slice};
+use std::{cmp::Ordering, io, pin::pin, slice, time::Duration};
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument as _;
 
 use super::{
-    acl::check_acls,
+    acl::{check_acls, digest_id},
+    authorize::Permissions,
     commit::NODES_MAX,
     imported::{check_path, check_request},
     position::Position,
     reply::{ErrorCode, RequestResult, Writer, Written, encode_event, encode_response},
     session::Session,
     store::NodeStore,
-    wire::{Action, Operation, Request, code, decode_request},
+    wire::{Action, Credentials, Operation, Request, code, decode_request},
     writes::Writes,
 };
 use crate::agent::{
+    backend::Access,
     error::{Error, Result},
     limits::connection::Connection,
-    shared::context::Context,
+    protocol::Protocol,
+    shared::{audit::audit, context::Context},
 };
 
 /// The maximum number of rejected requests to log per connection.
 const LOGGED_REJECTIONS_MAX: usize = 20;
+/// The time within which a client that needs a token must send `addauth`.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_XID: i32 = -2;
 
 pub(super) struct Handler<'a> {
     pub(super) context: &'a Context,
     pub(super) nodes: Option<&'a NodeStore>,
     pub(super) session: &'a Session,
+    pub(super) access: Access,
+    /// The caller's id in `digest` ACLs.
+    pub(super) digest_id: String,
     pub(super) position: Position<'a>,
 }
 
 impl<'a> Handler<'a> {
-    pub(super) async fn run(mut self, mut connection: Connection) -> io::Result<()> {
+    /// Like [`Self::run`] for a provisional session, with a time limit if it `needs_token`.
+    pub(super) async fn wait_for_token(
+        &mut self,
+        connection: &mut Connection,
+        first: &[u8],
+        needs_token: bool,
+    ) -> io::Result<Option<Vec<u8>>> {
+        tokio::select! {
+            result = self.run(connection, first) => result,
+            () = sleep(LOGIN_TIMEOUT), if needs_token => Err(self.reject_connection(connection, Error::NoToken)),
+        }
+    }
+
+    /// Sends the `first` response, and serves requests. Once a provisional session has a token, returns the response to
+    /// its `addauth`, which has to wait for the lease.
+    pub(super) async fn run(&mut self, connection: &mut Connection, first: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let (session, mut logged) = (self.session, 0);
+        session.wait_until_may_send().await;
+        connection.write(first).await?;
         let mut deadline = Instant::now() + session.timeout;
         loop {
             let (xid, request) = tokio::select! {
@@ -49,7 +74,9 @@ impl<'a> Handler<'a> {
                     continue;
                 }
                 () = sleep_until(deadline) => return Err(io::ErrorKind::TimedOut.into()),
+                error = self.access.ended() => return Err(self.reject_connection(connection, error)),
             };
+            let (method, is_login) = (method_name(&request), matches!(request, Request::Authenticate(_)));
             let is_close = request == Request::Close;
             if is_close {
                 session.begin_close();
@@ -71,6 +98,16 @@ impl<'a> Handler<'a> {
             };
             let result = match result {
                 Err(error) if error.is_temporary() => return Err(io::Error::other(error)),
+                // `AuthFailed` makes a client give up for good, so it only answers a wrong password.
+                Err(error @ Error::UnknownToken) => {
+                    if is_login && session.may_send() {
+                        connection
+                            .write(&encode_response(xid, zxid, Err(ErrorCode::AuthFailed)))
+                            .await?;
+                    }
+                    return Err(self.reject_connection(connection, error));
+                }
+                Err(error) if audit(Protocol::Zookeeper, connection.peer, &self.access, method, &error) => Err(error),
                 Err(_) | Ok(Err(ErrorCode::Unimplemented | ErrorCode::InvalidAcl))
                     if logged < LOGGED_REJECTIONS_MAX =>
                 {
@@ -84,16 +121,37 @@ impl<'a> Handler<'a> {
                 true => Err(ErrorCode::NoAuth),
                 false => Err(ErrorCode::BadArguments),
             });
+            if session.is_provisional && self.access.has_token() {
+                return Ok(Some(encode_response(xid, zxid, result)));
+            }
             if !is_close {
                 session.wait_until_may_send().await;
             }
             let response = encode_response(xid, self.position.zxid(), result);
             connection.write(&[self.take_events(), response].concat()).await?;
             if is_close {
-                return Ok(());
+                return Ok(None);
             }
             deadline = Instant::now() + session.timeout;
         }
+    }
+
+    fn reject_connection(&self, connection: &Connection, error: Error) -> io::Error {
+        audit(Protocol::Zookeeper, connection.peer, &self.access, "connection", &error);
+        io::Error::other(error)
+    }
+
+    /// Replaces the caller's token with the password in `USER:PASSWORD`.
+    async fn log_in(&mut self, Credentials { scheme, data }: &Credentials) -> Result<()> {
+        let text = String::from_utf8_lossy(if scheme == "digest" { data } else { b"" });
+        let password = text.split_once(':').map_or(&*text, |(_, password)| password);
+        self.access = self
+            .context
+            .backend
+            .log_in(&self.context.config.policy, password)
+            .await?;
+        self.digest_id = digest_id(&text);
+        Ok(())
     }
 
     async fn respond(&mut self, mut request: Request) -> RequestResult<Writer> {
@@ -102,22 +160,35 @@ impl<'a> Handler<'a> {
             fence.check(&self.position.stored)?;
         }
         let (context, lease_id) = (self.context, self.session.lease_id);
-        check_acls(&context.config, &mut request);
+        if !matches!(
+            request,
+            Request::Acknowledge | Request::Authenticate(_) | Request::Close
+        ) {
+            context.admit(Protocol::Zookeeper, &self.access)?;
+        }
+        let (mounts, access) = (&context.config.mounts, &self.access);
+        let permissions = Permissions { mounts, access };
+        permissions.check_request(self.position.tree_and_watches().0, &request)?;
+        check_acls(&context.config, &self.digest_id, &mut request);
         check_request(&context.config, &request)?;
         Ok(match request {
             Request::Write(operation) => self.write(&operation).await?,
             Request::Multi(operations) => self.write_all(&operations).await?,
-            Request::Read(read) => self.position.read(&read),
-            Request::MultiRead(reads) => self.position.read_all(&reads).await?,
-            Request::CountDescendants { path } => self.position.count_descendants(path).await?,
+            Request::Read(read) => self.position.read(access, &read),
+            Request::MultiRead(reads) => self.position.read_all(access, &reads).await?,
+            Request::CountDescendants { path } => self.position.count_descendants(access.clone(), path).await?,
             Request::ListEphemerals { prefix } => self.position.list_ephemerals(prefix, lease_id).await?,
             Request::SetWatches { zxid, mut watches } => {
                 // The client comes from another agent. It must not be told that the nodes have been deleted.
-                let count = watches.len();
-                watches.retain(|watch| check_path(&context.config, &watch.path).is_ok());
-                let is_complete = watches.len() == count;
+                let check = |path: &str| {
+                    permissions
+                        .require_visible(path)
+                        .and_then(|()| check_path(&context.config, path))
+                };
+                let mut refusal = Ok(());
+                watches.retain(|watch| check(&watch.path).map_err(|error| refusal = Err(error)).is_ok());
                 let result = self.position.restore_watches(zxid, watches).await;
-                context.config.import.require(is_complete)?;
+                refusal?;
                 result
             }
             Request::Sync { path } => {
@@ -125,6 +196,8 @@ impl<'a> Handler<'a> {
                 self.sync_stored_nodes().await?;
                 Ok(Writer::default().bytes(path))
             }
+            Request::Authenticate(credentials) => Ok(self.log_in(&credentials).await.map(|()| Writer::default())?),
+            Request::Close if self.session.is_provisional => Ok(Writer::default()),
             Request::Close => {
                 self.call_cluster(context.backend.revoke(lease_id)).await?;
                 self.sync_stored_nodes().await?;
@@ -154,13 +227,17 @@ impl<'a> Handler<'a> {
         }
     }
 
-    fn prepare(&self, operations: &[Operation]) -> Writes<'a> {
+    fn prepare<'w>(&self, access: &'w Access, operations: &[Operation]) -> Writes<'w>
+    where
+        'a: 'w,
+    {
         let mut actions = operations.iter().map(|operation| &operation.action);
         if actions.any(|action| matches!(action, Action::Create { mode, .. } if mode.is_ephemeral)) {
             self.session.track_ephemeral_node();
         }
         Writes {
             context: self.context,
+            access,
             nodes: self.nodes,
             session: self.session,
         }
@@ -170,14 +247,16 @@ impl<'a> Handler<'a> {
         let result = if self.position.is_for_own_parent(operation) {
             self.position.write_own_parent(operation)
         } else {
-            let writes = self.prepare(slice::from_ref(operation));
+            let access = self.access.clone();
+            let writes = self.prepare(&access, slice::from_ref(operation));
             self.call_cluster(Box::pin(writes.run(operation))).await?
         };
         Ok(result.map(|written| encode_result(operation, &written).1))
     }
 
     async fn write_all(&mut self, operations: &[Operation]) -> RequestResult<Writer> {
-        let writes = self.prepare(operations);
+        let access = self.access.clone();
+        let writes = self.prepare(&access, operations);
         let Some(committer) = writes.committer() else {
             return Ok(Err(ErrorCode::Unimplemented));
         };
@@ -204,7 +283,19 @@ impl<'a> Handler<'a> {
 
     fn take_events(&mut self) -> Vec<u8> {
         let events = std::mem::take(&mut self.position.watches.events).into_iter();
+        let (mounts, access) = (&self.context.config.mounts, &self.access);
+        let events = events.filter(|(_, path)| Permissions { mounts, access }.shows(path));
         events.flat_map(|(event, path)| encode_event(event, &path)).collect()
+    }
+}
+
+/// Names a request in the audit log.
+fn method_name(request: &Request) -> &'static str {
+    match request {
+        Request::Write(_) => "write",
+        Request::Multi(_) => "multi",
+        Request::SetWatches { .. } => "setWatches",
+        _ => "read",
     }
 }
 
@@ -214,7 +305,7 @@ fn encode_result(operation: &Operation, Written { path, stat }: &Written) -> (i3
     match operation.action {
         Action::Create { with_stat: true, .. } => (code::CREATE_WITH_STAT, writer.bytes(path).stat(stat)),
         Action::Create { .. } => (code::CREATE, writer.bytes(path)),
-        Action::SetData { .. } | Action::SetOpenAcl { .. } => (code::SET_DATA, writer.stat(stat)),
+        Action::SetData { .. } | Action::SetAcl { .. } => (code::SET_DATA, writer.stat(stat)),
         Action::Delete { .. } => (code::DELETE, writer),
         Action::Check { .. } | Action::Rejected(_) => (code::CHECK, writer),
     }
@@ -224,7 +315,9 @@ fn encode_result(operation: &Operation, Written { path, stat }: &Written) -> (i3
 fn log_rejection(result: &RequestResult<Writer>) {
     let Err(reason) = result else {
         let cause = match result {
-            Ok(Err(ErrorCode::InvalidAcl)) => "the only supported ACL gives all permissions to world:anyone",
+            Ok(Err(ErrorCode::InvalidAcl)) => {
+                "the only supported ACL gives all permissions to world:anyone, or on a closed agent to the creator"
+            }
             _ => {
                 "sequential nodes, containers and multi need --keys; TTL nodes, SASL, children of instances and a multi \
                   on an existing instance are not supported"

@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{Backend, STORED_NODE_ANNOTATION, Snapshot, caller_grants::service_grant},
+        backend::{Access, Backend, STORED_NODE_ANNOTATION, Snapshot},
         error::{Error, Result},
     },
-    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Role, ServicePattern},
+    model::{Grant, Instance, InstanceSpec, LeaseId, LeaseMode, Role, ServicePattern},
     mount::{Mount, annotate, etcd::lease_from_etcd},
 };
 
@@ -24,6 +24,7 @@ const IMPORTED_ANNOTATION: &str = "zookeeper.imported";
 #[derive(Clone, Copy)]
 pub(super) struct MountedNode<'a> {
     pub(super) backend: &'a Backend,
+    pub(super) access: &'a Access,
     pub(super) mount: &'a Mount,
     pub(super) path: &'a str,
 }
@@ -44,11 +45,12 @@ impl MountedNode<'_> {
         let selector = self.mount.selector_below(self.path);
         let covers = |pattern: &ServicePattern| selector.iter().all(|selector| pattern.covers_selector(selector));
         let grants = self.backend.own_grants().await?;
-        if grants
-            .iter()
-            .filter_map(service_grant)
-            .any(|(role, pattern)| role != Role::Read && covers(&pattern))
-        {
+        let may_write = |grant: &Grant| match grant {
+            Grant::Services(role, pattern) => *role == Role::Write && covers(pattern),
+            Grant::Keys(..) => false,
+            Grant::Admin => true,
+        };
+        if grants.iter().any(may_write) {
             return Ok(());
         }
         Err(Error::Forbidden(format!(
@@ -62,7 +64,9 @@ impl MountedNode<'_> {
     }
 
     async fn put(self, snapshot: &Snapshot, spec: &InstanceSpec, lease_id: Option<LeaseId>) -> RequestResult<Written> {
-        self.backend.put_mounted(snapshot, spec, lease_mode(lease_id)).await?;
+        self.backend
+            .put_mounted(self.access, snapshot, spec, lease_mode(lease_id))
+            .await?;
         // Another client may already have deleted the node.
         let node = self
             .backend
@@ -117,7 +121,11 @@ impl MountedNode<'_> {
             {
                 _ if records.is_empty() => Ok(Err(ErrorCode::NoNode)),
                 Some(Err(code)) => Ok(Err(code)),
-                _ => self.backend.remove(&records).await.map(|()| Ok(Written::default())),
+                _ => self
+                    .backend
+                    .remove(self.access, &records)
+                    .await
+                    .map(|()| Ok(Written::default())),
             }
         };
         self.backend.retry_on_conflict(attempt).await
@@ -147,10 +155,10 @@ impl MountedNode<'_> {
                 annotate(&mut spec, STORED_NODE_ANNOTATION, self.path);
                 outdated.retain(|record| *record.key() != spec.key);
                 self.backend
-                    .put(&snapshot, &spec, lease_mode(lease_from_etcd(node.lease)))
+                    .put(self.access, &snapshot, &spec, lease_mode(lease_from_etcd(node.lease)))
                     .await?;
             }
-            self.backend.remove(&outdated).await?;
+            self.backend.remove(self.access, &outdated).await?;
             // A later writer of the node may have looked for the instance too early.
             let latest = store.sync().await?.get(self.path).map(|node| node.data_revision);
             if latest == node.map(|node| node.data_revision) {

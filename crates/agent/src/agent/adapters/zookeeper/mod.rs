@@ -7,6 +7,7 @@
 //! ```
 
 mod acl;
+mod authorize;
 mod commit;
 mod containers;
 mod draft;
@@ -16,6 +17,7 @@ mod imported;
 mod instances;
 mod path;
 mod position;
+mod provisional;
 mod reads;
 mod reply;
 mod session;
@@ -38,12 +40,14 @@ use self::{
     commit::Committer,
     handler::Handler,
     position::Position,
+    provisional::Advances,
     reply::encode_connect_response,
     session::{Session, Sessions},
     store::NodeStore,
     wire::{FRAME_MAX_BYTES, Handshake},
 };
 use crate::agent::{
+    backend::Access,
     limits::connection::{Connection, READ_TIMEOUT},
     protocol::Protocol,
     shared::context::Context,
@@ -52,6 +56,7 @@ use crate::agent::{
 /// The state that all of ZooKeeper's connections share.
 pub(super) struct State {
     sessions: Sessions,
+    advances: Advances,
     /// `None` unless the agent serves ZooKeeper with `--keys`.
     nodes: Option<NodeStore>,
 }
@@ -61,38 +66,59 @@ impl State {
         let stores_nodes = context.config.keys && context.config.serves(Protocol::Zookeeper);
         Self {
             sessions: Sessions::default(),
+            advances: Advances::default(),
             nodes: stores_nodes.then(|| NodeStore::new(context.backend.keys())),
         }
     }
 }
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, state: Arc<State>) -> io::Result<()> {
-    let backend = &context.backend;
+    let (backend, policy) = (&context.backend, &context.config.policy);
     let nodes = state.nodes.as_ref();
+    // A connection makes way for new ones until it has the token that it needs.
+    let eviction_guard = connection.eviction_guard.take_if(|_| policy.anonymous.is_none());
     let request = match timeout(READ_TIMEOUT, connection.read(decode_handshake)).await?? {
-        Handshake::Connect(request) => request,
+        Handshake::Connect(request) => request.with_valid_password(),
         Handshake::Command(command) => return connection.write(status::answer(&context, &command).as_bytes()).await,
     };
-    let Some(session) = Session::open(backend, nodes, request).await? else {
+    let session = match &request {
+        Some(request) if policy.is_closed() => Box::pin(state.advances.open(backend, nodes, request)).await?,
+        Some(request) => Session::open(backend, nodes, request).await?,
+        None => None,
+    };
+    let (Some(request), Some(session)) = (request, session) else {
         return connection.write(&encode_connect_response(0, 0, &[0; 16])).await;
     };
-    connection.request_max_bytes = size_of::<u32>() + FRAME_MAX_BYTES;
-    let handler = Handler {
+    let with_token;
+    let mut handler = Handler {
         context: &context,
         nodes,
         session: &session,
+        access: Access::anonymous(policy),
+        digest_id: String::new(),
         position: Position::new(&context, nodes).map_err(io::Error::other)?,
     };
+    let mut response = session.encode_connect_response();
+    if session.is_provisional {
+        // A resumed session may have nodes, which it would lose without a token.
+        let needs_token = policy.anonymous.is_none() || !request.is_new();
+        let login = Box::pin(handler.wait_for_token(&mut connection, &response, needs_token));
+        let Some(to_login) = login.await? else { return Ok(()) };
+        drop(eviction_guard);
+        state.advances.settle(session.lease_id);
+        with_token = Session::open(backend, nodes, &request).await?;
+        handler.session = with_token
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the session has expired"))?;
+        response = to_login;
+    }
+    connection.request_max_bytes = size_of::<u32>() + FRAME_MAX_BYTES;
+    let session = handler.session;
     let claim = state.sessions.claim(session.lease_id);
-    let requests = async {
-        session.wait_until_may_send().await;
-        connection.write(&session.encode_connect_response()).await?;
-        handler.run(connection).await
-    };
     tokio::select! {
         biased;
         () = claim.cancelled() => Err(io::Error::other("the session has moved to another connection")),
-        result = requests => result,
+        result = handler.run(&mut connection, &response) => result.map(drop),
         error = session.keep_alive(backend) => Err(error),
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{
+    authorize::Permissions,
     path,
     position::Position,
     reply::{ErrorCode, RequestResult, Writer},
@@ -10,14 +11,14 @@ use super::{
     wire::{OPEN_ACL, Query, Read, RestoredWatch, WatchKind},
 };
 use crate::{
-    agent::{error::Error, limits::memory::reserve_or_truncate, shared::context::scan},
+    agent::{backend::Access, error::Error, limits::memory::reserve_or_truncate, shared::context::scan},
     model::LeaseId,
 };
 
 const MULTI_RESPONSE_MAX_BYTES: usize = 16 << 20;
 
 impl Position<'_> {
-    pub(super) fn read(&mut self, Read { path, query }: &Read) -> Result<Writer, ErrorCode> {
+    pub(super) fn read(&mut self, access: &Access, Read { path, query }: &Read) -> Result<Writer, ErrorCode> {
         let (writer, (tree, watches)) = (Writer::default(), self.tree_and_watches());
         let node = || tree.node(path).ok_or(ErrorCode::NoNode);
         let mut watch_if = |is_wanted: bool, kind| if is_wanted { watches.add(kind, path) } else { Ok(()) };
@@ -34,7 +35,14 @@ impl Position<'_> {
             Query::Children { watch, with_stat } => {
                 let node = tree.parent_node(path).ok_or(ErrorCode::NoNode)?;
                 watch_if(watch, WatchKind::Children)?;
-                let writer = writer.strings(tree.children(path).into_iter());
+                let writer = writer.strings(
+                    Permissions {
+                        mounts: tree.mounts,
+                        access,
+                    }
+                    .children(tree, path)
+                    .into_iter(),
+                );
                 if with_stat { writer.stat(&node.stat) } else { writer }
             }
             Query::Acl => {
@@ -53,10 +61,10 @@ impl Position<'_> {
         })
     }
 
-    pub(super) async fn read_all(&mut self, reads: &[(i32, Read)]) -> RequestResult<Writer> {
+    pub(super) async fn read_all(&mut self, access: &Access, reads: &[(i32, Read)]) -> RequestResult<Writer> {
         let mut writer = Writer::default();
         for (code, read) in reads {
-            writer = writer.multi_result(*code, self.read(read));
+            writer = writer.multi_result(*code, self.read(access, read));
             if writer.size_bytes() > MULTI_RESPONSE_MAX_BYTES {
                 return Err(Error::TooLarge(format!(
                     "the response exceeds {MULTI_RESPONSE_MAX_BYTES} bytes"
@@ -83,10 +91,15 @@ impl Position<'_> {
         reservation.map(|_| Writer::default()).ok_or(ErrorCode::BadArguments)
     }
 
-    pub(super) async fn count_descendants(&mut self, path: String) -> RequestResult<Writer> {
-        self.scan(move |tree| match tree.exists(&path) {
-            true => Ok(Writer::default().length(tree.descendants(&path).count())),
-            false => Err(ErrorCode::NoNode),
+    pub(super) async fn count_descendants(&mut self, access: Access, path: String) -> RequestResult<Writer> {
+        self.scan(move |tree| {
+            let permissions = Permissions {
+                mounts: tree.mounts,
+                access: &access,
+            };
+            tree.exists(&path).then_some(()).ok_or(ErrorCode::NoNode)?;
+            let visible = tree.descendants(&path).filter(|path| permissions.shows(path));
+            Ok(Writer::default().length(visible.count()))
         })
         .await
     }

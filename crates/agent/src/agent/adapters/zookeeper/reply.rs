@@ -24,6 +24,7 @@ pub(super) enum ErrorCode {
     NodeExists = -110,
     NotEmpty = -111,
     InvalidAcl = -114,
+    AuthFailed = -115,
     NoWatcher = -121,
 }
 

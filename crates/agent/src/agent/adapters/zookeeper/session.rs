@@ -79,6 +79,29 @@ impl Drop for Claim<'_> {
     }
 }
 
+impl Connect {
+    /// Gives a new session its password. Returns `None` if that of another is wrong.
+    pub(super) fn with_valid_password(mut self) -> Option<Self> {
+        if self.is_new() {
+            self.password = rand::random::<[u8; 16]>().to_vec().into();
+        }
+        (self.is_new() || self.lease_id().as_i64() == self.session_id).then_some(self)
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.session_id == 0
+    }
+
+    pub(super) fn lease_id(&self) -> LeaseId {
+        lease_id_for(&[b"zookeeper ", &self.password[..]].concat())
+    }
+
+    pub(super) fn new_ttl(&self) -> Ttl {
+        let timeout_ms = u64::try_from(self.timeout_ms).unwrap_or(0);
+        Ttl::from_ms(timeout_ms.clamp(TIMEOUT_MIN_MS, TIMEOUT_MAX_MS) + GRACE_MS).expect("the limits are valid TTLs")
+    }
+}
+
 pub(super) struct Session {
     pub(super) lease_id: LeaseId,
     pub(super) timeout: Duration,
@@ -87,6 +110,8 @@ pub(super) struct Session {
     password: Bytes,
     /// True if the session has, or may have, ephemeral nodes.
     has_ephemeral_nodes: AtomicBool,
+    /// True on a closed agent until the client has presented a token.
+    pub(super) is_provisional: bool,
     /// True once the client has asked to close the session.
     is_closing: AtomicBool,
     activity: Notify,
@@ -101,30 +126,21 @@ impl Session {
     pub(super) async fn open(
         backend: &Backend,
         store: Option<&NodeStore>,
-        request: Connect,
+        request: &Connect,
     ) -> io::Result<Option<Self>> {
         let mut renewed_at = Instant::now();
-        let is_new = request.session_id == 0;
-        let password = if is_new {
-            rand::random::<[u8; 16]>().to_vec().into()
-        } else {
-            request.password
-        };
-        let lease_id = lease_id_for(&[b"zookeeper ", &password[..]].concat());
+        let (is_new, lease_id) = (request.is_new(), request.lease_id());
         let raise_fence = async {
             let Some(store) = store else { return Ok(None) };
             let raised = Fence::raise(backend, store, lease_id, is_new).await;
             raised.inspect_err(log_missing_fence).map_err(io::Error::other)
         };
         let (ttl, has_ephemeral_nodes, fence) = if is_new {
-            let timeout_ms = u64::try_from(request.timeout_ms)
-                .unwrap_or(0)
-                .clamp(TIMEOUT_MIN_MS, TIMEOUT_MAX_MS);
-            let ttl = Ttl::from_ms(timeout_ms + GRACE_MS).expect("the limits are valid TTLs");
+            let ttl = request.new_ttl();
             let granted = backend.grant(lease_id, ttl).await;
             granted.inspect_err(log_if_not_allowed).map_err(io::Error::other)?;
             // With slow commits, most of the lease would be gone by the client's first request.
-            let is_slow = store.is_some() && renewed_at.elapsed() > Duration::from_millis(timeout_ms) / 8;
+            let is_slow = store.is_some() && renewed_at.elapsed() > timeout_of(ttl.as_duration()) / 8;
             let renewal = async {
                 if is_slow && let Ok(Some(renewal)) = backend.renew(lease_id, RESUME_TIMEOUT).await {
                     renewed_at = renewal.sent_at;
@@ -132,8 +148,6 @@ impl Session {
             };
             let (fence, ()) = tokio::join!(raise_fence, renewal);
             (ttl.as_duration(), false, fence?)
-        } else if lease_id.as_i64() != request.session_id {
-            return Ok(None);
         } else {
             // Both wait for a commit, and the client has little time left.
             let (Some(renewal), fence) = tokio::try_join!(renew_to_resume(backend, lease_id), raise_fence)? else {
@@ -144,6 +158,22 @@ impl Session {
         if store.is_some() && fence.is_none() {
             return backend.revoke(lease_id).await.map(|()| None).map_err(io::Error::other);
         }
+        let session = Self::without_lease(backend, request, ttl, renewed_at).await?;
+        Ok(Some(Self {
+            has_ephemeral_nodes: has_ephemeral_nodes.into(),
+            is_provisional: false,
+            fence,
+            ..session
+        }))
+    }
+
+    /// Returns a provisional session, whose lease this connection neither grants nor renews.
+    pub(super) async fn without_lease(
+        backend: &Backend,
+        request: &Connect,
+        ttl: Duration,
+        renewed_at: Instant,
+    ) -> io::Result<Self> {
         // The client must not see an older state than it saw through its previous agent.
         if !backend
             .snapshot()
@@ -151,17 +181,18 @@ impl Session {
         {
             backend.sync().await.map_err(io::Error::other)?;
         }
-        Ok(Some(Self {
-            lease_id,
+        Ok(Self {
+            lease_id: request.lease_id(),
             timeout: timeout_of(ttl),
             ttl,
-            password,
-            has_ephemeral_nodes: has_ephemeral_nodes.into(),
+            password: request.password.clone(),
+            has_ephemeral_nodes: (!request.is_new()).into(),
+            is_provisional: true,
             is_closing: false.into(),
             activity: Notify::new(),
             renewed_at: watch::Sender::new(renewed_at),
-            fence,
-        }))
+            fence: None,
+        })
     }
 
     pub(super) fn encode_connect_response(&self) -> Vec<u8> {
@@ -192,7 +223,7 @@ impl Session {
 
     /// Returns true if the agent may send a message.
     pub(super) fn may_send(&self) -> bool {
-        let may_hold_locks = self.fence.is_some() && self.has_ephemeral_nodes();
+        let may_hold_locks = (self.fence.is_some() || self.is_provisional) && self.has_ephemeral_nodes();
         !may_hold_locks || self.is_fresh()
     }
 
@@ -289,7 +320,7 @@ fn timeout_of(ttl: Duration) -> Duration {
 }
 
 /// Fails early if the agent is cut off, so that the client tries another one.
-async fn renew_to_resume(backend: &Backend, lease_id: LeaseId) -> io::Result<Option<Renewal>> {
+pub(super) async fn renew_to_resume(backend: &Backend, lease_id: LeaseId) -> io::Result<Option<Renewal>> {
     let renewal = backend.renew(lease_id, RESUME_TIMEOUT);
     let result = backend.unless_cut_off(renewal).await;
     result.and_then(|renewal| renewal).map_err(io::Error::other)

@@ -7,6 +7,9 @@ const VERSION: &str = concat!("3.8.0-roster-", env!("CARGO_PKG_VERSION"));
 pub(super) fn answer(context: &Context, command: &str) -> String {
     match (command, context.backend.snapshot()) {
         ("ruok", _) => "imok".into(),
+        _ if context.config.policy.anonymous.is_none() => {
+            format!("{command} is not allowed: this agent requires a token, and only answers ruok without one\n")
+        }
         ("envi", _) => format!(
             "Environment:\nzookeeper.version={VERSION}\nhost.name={}\n",
             context.config.name

@@ -1,6 +1,6 @@
 //! Decodes ZooKeeper's requests. Frames consist of big-endian integers and length-prefixed strings and lists.
 
-use std::io;
+use std::{fmt, io};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
@@ -10,7 +10,7 @@ use crate::agent::limits::connection::{REQUEST_MAX_BYTES, malformed};
 /// The maximum size of a request after the handshake, as in ZooKeeper.
 pub(super) const FRAME_MAX_BYTES: usize = 1 << 20;
 const MULTI_OPERATIONS_MAX: usize = 1_000;
-/// The permissions, scheme and id of the only ACL entry that the agent can honour.
+/// The permissions, scheme and id of the ACL entry that allows everything to everybody.
 pub(super) const OPEN_ACL: (i32, &str, &str) = (31, "world", "anyone");
 
 /// The codes of the operations that a `multi` can contain.
@@ -75,7 +75,7 @@ pub(super) enum Action {
         data: Option<Bytes>,
         mode: Mode,
         with_stat: bool,
-        has_open_acl: bool,
+        acl: Acl,
     },
     Delete {
         version: Option<i32>,
@@ -84,7 +84,8 @@ pub(super) enum Action {
         data: Option<Bytes>,
         version: Option<i32>,
     },
-    SetOpenAcl {
+    SetAcl {
+        acl: Acl,
         version: Option<i32>,
     },
     Check {
@@ -92,6 +93,28 @@ pub(super) enum Action {
     },
     /// The operation fails, whatever the state of the tree.
     Rejected(ErrorCode),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Acl {
+    /// Allows everything to everybody.
+    Open,
+    /// Allows everything to the creator, or to the holders of these `digest` ids.
+    Owners(Vec<String>),
+    Other,
+}
+
+/// The arguments of `addauth`. `Debug` doesn't show them.
+#[derive(PartialEq, Eq)]
+pub struct Credentials {
+    pub(super) scheme: String,
+    pub(super) data: Bytes,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Credentials(..)")
+    }
 }
 
 pub(super) fn check_version(expected: Option<i32>, actual: i32) -> Result<(), ErrorCode> {
@@ -154,8 +177,9 @@ pub enum Request {
         zxid: i64,
         watches: Vec<RestoredWatch>,
     },
-    /// A ping or an authentication request. The agent acknowledges both, and ignores the credentials.
+    /// A ping.
     Acknowledge,
+    Authenticate(Credentials),
     Close,
     Unimplemented,
 }
@@ -214,7 +238,11 @@ impl Reader {
             code @ (1 | 2 | 5 | 7 | 15 | 19 | 21) => Request::Write(self.operation(code)?),
             code @ (3 | 4 | 6 | 8 | 12 | 17 | 18 | 106) => Request::Read(self.read(code)?),
             9 => Request::Sync { path: self.string()? },
-            11 | 100 => Request::Acknowledge,
+            11 => Request::Acknowledge,
+            100 => {
+                let (_kind, scheme, data) = (self.int()?, self.string()?, self.bytes()?);
+                Request::Authenticate(Credentials { scheme, data })
+            }
             14 => self.multi(Self::operation, Request::Multi)?,
             22 => {
                 let read = |reader: &mut Self, code| match code {
@@ -265,9 +293,9 @@ impl Reader {
             code::CHECK => Action::Check {
                 version: self.version()?,
             },
-            7 => match (self.is_open_acl()?, self.version()?) {
-                (true, version) => Action::SetOpenAcl { version },
-                (false, _) => Action::Rejected(ErrorCode::InvalidAcl),
+            7 => Action::SetAcl {
+                acl: self.acl()?,
+                version: self.version()?,
             },
             _ => return None,
         };
@@ -275,7 +303,7 @@ impl Reader {
     }
 
     fn create(&mut self, with_stat: bool) -> Option<Action> {
-        let (data, has_open_acl, flags) = (self.nullable_bytes()?, self.is_open_acl()?, self.int()?);
+        let (data, acl, flags) = (self.nullable_bytes()?, self.acl()?, self.int()?);
         let mode = Mode {
             is_ephemeral: flags & 1 != 0,
             is_sequential: flags & 2 != 0,
@@ -286,16 +314,30 @@ impl Reader {
                 data,
                 mode,
                 with_stat,
-                has_open_acl,
+                acl,
             },
             _ => Action::Rejected(ErrorCode::BadArguments),
         })
     }
 
-    /// Reads an ACL, and returns true if it allows everything to everybody.
-    fn is_open_acl(&mut self) -> Option<bool> {
-        let entries = self.list(|reader| Some((reader.int()?, &*reader.string()?, &*reader.string()?) == OPEN_ACL))?;
-        Some(!entries.is_empty() && !entries.contains(&false))
+    fn acl(&mut self) -> Option<Acl> {
+        let entries = self.list(|reader| Some((reader.int()?, reader.string()?, reader.string()?)))?;
+        let (all, world, anyone) = OPEN_ACL;
+        Some(
+            if entries.is_empty() || entries.iter().any(|(permissions, ..)| *permissions != all) {
+                Acl::Other
+            } else if entries.iter().all(|(_, scheme, id)| scheme == world && id == anyone) {
+                Acl::Open
+            } else if entries
+                .iter()
+                .all(|(_, scheme, _)| scheme == "auth" || scheme == "digest")
+            {
+                let digests = entries.into_iter().filter(|(_, scheme, _)| scheme == "digest");
+                Acl::Owners(digests.map(|(.., id)| id).collect())
+            } else {
+                Acl::Other
+            },
+        )
     }
 
     fn read(&mut self, code: i32) -> Option<Read> {

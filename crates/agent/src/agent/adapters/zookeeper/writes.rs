@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     agent::{
+        backend::Access,
         error::{Error, Result},
         shared::context::Context,
     },
@@ -27,6 +28,7 @@ use crate::{
 #[derive(Clone, Copy)]
 pub(super) struct Writes<'a> {
     pub(super) context: &'a Context,
+    pub(super) access: &'a Access,
     pub(super) nodes: Option<&'a NodeStore>,
     pub(super) session: &'a Session,
 }
@@ -44,6 +46,7 @@ impl<'a> Writes<'a> {
         let mount = mount_at(&self.context.config.mounts, path)?;
         Some(MountedNode {
             backend: &self.context.backend,
+            access: self.access,
             mount,
             path,
         })
@@ -88,7 +91,7 @@ impl<'a> Writes<'a> {
             }
             (Action::Delete { version }, Some(node)) => node.delete(*version).await,
             (Action::Delete { .. }, None) => Ok(Err(ErrorCode::NoNode)),
-            (Action::Check { .. } | Action::SetOpenAcl { .. }, _) => Ok(Err(ErrorCode::Unimplemented)),
+            (Action::Check { .. } | Action::SetAcl { .. }, _) => Ok(Err(ErrorCode::Unimplemented)),
             (Action::Create { .. } | Action::SetData { .. }, None) => {
                 let reason = self
                     .context

@@ -4,15 +4,23 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 
 use super::keeper::SessionKeeper;
-use crate::agent::{adapters::consul::params::Params, backend::keys::KeyStore, shared::context::Context};
+use crate::agent::{
+    adapters::consul::params::Params,
+    backend::{Access, keys::KeyStore},
+    shared::context::Context,
+};
 
 pub(super) type Reply = Response<Vec<u8>>;
 
 pub(super) struct Call<'a> {
     pub(super) context: &'a Context,
     pub(super) session_keeper: &'a SessionKeeper,
-    /// The keys, with the caller's token if it has sent one, and otherwise with the agent's.
+    /// The keys, with the caller's token if it has sent one, and otherwise with the agent's. Under `/v1/session/`, the
+    /// same as `session_store`.
     pub(super) store: KeyStore,
+    /// The keys for sessions and locks. If the agent checks passwords, they have its own token.
+    pub(super) session_store: KeyStore,
+    pub(super) access: &'a Access,
     /// The name of the caller's node.
     pub(super) node: &'a str,
     pub(super) params: Params,

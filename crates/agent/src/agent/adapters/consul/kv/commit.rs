@@ -10,6 +10,7 @@ use std::{collections::BTreeSet, mem, time::Duration};
 use tokio::time::{Instant, sleep};
 
 use super::{
+    call::Call,
     entry::{Entry, ranges},
     operation::{Draft, Operation, Results, Verb},
     session::{Session, session_key},
@@ -50,10 +51,11 @@ pub(super) struct Committed {
     pub(super) revision: i64,
 }
 
-pub(super) async fn commit(store: &KeyStore, operations: &[Operation], conflicts: Conflicts) -> Result<Committed> {
+pub(super) async fn commit(call: &Call<'_>, operations: &[Operation], conflicts: Conflicts) -> Result<Committed> {
+    call.authorize_operations(operations).await?;
     let (deadline, mut backoff) = (Instant::now() + CONFLICT_TIMEOUT, BACKOFF_MIN);
     while Instant::now() < deadline {
-        match attempt(store, operations, conflicts).await {
+        match attempt(call, operations, conflicts).await {
             Err(Error::Conflict) => {}
             Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {}
             result => return result,
@@ -66,8 +68,16 @@ pub(super) async fn commit(store: &KeyStore, operations: &[Operation], conflicts
     ))
 }
 
-async fn attempt(store: &KeyStore, operations: &[Operation], conflicts: Conflicts) -> Result<Committed> {
-    let mut read = Read::run(store, operations).await?;
+async fn attempt(call: &Call<'_>, operations: &[Operation], conflicts: Conflicts) -> Result<Committed> {
+    let store = |needs_session| {
+        if needs_session {
+            &call.session_store
+        } else {
+            &call.store
+        }
+    };
+    let takes_lock = operations.iter().any(|it| it.verb == Verb::Lock);
+    let mut read = Read::run(store(takes_lock), operations).await?;
     let mut after = read.draft.clone();
     let results = after.run(operations);
     let writes = writes(operations, &read.draft, &after);
@@ -97,7 +107,11 @@ async fn attempt(store: &KeyStore, operations: &[Operation], conflicts: Conflict
         success: vec![nested(inner)],
         ..Default::default()
     };
-    let response = store.run_once(txn).await?;
+    let puts_locked_key = after
+        .entries
+        .values()
+        .any(|it| it.lock.is_some() && it.modify_index == UNCOMMITTED);
+    let response = store(puts_locked_key).run_once(txn).await?;
     let revision = response.header.unwrap_or_default().revision;
     let inner = nested_responses(response)
         .find(|inner| inner.succeeded)

@@ -11,7 +11,10 @@ use tokio::{runtime::Handle, sync::Notify, time::sleep};
 use super::session::{Session, all_sessions, session_key};
 use crate::{
     agent::{
-        backend::keys::{KeyStore, range_request},
+        backend::{
+            Access,
+            keys::{KeyStore, range_request},
+        },
         consul_model::CheckStatus,
         error::{Error, Result},
         limits::budgets::CONSUL_SESSIONS,
@@ -36,6 +39,7 @@ pub(in crate::agent) struct SessionKeeper {
 struct Kept {
     session: Session,
     store: KeyStore,
+    access: Access,
     _slot: Share,
 }
 
@@ -54,10 +58,11 @@ pub(super) fn reserve(session: &Session) -> Result<Option<Share>> {
 }
 
 impl SessionKeeper {
-    pub(super) fn keep(&self, session: Session, store: KeyStore, slot: Share) {
+    pub(super) fn keep(&self, session: Session, store: KeyStore, access: Access, slot: Share) {
         self.added.lock().push(Kept {
             session,
             store,
+            access,
             _slot: slot,
         });
         self.has_added.notify_one();
@@ -99,14 +104,14 @@ impl SessionKeeper {
             if session.agent.as_deref() == Some(name)
                 && let Ok(Some(slot)) = reserve(&session)
             {
-                self.keep(session, store.clone(), slot);
+                self.keep(session, store.clone(), Access::OF_AGENT, slot);
             }
         }
     }
 }
 
 impl Kept {
-    /// Returns when the session has ended.
+    /// Returns when the session or its creator's token has ended.
     async fn run(self, local: &LocalState) {
         let has_checks = self.session.local_checks().next().is_some();
         let check_failure = async {
@@ -118,6 +123,8 @@ impl Kept {
             // Somebody may have deleted only the key, so revoke the lease in either case.
             () = self.follow() => {}
             () = check_failure, if has_checks => {}
+            // The lease runs out, unless a successor renews it.
+            _ = self.access.ended() => return,
         }
         while let Err(error) = self.store.revoke(self.session.lease).await
             && self.should_retry(&error)

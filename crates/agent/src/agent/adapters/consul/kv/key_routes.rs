@@ -110,7 +110,7 @@ impl Call<'_> {
             Verb::Set | Verb::Delete => Conflicts::NewHolder,
             _ => Conflicts::Any,
         };
-        let Committed { results, .. } = commit(&self.store, &[operation], conflicts).await?;
+        let Committed { results, .. } = commit(self, &[operation], conflicts).await?;
         match results.err().and_then(|mut failures| failures.pop()) {
             Some((_, Failure::Session(reason))) => Err(Error::Failed(reason)),
             failure => Ok(json(StatusCode::OK, &failure.is_none())),
@@ -119,7 +119,7 @@ impl Call<'_> {
 
     pub(super) async fn transaction(&self, body: &[u8]) -> Result<Reply> {
         let operations = parse_transaction(body)?;
-        let Committed { results, revision } = commit(&self.store, &operations, Conflicts::Any).await?;
+        let Committed { results, revision } = commit(self, &operations, Conflicts::Any).await?;
         let reply = match results {
             Ok(results) => {
                 let results = results

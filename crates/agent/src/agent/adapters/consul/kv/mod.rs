@@ -1,5 +1,6 @@
 //! Consul's KV store, transactions and sessions, on top of Roster's stored keys and leases (ADR 38).
 
+mod authorize;
 mod call;
 mod commit;
 mod entry;
@@ -22,6 +23,7 @@ use self::{
 use super::{params::Params, token};
 use crate::{
     agent::{
+        backend::Access,
         error::{Error, Result},
         shared::context::Context,
     },
@@ -40,26 +42,34 @@ pub(super) async fn serve(
     context: &Context,
     session_keeper: &SessionKeeper,
     node: &str,
+    access: &Access,
     head: &Parts,
+    params: Params,
     body: Bytes,
 ) -> Result<Reply> {
     if !context.config.keys {
         let reason = "the KV store and sessions are disabled: start the agent with --keys";
         return Err(Error::Invalid(reason.into()));
     }
-    let params = Params::parse(head.uri.query().unwrap_or_default())?;
     context.backend.topology().require_local(params.first("dc"))?;
-    let token = token::presented(head, &params)
-        .map(|secret| Token::new(&secret))
-        .transpose();
+    let secret = token::presented(head, &params).filter(|secret| access.has_token() || token::is_from_roster(secret));
+    let token = secret.map(Token::new).transpose();
     let store = match token.map_err(|error| Error::Invalid(format!("invalid token: {error}")))? {
         Some(token) => context.backend.keys().with_call_token(token),
         None => context.backend.keys(),
     };
+    let session_store = if context.config.policy.checks_passwords {
+        context.backend.keys()
+    } else {
+        store.clone()
+    };
+    let is_for_sessions = head.uri.path().starts_with("/v1/session/");
     let call = Call {
         context,
         session_keeper,
-        store,
+        store: if is_for_sessions { session_store.clone() } else { store },
+        session_store,
+        access,
         node,
         params,
     };
@@ -67,7 +77,9 @@ pub(super) async fn serve(
         Err(error) if error.reason() == Some(Reason::TokenInvalid) && call.store.has_call_token() => {
             Ok(text(StatusCode::FORBIDDEN, format!("ACL not found: {error}")))
         }
-        Err(error) if error.is_not_allowed() => Ok(text(StatusCode::FORBIDDEN, format!("Permission denied: {error}"))),
+        Err(error) if error.reason() == Some(Reason::NotAllowed) => {
+            Ok(text(StatusCode::FORBIDDEN, format!("Permission denied: {error}")))
+        }
         result => result,
     }
 }

@@ -61,6 +61,9 @@ pub(super) struct Session {
     /// The name of the agent that watches the session's checks. Responses leave it out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) agent: Option<String>,
+    /// The name of the token that has created the session, if its agent checks passwords. Responses leave it out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) token: Option<String>,
     #[serde(skip)]
     pub(super) lease: LeaseId,
 }

@@ -1,0 +1,145 @@
+//! What a client of the agent may do. The agent then acts with its own token, which is thus the upper bound (ADR 51).
+
+use std::{fmt::Display, future::pending, sync::Arc};
+
+use super::token_cache::KnownToken;
+use crate::{
+    agent::{
+        error::{Error, Result},
+        import::overlaps,
+        policy::Policy,
+    },
+    model::{Grant, InstanceKey, Namespace, Pattern, Role, Selector, ServicePattern},
+    wire::text::truncate,
+};
+
+#[derive(Clone)]
+pub(in crate::agent) struct Access(Identity);
+
+#[derive(Clone)]
+enum Identity {
+    Anonymous(Option<Role>),
+    Token(Arc<KnownToken>),
+}
+
+impl Access {
+    /// For the writes that the agent decides on itself.
+    pub(in crate::agent) const OF_AGENT: Self = Self(Identity::Anonymous(Some(Role::Write)));
+
+    pub(in crate::agent) fn anonymous(policy: &Policy) -> Self {
+        Self(Identity::Anonymous(policy.anonymous))
+    }
+
+    pub(super) fn of_token(token: Arc<KnownToken>) -> Self {
+        Self(Identity::Token(token))
+    }
+
+    pub(in crate::agent) fn token_name(&self) -> Option<&str> {
+        match &self.0 {
+            Identity::Token(token) => Some(&token.name),
+            Identity::Anonymous(_) => None,
+        }
+    }
+
+    pub(in crate::agent) fn has_token(&self) -> bool {
+        self.token_name().is_some()
+    }
+
+    /// Fails if the caller may do nothing at all, because its token is missing or has ended.
+    pub(in crate::agent) fn require_login(&self) -> Result<()> {
+        match &self.0 {
+            Identity::Anonymous(None) => Err(Error::NoToken),
+            Identity::Token(token) if token.end.is_cancelled() => Err(Error::UnknownToken),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the caller's token has been revoked, or has expired.
+    pub(in crate::agent) async fn ended(&self) -> Error {
+        match &self.0 {
+            Identity::Token(token) => token.end.cancelled().await,
+            Identity::Anonymous(_) => pending().await,
+        }
+        Error::UnknownToken
+    }
+
+    fn has_grant(&self, role: Role, covers: impl Fn(&Grant) -> bool) -> bool {
+        match &self.0 {
+            Identity::Anonymous(own) => *own >= Some(role),
+            Identity::Token(token) => {
+                let mut grants = token.grants.iter().filter(|grant| grant.role() >= role);
+                grants.any(|grant| matches!(grant, Grant::Admin) || covers(grant))
+            }
+        }
+    }
+
+    fn has_service_grant(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
+        self.has_grant(
+            role,
+            |grant| matches!(grant, Grant::Services(_, pattern) if covers(pattern)),
+        )
+    }
+
+    pub(in crate::agent) fn has_key_grant(&self, role: Role, covers: impl Fn(&Pattern) -> bool) -> bool {
+        self.has_grant(
+            role,
+            |grant| matches!(grant, Grant::Keys(_, pattern) if covers(pattern)),
+        )
+    }
+
+    /// Returns true if the caller has `role` on all services and keys.
+    pub(in crate::agent) fn is_unrestricted(&self, role: Role) -> bool {
+        self.has_service_grant(role, |it| *it == ServicePattern::All)
+            && self.has_key_grant(role, |it| *it == Pattern::ALL)
+    }
+
+    pub(in crate::agent) fn allows_service(&self, role: Role, namespace: &Namespace, service: &str) -> bool {
+        self.has_service_grant(role, |pattern| match pattern {
+            ServicePattern::All => true,
+            ServicePattern::Within(own, services) => own == namespace && services.matches(service.as_bytes()),
+        })
+    }
+
+    pub(in crate::agent) fn allows_instance(&self, role: Role, key: &InstanceKey) -> bool {
+        self.allows_service(role, &key.namespace, key.service.as_str())
+    }
+
+    pub(in crate::agent) fn allows_key(&self, role: Role, key: &[u8]) -> bool {
+        self.has_key_grant(role, |pattern| pattern.matches(key))
+    }
+
+    /// Returns true if the caller has `role` on all services that the selector can select.
+    pub(in crate::agent) fn allows_all(&self, role: Role, selector: &Selector) -> bool {
+        self.has_service_grant(role, |pattern| pattern.covers_selector(selector))
+    }
+
+    /// Returns true if the caller has `role` on some service that the selector can select.
+    pub(in crate::agent) fn allows_some(&self, role: Role, selector: &Selector) -> bool {
+        self.has_service_grant(role, |pattern| overlaps(pattern, selector))
+    }
+
+    /// Fails unless `is_allowed`, with an error that says what the caller may not do.
+    pub(in crate::agent) fn require(&self, is_allowed: bool, role: Role, subject: impl Display) -> Result<()> {
+        match self.token_name() {
+            _ if is_allowed => Ok(()),
+            Some(_) => Err(Error::NoGrant(format!("the token may not {role} {subject}"))),
+            None => Err(Error::NoToken),
+        }
+    }
+
+    pub(in crate::agent) fn require_service(&self, role: Role, namespace: &Namespace, service: &str) -> Result<()> {
+        let is_allowed = self.allows_service(role, namespace, service);
+        self.require(is_allowed, role, format_args!("{namespace}/{}", truncate(service)))
+    }
+
+    pub(in crate::agent) fn require_namespace(&self, role: Role, namespace: &Namespace) -> Result<()> {
+        let is_allowed = self.has_service_grant(role, |pattern| pattern.covers_prefix(Some(namespace), ""));
+        self.require(is_allowed, role, format_args!("{namespace}/*"))
+    }
+
+    /// Checks a write of an instance. It may have waited, so the token may have ended since the request arrived.
+    pub(in crate::agent) fn require_write(&self, key: &InstanceKey) -> Result<()> {
+        self.require_login()?;
+        self.require_service(Role::Write, &key.namespace, key.service.as_str())
+    }
+}

@@ -1,0 +1,97 @@
+//! Turns the password of a client into its [`Access`].
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::Mutex;
+use roster_client::Token;
+use tokio::time::Instant;
+
+use super::{
+    Backend,
+    access::Access,
+    token_cache::{KnownToken, REFRESH_INTERVAL},
+};
+use crate::{
+    agent::{
+        error::{Error, Result},
+        policy::Policy,
+    },
+    model::SecretHash,
+};
+
+const OLD_PASSWORDS_MAX: usize = 4_096;
+
+/// The passwords that an open agent has found to be no tokens, each with the time of its last lookup.
+#[derive(Default)]
+pub(super) struct OldPasswords(Mutex<BTreeMap<SecretHash, Instant>>);
+
+impl OldPasswords {
+    fn checked_at(&self, hash: SecretHash) -> Option<Instant> {
+        self.0.lock().get(&hash).copied()
+    }
+
+    fn record(&self, hash: SecretHash) {
+        let mut passwords = self.0.lock();
+        if passwords.len() >= OLD_PASSWORDS_MAX {
+            passwords.pop_first();
+        }
+        passwords.insert(hash, Instant::now());
+    }
+}
+
+/// Removes what surrounds a password that was read from a file.
+pub(in crate::agent) fn trim_password(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}').trim()
+}
+
+impl Backend {
+    /// Returns the access of a caller with this password. On an open agent, one that is no token counts as none.
+    pub(in crate::agent) async fn log_in(&self, policy: &Policy, password: &str) -> Result<Access> {
+        let password = trim_password(password);
+        if policy.is_closed() {
+            return self.log_in_with_token(policy, password).await;
+        }
+        if policy.checks_passwords
+            && let Some(token) = self.find_optional_token(password).await
+        {
+            return Ok(Access::of_token(token));
+        }
+        Ok(Access::anonymous(policy))
+    }
+
+    /// Like [`Self::log_in`], but an unknown secret fails on an open agent too.
+    pub(in crate::agent) async fn log_in_with_token(&self, policy: &Policy, secret: &str) -> Result<Access> {
+        let hash = SecretHash::of(secret.as_bytes());
+        let known = || self.tokens.get(hash, secret).map(Access::of_token);
+        if let Some(access) = known() {
+            return Ok(access);
+        }
+        let token = Token::new(secret).map_err(|_| Error::UnknownToken)?;
+        if policy.checks_passwords {
+            Box::pin(self.unless_cut_off(self.tokens.look_up(hash, token))).await??;
+        } else {
+            // Here a token only narrows what its caller may do, so the word of a node without a quorum is enough.
+            Box::pin(self.tokens.look_up_directly(&self.client, hash, token)).await?;
+        }
+        known().ok_or(Error::UnknownToken)
+    }
+
+    /// A program that still sends its old password only waits once, and never fails.
+    async fn find_optional_token(&self, password: &str) -> Option<Arc<KnownToken>> {
+        let hash = SecretHash::of(password.as_bytes());
+        let known = self.tokens.get(hash, password);
+        if known.is_some() {
+            return known;
+        }
+        let checked_at = self.old_passwords.checked_at(hash);
+        if checked_at.is_some_and(|time| time.elapsed() < REFRESH_INTERVAL) {
+            return None;
+        }
+        let lookup = self.tokens.look_up(hash, Token::new(password).ok()?);
+        if checked_at.is_none() {
+            drop(Box::pin(self.unless_cut_off(lookup)).await);
+        }
+        self.old_passwords.record(hash);
+        self.tokens.get(hash, password)
+    }
+}
