@@ -22,6 +22,7 @@ ALWAYS_EXPECTED_LOGS = {
     "alarm raised kind=INSTANCES_KEPT": "several checks use an expiry guard",
     "alarm raised kind=OVERLOADED": "several checks flood a node",
     "lost: deadline has elapsed": "a busy machine delays an agent's connection",
+    "the agent is open": "most checks give an agent a token without closing it",
     "slow call": "calls wait for elections, and for a busy machine",
     "alarm raised kind=NO_QUORUM": "most checks stop or isolate nodes",
     "alarm raised kind=MEMBER_UNREACHABLE": "most checks stop or isolate nodes",
@@ -31,6 +32,7 @@ ALWAYS_EXPECTED_LOGS = {
 NO_QUORUM_LOGS = {"no contact with a quorum": "the check leaves a node without a quorum"}
 # For the checks that cut an agent off from its cluster.
 AGENT_OUTAGE_LOGS = {
+    "cannot check a client's token": "the check makes the cluster unavailable",
     "cannot detect this host's address": "the check makes the cluster unavailable",
     "cannot maintain a session": "the check makes the cluster unavailable",
     "cannot read ZooKeeper's keys": "the check makes the cluster unavailable",

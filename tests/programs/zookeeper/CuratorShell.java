@@ -5,6 +5,7 @@ import java.util.concurrent.TimeUnit;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
+import org.apache.curator.framework.api.ACLProvider;
 import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.retry.RetryNTimes;
 import org.apache.curator.x.discovery.ServiceCache;
@@ -12,6 +13,8 @@ import org.apache.curator.x.discovery.ServiceDiscovery;
 import org.apache.curator.x.discovery.ServiceDiscoveryBuilder;
 import org.apache.curator.x.discovery.ServiceInstance;
 import org.apache.curator.x.discovery.UriSpec;
+import org.apache.zookeeper.ZooDefs;
+import org.apache.zookeeper.data.ACL;
 
 /** Runs a Curator call for each line of input, and prints its result as JSON. Arguments: servers, base path. */
 public class CuratorShell {
@@ -22,13 +25,28 @@ public class CuratorShell {
         public List<Integer> shards = List.of(3, 1);
     }
 
+    private static class CreatorOnly implements ACLProvider {
+        public List<ACL> getDefaultAcl() {
+            return ZooDefs.Ids.CREATOR_ALL_ACL;
+        }
+
+        public List<ACL> getAclForPath(String path) {
+            return getDefaultAcl();
+        }
+    }
+
     private final CuratorFramework client;
     private final ServiceDiscovery<Payload> discovery;
     private final ServiceCache<Payload> cache;
     private final InterProcessMutex mutex;
 
     private CuratorShell(String servers, String basePath) throws Exception {
-        client = CuratorFrameworkFactory.newClient(servers, new RetryNTimes(100, 200));
+        CuratorFrameworkFactory.Builder builder = CuratorFrameworkFactory.builder();
+        String digest = System.getProperty("digest");
+        if (digest != null) {
+            builder.authorization("digest", digest.getBytes()).aclProvider(new CreatorOnly());
+        }
+        client = builder.connectString(servers).retryPolicy(new RetryNTimes(100, 200)).build();
         client.start();
         discovery = ServiceDiscoveryBuilder.builder(Payload.class).client(client).basePath(basePath).build();
         discovery.start();

@@ -21,9 +21,10 @@ CALL_TIMEOUT_S = 90
 class Curator:
     """A running CuratorShell. Its log goes to the test's standard error."""
 
-    def __init__(self, deployment, addresses, base_path):
+    def __init__(self, deployment, addresses, base_path, properties=None):
         source = Path(__file__).with_name("CuratorShell.java")
-        command = [*java(deployment.harness, *LIBRARIES), source, ",".join(addresses), base_path]
+        options = [f"-D{name}={value}" for name, value in (properties or {}).items()]
+        command = [*java(deployment.harness, *LIBRARIES), *options, source, ",".join(addresses), base_path]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         deployment.enter_context(self.process)
         deployment.callback(self.process.kill)
