@@ -519,7 +519,7 @@ impl ::prost::Name for GetCallerResponse {
 /// A request for the tokens that have certain secrets.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LookUpTokensRequest {
-    /// The SHA-256 hashes of the secrets: at most 7.
+    /// The SHA-256 hashes of the secrets: at most 256.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub secret_hashes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// If true, the usage statistics count a call for each token that is found.
@@ -542,7 +542,7 @@ pub struct LookUpTokensResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// One result for each hash, in the order of the request.
+    /// One result for each hash, in the order of the request. If they don't all fit, ask again for the rest.
     #[prost(message, repeated, tag = "2")]
     pub results: ::prost::alloc::vec::Vec<TokenLookup>,
 }

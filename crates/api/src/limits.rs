@@ -125,10 +125,9 @@ pub const KEEP_FOR_DEFAULT_MS: u64 = 15 * 60 * 1_000;
 pub const TOKENS_MAX: usize = 5_000;
 /// The maximum number of grants per token.
 pub const GRANTS_MAX: usize = 64;
-/// The maximum number of hashes in a `LookUpTokens` request. A token's grants can take 256 KiB, so no more results are
-/// certain to fit into a message.
+/// The maximum number of hashes in a `LookUpTokens` request.
 #[doc(hidden)]
-pub const TOKEN_LOOKUPS_MAX: usize = 7;
+pub const TOKEN_LOOKUPS_MAX: usize = 256;
 /// The valid lifetimes of a token that expires: 1 s to 36,500 days.
 #[doc(hidden)]
 pub const TOKEN_LIFETIME_RANGE_MS: RangeInclusive<u64> = 1_000..=36_500 * 24 * 60 * 60 * 1_000;

@@ -10,7 +10,10 @@ use tonic::{Request, Response, Status};
 
 use super::members;
 use crate::{
-    model::{Role, SecretHash, Token, TokenName, limits::TOKENS_MAX},
+    model::{
+        Role, SecretHash, Token, TokenName,
+        limits::{TOKEN_LOOKUPS_MAX, TOKENS_MAX},
+    },
     node::{Node, usage::User},
     registry::{Outcome, State},
     service::{
@@ -117,15 +120,15 @@ impl Auth for AuthService {
         let v1::LookUpTokensRequest { secret_hashes, in_use } = request.into_inner();
         let hashes = secret_hashes_from_proto(secret_hashes).map_err(|errors| ApiError::from(errors).into_status())?;
         let (header, state) = read_with_priority(node, deadline).await?;
-        let mut results = Vec::new();
-        for hash in &hashes {
+        let results = hashes.iter().map(|hash| {
             let token = state.access().token(hash).filter(|token| !node.is_token_expired(token));
             if in_use && let Some(token) = token {
                 node.usage().record_call(User::Token(token.name.clone()));
             }
             let token = token.map(|token| token_to_proto(token));
-            results.push(v1::TokenLookup { token });
-        }
+            v1::TokenLookup { token }
+        });
+        let results = fill(results, TOKEN_LOOKUPS_MAX, PAGE_MAX_BYTES, v1::TokenLookup::encoded_len).elements;
         Ok(Response::new(v1::LookUpTokensResponse { header, results }))
     }
 

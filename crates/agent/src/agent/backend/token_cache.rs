@@ -111,7 +111,11 @@ impl TokenCache {
 
     /// Looks up one token outside the queue, at a node that needs no quorum for it.
     pub(super) async fn look_up_directly(&self, client: &Client, hash: SecretHash, secret: Token) -> Result<()> {
-        self.store(hash, token_lookup::by_secret(client, secret).await?);
+        self.store(
+            hash,
+            token_lookup::by_secret(client, secret.clone()).await?,
+            Some(secret),
+        );
         Ok(())
     }
 
@@ -139,11 +143,10 @@ impl TokenCache {
 
     async fn look_up_batch(&self, client: &Client, batch: &[(SecretHash, Queued)]) -> Result<()> {
         let hashes = Vec::from_iter(batch.iter().map(|(hash, _)| *hash));
-        let results = token_lookup::by_hashes(client, &hashes, true).await?;
-        let mut results = results.into_iter().flatten();
+        let mut results = token_lookup::by_hashes(client, &hashes, true).await?.into_iter();
         for (hash, Queued { secret, done }) in batch {
             match results.next() {
-                Some(found) => self.store(*hash, found),
+                Some(found) => self.store(*hash, found, Some(secret.clone())),
                 None => self.look_up_directly(client, *hash, secret.clone()).await?,
             }
             done.send_replace(());
@@ -186,24 +189,16 @@ impl TokenCache {
 
     async fn refresh(&self, client: &Client, hashes: &[SecretHash], in_use: bool) -> Result<()> {
         for batch in hashes.chunks(TOKEN_LOOKUPS_MAX) {
-            let results = token_lookup::by_hashes(client, batch, in_use).await?;
-            let mut results = results.into_iter().flatten();
+            let mut results = token_lookup::by_hashes(client, batch, in_use).await?.into_iter();
             for &hash in batch {
                 if let Some(found) = results.next() {
-                    self.store(hash, found);
-                    self.drop_idle_secret(hash);
+                    self.store(hash, found, None);
                 } else if let Some(secret) = self.secret_or_forget(hash) {
                     self.look_up_directly(client, hash, secret).await?;
                 }
             }
         }
         Ok(())
-    }
-
-    fn drop_idle_secret(&self, hash: SecretHash) {
-        if let Some(entry) = self.entries.lock().get_mut(&hash).filter(|entry| !entry.is_in_use()) {
-            entry.secret = None;
-        }
     }
 
     /// Returns a token's secret. Without that, its revocation would go unnoticed, so the idle token is forgotten.
@@ -216,7 +211,7 @@ impl TokenCache {
         secret
     }
 
-    fn store(&self, hash: SecretHash, found: Option<Found>) {
+    fn store(&self, hash: SecretHash, found: Option<Found>, secret: Option<Token>) {
         let mut entries = self.entries.lock();
         let old = entries.remove(&hash);
         let Some(Found {
@@ -241,6 +236,9 @@ impl TokenCache {
             checked_at: Instant::now(),
         });
         (entry.expires_at, entry.checked_at) = (expires_at, Instant::now());
+        if secret.is_some() || !entry.is_in_use() {
+            entry.secret = secret;
+        }
         entries.insert(hash, entry);
     }
 

@@ -32,28 +32,24 @@ impl From<v1::Token> for Found {
     }
 }
 
-/// Looks up tokens with a quorum. Returns `None` if the node is too old for that, or refuses the agent's own token.
-pub(super) async fn by_hashes(
-    client: &Client,
-    hashes: &[SecretHash],
-    in_use: bool,
-) -> Result<Option<Vec<Option<Found>>>> {
-    let request = v1::LookUpTokensRequest {
-        secret_hashes: hashes.iter().map(|hash| hash.0.into()).collect(),
-        in_use,
-    };
+/// Looks up tokens with a quorum. The results end early if a node is too old for that, or refuses the agent's token.
+pub(super) async fn by_hashes(client: &Client, hashes: &[SecretHash], in_use: bool) -> Result<Vec<Option<Found>>> {
     let send = |channel, request| async move { AuthClient::new(channel).look_up_tokens(request).await };
-    match client.call_idempotent(request, send).await {
-        Ok((response, _)) => Ok(Some(
-            response
-                .results
-                .into_iter()
-                .map(|it| it.token.map(Found::from))
-                .collect(),
-        )),
-        Err(error) if error.code() == tonic::Code::Unimplemented || is_refusal(&error) => Ok(None),
-        Err(error) => Err(error.into()),
+    let mut results = Vec::new();
+    while let Some(rest @ [_, ..]) = hashes.get(results.len()..) {
+        let secret_hashes = rest.iter().map(|hash| hash.0.into()).collect();
+        match client
+            .call_idempotent(v1::LookUpTokensRequest { secret_hashes, in_use }, send)
+            .await
+        {
+            Ok((response, _)) if !response.results.is_empty() => {
+                results.extend(response.results.into_iter().map(|it| it.token.map(Found::from)));
+            }
+            Err(error) if error.code() != tonic::Code::Unimplemented && !is_refusal(&error) => return Err(error.into()),
+            _ => break,
+        }
     }
+    Ok(results)
 }
 
 /// Looks up a token by presenting it, which every release understands.

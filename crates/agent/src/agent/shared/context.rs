@@ -6,7 +6,14 @@ use tokio::runtime::Handle;
 
 use super::counts::Counts;
 use crate::{
-    agent::{backend::Backend, config::Config, error, limits::client_tls::ClientTls, local::LocalState},
+    agent::{
+        backend::{Access, Backend},
+        config::Config,
+        error,
+        limits::client_tls::ClientTls,
+        local::LocalState,
+        protocol::Protocol,
+    },
     blocking::SerialQueue,
 };
 
