@@ -5,7 +5,7 @@ use serde_json::Value as Json;
 
 use super::{
     object::{Object, Result},
-    redact::{without_queries, without_users},
+    redact::without_users,
     service::{take_checks, take_definition},
 };
 use crate::{
@@ -67,7 +67,9 @@ impl CatalogRegistration {
             node: take_node(&mut node, "meta")?,
             skip_node_update: false,
             service: entry.take("service")?.map(parse_service).transpose()?,
-            checks: checks.map(parse_imported_check).collect::<Result<_>>()?,
+            checks: checks
+                .map(|check| take_check(&mut Object::new(check)?))
+                .collect::<Result<_>>()?,
         })
     }
 }
@@ -123,12 +125,6 @@ fn take_check(object: &mut Object) -> Result<(Option<String>, CheckState<'static
         is_node_check: service_id.is_none(),
         definition: None,
     };
-    Ok((service_id, check))
-}
-
-fn parse_imported_check(json: Json) -> Result<(Option<String>, CheckState<'static>)> {
-    let (service_id, mut check) = take_check(&mut Object::new(json)?)?;
-    check.output = without_queries(&check.output).into_owned().into();
     Ok((service_id, check))
 }
 

@@ -1,5 +1,5 @@
-//! Removes credentials from the output of a check that another program has run. Consul and its external monitor quote
-//! the check's URL there, and every reader of the service would see it.
+//! Removes credentials from the output of a check that another program has run. Consul quotes the check's URL there,
+//! and every reader of the service would see it.
 
 use std::{borrow::Cow, sync::LazyLock};
 
@@ -11,25 +11,18 @@ pub(super) fn without_users(output: &str) -> Cow<'_, str> {
     USER.replace_all(output, "://")
 }
 
-/// Removes the query of each URL, which may hold a token. A colon after it belongs to the surrounding text.
-pub(super) fn without_queries(output: &str) -> Cow<'_, str> {
-    static QUERY: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r#"(://[^\s"?]*)\?[^\s"]*[^\s":]"#).expect("the pattern is valid"));
-    QUERY.replace_all(output, "$1")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_users_and_queries_are_removed() {
+    fn only_users_of_urls_are_removed() {
         for (output, expected) in [
-            ("HTTP GET http://u:p@ss@h:1/a?k=s: 200", "HTTP GET http://h:1/a: 200"),
-            (r#"Get "https://key@h?k=a@b": EOF"#, r#"Get "https://h": EOF"#),
+            ("HTTP GET http://u:p@ss@h:1/a: 200", "HTTP GET http://h:1/a: 200"),
+            (r#"Get "https://key@h": EOF"#, r#"Get "https://h": EOF"#),
             ("http://h/@a down? ask a@b", "http://h/@a down? ask a@b"),
         ] {
-            assert_eq!(without_queries(&without_users(output)), expected);
+            assert_eq!(without_users(output), expected);
         }
     }
 }
