@@ -63,7 +63,8 @@ def curl(terminal, arguments):
 
 
 def agent_instances(terminal, service="web"):
-    return curl(terminal, f"http://roster-agent:8500/v1/catalog/service/{service}").count('"ServiceID"')
+    url = f"https://roster-agent:8500/v1/catalog/service/{service}"
+    return curl(terminal, f'-H "X-Consul-Token: $(cat ops.token)" {url}').count('"ServiceID"')
 
 
 def eviction_status(terminal, pod):
@@ -96,14 +97,14 @@ def upgrade(terminal):
         remotes=EXAMPLES["remote-values"].replace("roster.west.example.com", "west.default.svc"),
     )
     register(terminal, "a", service="db")
-    terminal.follow("agent-token", "upgrade")
+    terminal.follow("agent-token", "agent-certificate", "upgrade")
     terminal.run("kubectl rollout status statefulset/roster-replica; kubectl rollout status daemonset/roster-agent")
     for name in VOTERS + REPLICAS:
         assert ":after-" in terminal.host.pod(name).manifest["spec"]["containers"][0]["image"]
         assert instances(terminal, name) == ["a", "b"]
     assert (agent_instances(terminal), agent_instances(terminal, "db")) == (2, 0)
     agent = next(name for name in terminal.host.api.list("pods") if "agent" in name)
-    assert terminal.run(f"kubectl exec {agent} -- find /etc -name '*.key'") == ""
+    assert terminal.run(f"kubectl exec {agent} -- find /etc -name '*.key'") == "/etc/roster-tls/tls.key\n"
 
 
 def link_datacenter(terminal):

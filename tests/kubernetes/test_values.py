@@ -17,6 +17,7 @@ pytestmark = pytest.mark.full
 
 CHART = REPO_ROOT / "cluster/helm/roster"
 REMOTE = {"name": "west", "endpoints": ["west:7400"]}
+AGENTS = {"enabled": True, "tokenSecret": "a", "tlsSecret": "b", "dnsAllow": ["web"]}
 
 
 def render(values):
@@ -38,7 +39,17 @@ def render(values):
         ({"replicas": {"count": 14}}, "at most 16"),
         ({"tls": {}}, "set either tls.secret"),
         ({"insecure": True}, "set either tls.secret"),
-        ({"agents": {"enabled": True}}, "agents.tokenSecret is missing"),
+        ({"agents": AGENTS | {"tokenSecret": ""}}, "agents.tokenSecret is missing"),
+        ({"agents": AGENTS | {"tlsSecret": ""}}, "set either agents.tlsSecret"),
+        ({"agents": AGENTS | {"insecure": True}}, "set either agents.tlsSecret"),
+        ({"agents": AGENTS | {"tlsSecret": "tls"}}, "join as a node"),
+        ({"agents": AGENTS | {"checkTlsSecret": "tls"}}, "join as a node"),
+        ({"agents": AGENTS | {"tlsSecret": "", "insecure": True, "tlsOptional": True}}, "needs agents.tlsSecret"),
+        ({"agents": AGENTS | {"dnsAllow": []}}, "agents.dnsAllow is missing"),
+        ({"agents": AGENTS | {"protocols": ["redis"]}}, "needs dns"),
+        ({"tls": {"clientSecret": "a"}, "insecure": True}, "needs tls.secret"),
+        ({"tls": {"secret": "a", "peerName": "b", "anyPeerName": True}}, "set either tls.peerName"),
+        ({"networkPolicy": {"enabled": False, "clients": [{"podSelector": {}}]}}, "needs networkPolicy.enabled"),
         ({"backup": {"enabled": True, "tokenSecret": "a"}}, "backup.claim is missing"),
         ({"backup": {"keep": 0}}, "/backup/keep"),
     ],
@@ -64,6 +75,16 @@ def test_service_monitor_is_optional_and_verifies_tls():
     assert "serverName: roster-0.roster-nodes.default.svc" in render({"serviceMonitor": {"enabled": True}}).stdout
 
 
+def test_rendered_install_can_stay_open():
+    agents = {"enabled": True, "tokenSecret": "a", "insecure": True}
+    values = {"tls": {"secret": "a", "anyPeerName": True}, "networkPolicy": {"enabled": False}, "agents": agents}
+    assert re.findall("--insecure|peer-name|NetworkPolicy", render(values).stdout) == ["--insecure"]
+
+
+def test_network_policy_lists_its_clients():
+    assert "cidr: 10.0.0.0/8" in render({"networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]}}).stdout
+
+
 def test_default_image_has_the_version_of_roster():
     version = re.search(r'^version = "(.*)"', (REPO_ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
     assert f'image: "roster:{version}"' in render({}).stdout
@@ -71,7 +92,7 @@ def test_default_image_has_the_version_of_roster():
 
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_agents_have_a_namespace_and_stay_on_two_replicas(count):
-    agents = {"enabled": True, "tokenSecret": "a", "namespace": "prod"}
+    agents = AGENTS | {"namespace": "prod"}
     output = render({"agents": agents, "replicas": {"count": count}}).stdout
     assert "--namespace=prod" in output
     assert ("--only-endpoints" in output) == (count == 2)

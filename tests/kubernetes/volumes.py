@@ -34,6 +34,6 @@ def project(source, objects, directory):
     found = objects[f"{kind.lower()}s"].get(source[kind]["name"])
     if not found:
         return source[kind].get("optional", False)
-    for item in source[kind]["items"]:
+    for item in source[kind].get("items") or [{"key": key, "path": key} for key in found["data"]]:
         replace_file(directory / item["path"], decode(found["data"][item["key"]]))
     return True

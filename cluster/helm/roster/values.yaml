@@ -9,7 +9,16 @@ image:
 # Set exactly one of `tls.secret` and `insecure`.
 tls:
   secret: ""  # with tls.crt, tls.key and ca.crt
+  peerName: ""  # a DNS name that only the nodes' certificate has; by default, *.RELEASE-nodes.NAMESPACE.svc
+  anyPeerName: false  # let every certificate of the CA join as a node
+  clientSecret: ""  # another certificate for the client port, with tls.crt, tls.key and ca.crt
+  clientCaSecret: ""  # with the ca.crt of client certificates
 insecure: false  # neither encrypt nor authenticate traffic
+
+# Admits only the nodes to the peer port.
+networkPolicy:
+  enabled: auto  # true, false, or auto: true unless the release was installed by a chart without this value
+  clients: []  # entries of `from` for the client port, besides the chart's pods; by default, everyone
 
 voters:
   count: 3
@@ -52,10 +61,16 @@ remotes: []
 
 extraConfig: ""  # TOML for the nodes' configuration file, such as `log-json = true` or [[mounts]]
 
-# One agent on each host. Every pod that can reach an agent can do all that its token allows.
+# One agent on each host. With `tls.secret`, set exactly one of their `tlsSecret` and `insecure`.
 agents:
   enabled: false
   tokenSecret: ""  # with token; required with TLS
+  tlsSecret: ""  # with tls.crt and tls.key for the agents' ports, whose callers then need tokens
+  insecure: false  # let every pod that can reach an agent do all that its token allows
+  tlsOptional: false  # also accept plain text, for a migration
+  anonymous: ""  # what callers without a token may do: write, read or none; by default, none with tlsSecret
+  dnsAllow: []  # patterns of the services that DNS shows; required if callers need tokens to read
+  checkTlsSecret: ""  # for health checks, with ca.crt, or tls.crt and tls.key, or all three
   protocols: [consul, dns]  # also eureka, redis and zookeeper
   namespace: default  # the Roster namespace that they serve
   import: ""  # a pattern of services; by default, all

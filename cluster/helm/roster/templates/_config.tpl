@@ -33,6 +33,14 @@ max-age = {{ toJson . }}
     name: {{ quote . }}
     items: [{key: tls.crt, path: tls/tls.crt}, {key: tls.key, path: tls/tls.key}, {key: ca.crt, path: tls/ca.crt}]
 {{- end }}
+{{- with .Values.tls.clientSecret }}
+- secret:
+    name: {{ quote . }}
+    items: [{key: tls.crt, path: client-tls/tls.crt}, {key: tls.key, path: client-tls/tls.key}]
+{{- end }}
+{{- with .Values.tls.clientCaSecret }}
+- secret: {name: {{ quote . }}, items: [{key: ca.crt, path: client-ca.crt}]}
+{{- end }}
 {{- range $remote := .Values.remotes }}
 {{- range $key, $secret := dict "ca.crt" .caSecret "token" .tokenSecret }}
 {{- if $secret }}

@@ -48,7 +48,7 @@ resources: {{ toJson (last .).resources }}
   projected:
     defaultMode: 0440
     sources:
-      {{- with (first .).Values.tls.secret }}
+      {{- with or (first .).Values.tls.clientSecret (first .).Values.tls.secret }}
       - secret: {name: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
       {{- end }}
       {{- with (last .).tokenSecret }}

@@ -49,7 +49,19 @@ spec:
             - --datacenter={{ .Values.datacenter }}
             - --allowed-host={{ include "roster.hosts" (list . $name) }}
             - {{ print "--namespace=" $agents.namespace | include "roster.literal" }}
-            - --insecure
+            - {{ ternary "--insecure" "--client-tls=/etc/roster-tls" (empty $agents.tlsSecret) }}
+            {{- if $agents.tlsOptional }}
+            - --tls-optional
+            {{- end }}
+            {{- with $agents.anonymous }}
+            - --anonymous={{ . }}
+            {{- end }}
+            {{- range $agents.dnsAllow }}
+            - {{ print "--dns-allow=" . | include "roster.literal" }}
+            {{- end }}
+            {{- if $agents.checkTlsSecret }}
+            - --check-tls=/etc/roster-check-tls
+            {{- end }}
             {{- if gt (int .Values.replicas.count) 1 }}
             - --only-endpoints
             {{- end }}
@@ -65,7 +77,7 @@ spec:
           # There is no readiness probe: an agent that has loaded the registry keeps serving while the cluster is down.
           startupProbe:
             {{- with without $agents.protocols "dns" "redis" "zookeeper" }}
-            httpGet: {path: /readyz, port: {{ get $ports (first .) }}}
+            httpGet: {path: /readyz, port: {{ get $ports (first .) }}{{ if $agents.tlsSecret }}, scheme: HTTPS{{ end }}}
             {{- else }}
             tcpSocket: {port: {{ get $ports (first $agents.protocols) }}}
             {{- end }}
@@ -75,7 +87,18 @@ spec:
             - {name: data, mountPath: /var/lib/roster}
             - {name: config, mountPath: /etc/roster, readOnly: true}
             - {name: client, mountPath: /etc/roster-client, readOnly: true}
+            {{- if $agents.tlsSecret }}
+            - {name: tls, mountPath: /etc/roster-tls, readOnly: true}
+            {{- end }}
+            {{- if $agents.checkTlsSecret }}
+            - {name: check-tls, mountPath: /etc/roster-check-tls, readOnly: true}
+            {{- end }}
       volumes:
+        {{- range $volume, $secret := dict "tls" $agents.tlsSecret "check-tls" $agents.checkTlsSecret }}
+        {{- with $secret }}
+        - {name: {{ $volume }}, projected: {defaultMode: 0440, sources: [{secret: {name: {{ quote . }}}}]}}
+        {{- end }}
+        {{- end }}
         - name: data
           {{- with $agents.hostPath }}
           hostPath: {path: {{ quote . }}, type: Directory}

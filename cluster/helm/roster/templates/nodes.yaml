@@ -71,6 +71,10 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             # Also makes `roster` in the container use the node's admin socket.
             - {name: ROSTER_DATA_DIR, value: /var/lib/roster/data}
+            {{- with include "roster.detectedPeerName" $ }}
+            # Unchanged values may name an earlier image, which would refuse the flag.
+            - {name: ROSTER_PEER_NAME, value: {{ quote . }}}
+            {{- end }}
           args:
             - server
             - --name=$(POD)
@@ -82,6 +86,15 @@ spec:
             - --peer-advertise-addr=$(POD).{{ $domain }}:7500
             - --join={{ $seeds }}
             - {{ ternary "--tls=/etc/roster/tls" "--insecure" $hasTls }}
+            {{- with include "roster.peerName" $ }}
+            - --peer-name={{ . }}
+            {{- end }}
+            {{- if $.Values.tls.clientSecret }}
+            - --client-tls=/etc/roster/client-tls
+            {{- end }}
+            {{- if $.Values.tls.clientCaSecret }}
+            - --client-ca=/etc/roster/client-ca.crt
+            {{- end }}
             {{- if $isVoter }}
             - --initial-cluster={{ join "," $initialCluster }}
             {{- end }}

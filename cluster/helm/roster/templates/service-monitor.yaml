@@ -12,7 +12,7 @@ spec:
       interval: {{ quote .Values.serviceMonitor.interval }}
       # The alerting rules expect one job for each cluster, with a name that starts with "roster".
       relabelings: [{action: replace, targetLabel: job, replacement: roster/{{ .Release.Namespace }}/{{ .Release.Name }}}]
-      {{- with .Values.tls.secret }}
+      {{- with or .Values.tls.clientSecret .Values.tls.secret }}
       scheme: https
       tlsConfig:
         ca: {secret: {name: {{ quote . }}, key: ca.crt}}
