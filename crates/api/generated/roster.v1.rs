@@ -4886,9 +4886,12 @@ pub mod auth_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/roster.v1.Auth/LookUpTokens");
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/LookUpTokens",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "LookUpTokens"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "LookUpTokens"));
             self.inner.unary(req, path, codec).await
         }
         /// Tells an agent which of its services a revocation has deregistered. Always linearizable.
@@ -4908,9 +4911,12 @@ pub mod auth_client {
                     )
                 })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/roster.v1.Auth/GetTokenCutoffs");
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/GetTokenCutoffs",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "GetTokenCutoffs"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "GetTokenCutoffs"));
             self.inner.unary(req, path, codec).await
         }
     }
