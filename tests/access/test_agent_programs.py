@@ -43,7 +43,7 @@ def test_consul_lock_with_an_adopted_uuid(teams, holders):
     teams.adopt("old", OLD_TOKEN)
     result = lock("red/job")
     assert (result.returncode, result.stdout) == (0, "held=true\n"), result.stderr
-    assert "Permission denied" in lock("blue/job").stderr
+    assert "403" in lock("blue/job").stderr
 
 
 def test_springs_requests_with_a_token_in_its_url(teams):

@@ -1,6 +1,7 @@
 """The agent's cache of tokens: revocations, expiry, outages, wrong passwords and older nodes."""
 
 import re
+import subprocess
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,6 @@ from programs.zookeeper.wire import EPHEMERAL, OPEN_ACL
 from prove.checks import http_get
 from prove.client import list_all, select_all
 from prove.logs import REJECTED_CALL_LOGS
-from releases.write_data import release_binary
 
 from .teams import CLOSED, Teams, add_auth
 from .token_support import TIMEOUT_S, closed_cluster
@@ -87,14 +87,17 @@ def test_outage_serves_known_tokens_and_refuses_no_new_one(teams):
     zookeeper = agent.kazoo(teams.red)
     expiring = teams.token("expiring", "red", "--valid-for", "20s")
     assert agent.consul(expiring, "GET", LOOKUP).json()
+    connected = agent.session()
     teams.cluster["n1"].pause()
 
+    with pytest.raises(AssertionError, match="closed the connection"):
+        add_auth(connected, teams.blue)
     assert agent.consul(teams.blue, "GET", LOOKUP).status == 500
     assert agent.eureka(teams.blue, "GET", "apps/blue-api").status == 503
     with pytest.raises(redis.ResponseError, match="cluster with a quorum"):
         agent.redis(teams.blue).ping()
     with pytest.raises(AssertionError, match="closed the connection"):
-        agent.session(teams.blue)
+        agent.session()
     assert migrating.consul("an-old-token", "GET", LOOKUP).json()
     eventually(lambda: agent.consul(expiring, "GET", LOOKUP).status != 200, True, TIMEOUT_S)
     assert agent.consul(teams.red, "GET", LOOKUP).json()
@@ -136,7 +139,8 @@ def test_wrong_passwords_share_lookups_and_end_no_lease(harness):
 @pytest.mark.full
 def test_closed_agent_works_with_the_nodes_of_the_last_release(harness):
     cluster = harness.new_cluster("old", size=1)
-    cluster.binary = release_binary("21ca797e")
+    build = [harness.repo_root / "scripts" / "build-release", "21ca797e"]
+    cluster.binary = subprocess.check_output(build, text=True).strip()
     with Teams(harness, lock_out_anonymous_callers(cluster.start())) as teams:
         agent = teams.agent(*CLOSED)
         # Such a node answers an unknown secret with the grants of an anonymous caller.

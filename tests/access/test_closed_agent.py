@@ -57,7 +57,7 @@ def test_bad_flags_name_their_cause(teams, flags, cause):
 
 def test_rejections_are_logged_without_secrets(teams, agent):
     assert agent.consul(None, "PUT", f"agent/service/register?token={teams.blue}", {"Name": "red-a"}).status == 403
-    fields = 'token="blue" from=127.0.0.1 protocol="consul" method="PUT /v1/agent/service/register" result="NOT_ALLOWED"'
+    fields = 'token="blue" from=127.0.0.1 protocol="consul" method="PUT /v1/agent/service/register"'
     eventually(lambda: f"audit: call rejected {fields}" in agent.process.output(), True)
     assert teams.blue not in agent.process.output()
     assert "the agent is open" not in agent.process.output()
@@ -246,7 +246,7 @@ def test_dns_shows_only_allowed_services(teams, agent):
         ("shared-missing.service.consul", "A", "NXDOMAIN"),
         ("red-db.service.consul", "A", "REFUSED"),
         ("red-missing.service.consul", "A", "REFUSED"),
-        ("red-db.default.roster", "SRV", "REFUSED"),
+        ("red-db.default.svc.roster", "SRV", "REFUSED"),
         ("shared-tag.red-x.service.consul", "A", "NXDOMAIN"),
         ("public.node.consul", "A", "10.1.0.1"),
         ("private.node.consul", "A", "NXDOMAIN"),

@@ -15,6 +15,7 @@ from .deployment import Deployment
 pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS)]
 
 LIBRARIES = ["guava", "curator-client", "curator-framework", "curator-recipes", "curator-x-discovery"]
+LIBRARIES += ["netty-resolver", "netty-codec"]  # for TLS
 CALL_TIMEOUT_S = 90
 
 

@@ -96,6 +96,7 @@ impl<'a> Handler<'a> {
                     }
                 }
             };
+            let zxid = self.position.zxid();
             let result = match result {
                 Err(error) if error.is_temporary() => return Err(io::Error::other(error)),
                 // `AuthFailed` makes a client give up for good, so it only answers a wrong password.
@@ -127,7 +128,7 @@ impl<'a> Handler<'a> {
             if !is_close {
                 session.wait_until_may_send().await;
             }
-            let response = encode_response(xid, self.position.zxid(), result);
+            let response = encode_response(xid, zxid, result);
             connection.write(&[self.take_events(), response].concat()).await?;
             if is_close {
                 return Ok(None);

@@ -15,7 +15,7 @@ use super::{
     wire::Connect,
 };
 use crate::{
-    agent::backend::Backend,
+    agent::{backend::Backend, error::Result},
     model::LeaseId,
     throttle::Throttle,
     wire::{Reason, v1},
@@ -39,6 +39,9 @@ impl Advances {
         store: Option<&NodeStore>,
         request: &Connect,
     ) -> io::Result<Option<Session>> {
+        // The session may read at once. Without a quorum, it is better refused now than reported as expired later.
+        let caught_up = backend.unless_cut_off(catch_up(backend, store)).await;
+        caught_up.flatten().map_err(io::Error::other)?;
         if request.is_new() {
             let ttl = request.new_ttl().as_duration();
             return Session::without_lease(backend, request, ttl, Instant::now())
@@ -85,6 +88,14 @@ impl Advances {
         }
         sessions.entry(lease_id).or_insert((0, Instant::now())).0 += 1;
     }
+}
+
+async fn catch_up(backend: &Backend, store: Option<&NodeStore>) -> Result<()> {
+    backend.sync().await?;
+    if let Some(store) = store {
+        store.sync().await?;
+    }
+    Ok(())
 }
 
 async fn require_expired(backend: &Backend, lease_id: LeaseId) -> io::Result<()> {
