@@ -86,7 +86,7 @@ pub struct Settings {
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub tls_optional: bool,
-    /// What callers without a token may do: write, read or none [default: write, or none with --client-tls]
+    /// Access for callers without a token: write, read or none [default: write, or none with --client-tls]
     #[arg(long, value_name = "ROLE")]
     pub anonymous: Option<String>,
     /// Only show these services in DNS, which has no tokens: NAME or PREFIX*, optionally after NAMESPACE/; can be repeated

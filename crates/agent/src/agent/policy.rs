@@ -5,7 +5,7 @@ use crate::model::{InstanceKey, Namespace, Role, ServiceName, ServicePattern};
 
 #[derive(Debug)]
 pub(super) struct Policy {
-    /// What a caller without a token may do.
+    /// The role of a caller without a token.
     pub(super) anonymous: Option<Role>,
     /// True if every protocol's password is a token. Otherwise only Consul's tokens with Roster's prefix count.
     pub(super) checks_passwords: bool,

@@ -1,4 +1,4 @@
-//! What a client of the agent may do. The agent then acts with its own token, which is thus the upper bound (ADR 51).
+//! The permissions of a client. The agent then acts with its own token, which is thus the upper bound (ADR 51).
 
 use std::{fmt::Display, future::pending, sync::Arc};
 
