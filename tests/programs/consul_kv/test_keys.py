@@ -221,6 +221,6 @@ def test_metrics_count_responses(roster):
     after = metrics()
     assert int(after[name]) == before + 1
     assert after["roster_agent_ready"] == "1" and int(after['roster_agent_connections{protocol="consul"}']) >= 1
-    texts = (" ".join(after), read_pages("docs/reference/metrics.md"))
+    texts = (" ".join(after), re.sub(r"\| With `--client-tls`.*", "", read_pages("docs/reference/metrics.md")))
     served, documented = (set(re.findall(r"roster_agent_\w+", text)) for text in texts)
     assert served == documented
