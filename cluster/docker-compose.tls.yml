@@ -23,22 +23,39 @@ services:
     entrypoint: [sh, -c, 'until [ -O "$$ROSTER_TLS" ]; do sleep 0.1; done; exec roster "$$@"', sh]
     environment: *environment
     volumes: ["n1-tls:/etc/roster-tls:ro"]
-  # Creates the CA on its first run, renews the nodes' certificates on every run, and exits. The certificates are valid
+  # Creates the CA on its first run, renews the certificates on every run, and exits. The certificates are valid
   # for a year. Only this service mounts the CA's key. It also creates the agent's token file, with an invalid token.
+  # It records the agent's access, which is closed for new volumes, and open for those that have been used without it.
   certs:
     image: ${ROSTER_IMAGE:-roster:local}
     pull_policy: never
     user: root
     network_mode: none
+    environment:
+      ROSTER_AGENT_ACCESS: ${ROSTER_AGENT_ACCESS:-}
     entrypoint:
       - sh
-      - -c
-      - >-
-        roster cert /certs n1=n1 n2=n2 n3=n3 && chown -R roster /certs/n1 /certs/n2 /certs/n3
-        && install -m 644 /certs/ca.crt /agent
-        && { [ -e /token/token ] || echo missing | install -m 600 -o roster /dev/stdin /token/token; }
+      - -ec
+      - |
+        access=closed
+        if [ -e /certs/ca.crt ] || [ -e /var/lib/roster/services.json ]; then access=open; fi
+        if [ -e /agent/access ]; then access=$$(cat /agent/access); fi
+        access=$${ROSTER_AGENT_ACCESS:-$$access}
+        case $$access in
+          open | migrating | closed) echo "$$access" >/agent/access ;;
+          *) echo "invalid ROSTER_AGENT_ACCESS: expected open, migrating or closed" >&2; exit 2 ;;
+        esac
+        roster cert /certs n1=n1 n2=n2 n3=n3
+        chown -R roster /certs/n1 /certs/n2 /certs/n3
+        install -m 644 /certs/ca.crt /agent
+        if [ "$$access" != open ]; then
+          roster cert /certs --agent agent=agent
+          install -m 600 -o roster /certs/agents/agent/tls.crt /certs/agents/agent/tls.key /agent
+        fi
+        [ -e /token/token ] || echo missing | install -m 600 -o roster /dev/stdin /token/token
     volumes:
       - ca:/certs
+      - agent:/var/lib/roster:ro
       - agent-tls:/agent
       - agent-token:/token
       - n1-tls:/certs/n1
@@ -52,12 +69,30 @@ services:
     <<: *node
     extends: {file: docker-compose.yml, service: n3}
     volumes: ["n3-tls:/etc/roster-tls:ro"]
-  # The agent uses TLS towards the nodes. Its own ports have none.
+  # A closed agent's callers need TLS and tokens. DNS has neither, and only shows the services in ROSTER_DNS_ALLOW.
   agent:
     extends: {file: docker-compose.yml, service: agent}
     depends_on:
       certs: {condition: service_completed_successfully}
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        access=$$(cat /etc/roster-tls/access)
+        tls=--client-tls=/etc/roster-tls
+        if [ "$$1" = agent ]; then
+          case $$access in
+            open) dns=$$ROSTER_DNS_ALLOW ;;
+            migrating) dns=$$ROSTER_DNS_ALLOW; set -- "$$@" $$tls --tls-optional --anonymous=write ;;
+            *) dns=$${ROSTER_DNS_ALLOW:-consul}; set -- "$$@" $$tls ;;
+          esac
+        fi
+        exec roster "$$@" $${dns:+"--dns-allow=$$dns"}
+      - sh
     environment:
+      # Makes Compose restart the agent when the access changes.
+      ROSTER_AGENT_ACCESS: ${ROSTER_AGENT_ACCESS:-}
+      ROSTER_DNS_ALLOW: ${ROSTER_DNS_ALLOW:-}
       ROSTER_CA: /etc/roster-tls/ca.crt
       ROSTER_TOKEN_FILE: /etc/roster-token/token
     volumes: ["agent-tls:/etc/roster-tls:ro", "agent-token:/etc/roster-token"]
