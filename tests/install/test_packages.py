@@ -14,6 +14,7 @@ from .failover import assert_survives_leader_kill
 pytestmark = [pytest.mark.full, pytest.mark.timeout(7200)]
 
 RELEASE = "967fb615"
+RELEASE_WITH_AGENT = "21ca797e"
 TIMEOUT_S = 60
 SYSTEMD_IMAGE = """\
 FROM {base}
@@ -44,6 +45,21 @@ def released_packages(tmp_path):
     # Skip that script's own tests, whose container may be too old for a binary that was built on this machine.
     run("sed", "-i", r"/^test_[a-z]*$/d", tmp_path / "scripts" / "package")
     return package(tmp_path, run(CHECKOUT / "scripts" / "build-release", RELEASE).splitlines()[-1])
+
+
+@pytest.fixture
+def released_agent_files(packages, tmp_path):
+    """A package of the binary under test, with the units and conffiles of a release."""
+    [deb] = packages.glob("*.deb")
+    root = tmp_path / "root"
+    run("dpkg-deb", "--raw-extract", deb, root)
+    conffiles = ["/etc/roster.toml", "/etc/roster-agent.toml", "/etc/roster-agent.env"]
+    for path in [*conffiles, "/usr/lib/systemd/system/roster-agent.service"]:
+        text = run("git", "show", f"{RELEASE_WITH_AGENT}:cluster/{Path(path).name}", cwd=CHECKOUT)
+        (root / path[1:]).write_text(text + "\n")
+    (root / "DEBIAN/conffiles").write_text("\n".join(conffiles) + "\n")
+    run("dpkg-deb", "-Znone", "--build", root, tmp_path / "released.deb")
+    return tmp_path
 
 
 class Machine:
@@ -106,6 +122,41 @@ def test_deb_runs_node_and_agent_under_systemd(machine, packages):
     machine.run("dpkg --purge roster")
     assert (machine.pid("roster"), machine.pid("roster-agent")) == (0, 0)
     assert machine.run("ls /var/lib/roster/")
+    assert machine.run("find /etc -maxdepth 1 -name 'roster*'") == ""
+
+
+def test_deb_sample_closes_the_agent(machine, packages):
+    machine.install(packages)
+    machine.run("systemctl start roster")
+    machine.wait_for("roster health --ready")
+    machine.run(r"""
+        roster auth token create agent --write '*' >/etc/roster-agent.token
+        sed -i -E 's/^# (ROSTER_TOKEN_FILE|AGENT_FLAGS)/\1/' /etc/roster-agent.env
+        systemctl start roster-agent
+    """)
+    url = "127.0.0.1:8500/v1/catalog/services"
+    machine.wait_for(f'curl -f -H "X-Consul-Token: $(cat /etc/roster-agent.token)" {url}')
+    assert machine.run(f"curl -s -o /dev/null -w '%{{http_code}}' {url}") == "403"
+
+
+def test_deb_upgrade_keeps_scripts_and_port_53(machine, released_agent_files, packages):
+    machine.install(released_agent_files)
+    machine.run(r"""
+        sed -i 's/127.0.0.1/localhost/' /etc/roster-agent.env
+        sed -i 's/:8600"/:53"\nenable-script-checks = true/' /etc/roster-agent.toml
+        printf '[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n' |
+            install -D -m 644 /dev/stdin /etc/systemd/system/roster-agent.service.d/port.conf
+    """)
+    machine.install(packages)
+    assert "localhost" in machine.run("cat /etc/roster-agent.env")
+    machine.run("systemctl start roster roster-agent")
+    machine.wait_for("curl -f 127.0.0.1:8500/readyz")
+    check = '{"Args": ["sh", "-c", "curl -f localhost:7400/livez >/dev/null"], "Interval": "1s"}'
+    service = f'{{"Name": "web", "Port": 8080, "Check": {check}}}'
+    machine.run(f"curl -f -X PUT 127.0.0.1:8500/v1/agent/service/register -d '{service}'")
+    machine.wait_for("curl -f 127.0.0.1:8500/v1/agent/health/service/name/web")
+    # Docker lets every user bind low ports, so also look for the capability.
+    assert "CapEff:\t0000000000000400" in machine.run(f"cat /proc/{machine.pid('roster-agent')}/status")
 
 
 def test_deb_upgrade_keeps_data_and_configuration(machine, released_packages, packages):
