@@ -17,7 +17,7 @@ pub(crate) enum Reach {
     OtherHosts,
 }
 
-/// What a probe's request can do to its target.
+/// The effect that a probe's request can have on its target.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     Read,
