@@ -305,6 +305,23 @@ def certificates(harness):
         expect_cleared(server, "CERTIFICATE_EXPIRING")
 
 
+@alarm_check("for-tokens", "TOKEN_EXPIRING")
+def tokens(harness):
+    with closing(harness.new_cluster("tokens", size=1).start()) as cluster:
+        server = cluster["n1"]
+        cluster.create_token("idle", "--read", "web", "--valid-for", "30s")
+        holder = server.node.with_token(cluster.create_token("used", "--read", "web", "--valid-for", "30s"))
+
+        def use_token():
+            holder.auth.GetCaller(pb.GetCallerRequest())
+            return find_alarm(server, "TOKEN_EXPIRING")
+
+        poll("the token nears its end", use_token, TIMEOUT_S, 0.2)
+        expect_raised(server, "TOKEN_EXPIRING", "expire soon: used")
+        cluster.cli("auth", "token", "revoke", "used")
+        expect_cleared(server, "TOKEN_EXPIRING")
+
+
 QUARANTINE_LOGS = dict.fromkeys(
     ["peer lost acknowledged log entries", "lacks log entries", "log entries that the leader lacks"],
     "the check restores an old copy of a data directory",
