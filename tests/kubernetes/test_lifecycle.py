@@ -109,7 +109,7 @@ def upgrade(terminal):
 
 def link_datacenter(terminal):
     terminal.run("""
-        roster cert west-certs west=west.default.svc
+        roster cert west-certs 'west=west.default.svc,*.west-nodes.default.svc'
         kubectl create secret generic west-tls --from-file=west-certs/west
         helm install west cluster/helm/roster --set datacenter=west,voters.count=1,tls.secret=west-tls --wait
         kubectl create secret generic west-ca --from-file=west-certs/ca.crt
