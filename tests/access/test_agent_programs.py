@@ -90,6 +90,7 @@ def test_migration_loses_no_instance(teams):
     service = {"Name": "red-consul", "Check": {"TTL": "1h", "Status": "passing"}}
     agent.consul(OLD_TOKEN, "PUT", "agent/service/register", service).json()
     session = agent.consul(OLD_TOKEN, "PUT", "session/create", {"TTL": "1h"}).json()["ID"]
+    standby = agent.consul(OLD_TOKEN, "PUT", "session/create", {"TTL": "1h"}).json()["ID"]
     assert agent.consul(OLD_TOKEN, "PUT", f"kv/red/lock?acquire={session}").json()
     assert agent.eureka("old", "POST", "apps/RED-EUREKA", {"instance": instance("red-eureka")}).status == 204
     agent.redis("old").sadd("members:red-redis", "10.0.0.1:80")
@@ -117,6 +118,7 @@ def test_migration_loses_no_instance(teams):
     teams.adopt("old", OLD_TOKEN)
     agent.ca = teams.ca
     eventually(lambda: anonymous_heartbeats(teams.red), {"zookeeper"})
+    assert agent.consul(OLD_TOKEN, "PUT", f"session/renew/{standby}").json()
     # A connection's password is looked up when it is sent.
     zookeeper.add_auth("digest", f"app:{OLD_TOKEN}")
     assert anonymous_heartbeats(teams.red) == set()

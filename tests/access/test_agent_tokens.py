@@ -71,13 +71,55 @@ def test_revocation_takes_at_most_two_seconds_also_for_an_idle_token(teams):
     assert agent.consul(teams.blue, "GET", LOOKUP).status == 403
 
 
+def wait_for_sessions(agent, *ids):
+    admin = agent.teams.cluster.token
+    eventually(lambda: {it["ID"] for it in agent.consul(admin, "GET", "session/list").json()}, set(ids), TIMEOUT_S)
+
+
+def revoke_and_wait(agent, name, secret):
+    agent.teams.revoke(name)
+    eventually(lambda: agent.consul(secret, "GET", LOOKUP).status, 403)
+
+
 @pytest.mark.full
-def test_agent_stops_keeping_the_sessions_of_a_revoked_token(teams):
+def test_agent_keeps_a_session_while_its_secret_is_valid(teams):
+    agent, adopted = teams.agent(*CLOSED), teams.adopt("old", str(uuid.UUID(int=7)))
+    kept = agent.consul(adopted, "PUT", "session/create").json()["ID"]
+    revoke_and_wait(agent, "old", adopted)
+    teams.adopt("new", adopted)
+    agent.consul(teams.red, "PUT", "session/create").json()
+    teams.revoke("red")
+    wait_for_sessions(agent, kept)
+
+
+@pytest.mark.full
+def test_restarted_agent_drops_the_sessions_of_a_deregistered_token(teams):
     agent = teams.agent(*CLOSED)
     kept, _ = [agent.consul(secret, "PUT", "session/create").json()["ID"] for secret in (teams.blue, teams.red)]
-    teams.revoke("red")
-    admin = teams.cluster.token
-    eventually(lambda: [it["ID"] for it in agent.consul(admin, "GET", "session/list").json()], [kept], TIMEOUT_S)
+    teams.cluster.cli("auth", "token", "revoke", "red", "--deregister")
+    agent.restart_with()
+    wait_for_sessions(agent, kept)
+
+
+@pytest.mark.full
+def test_failed_check_ends_a_session_after_a_rotation(teams):
+    agent, service = teams.agent(*CLOSED), {"Name": "red-web", "Check": {"TTL": "1h", "Status": "passing"}}
+    agent.consul(teams.red, "PUT", "agent/service/register", service).json()
+    agent.consul(teams.red, "PUT", "session/create", {"TTL": "1h", "Checks": ["service:red-web"]}).json()
+    revoke_and_wait(agent, "red", teams.red)
+    agent.consul(teams.token("successor"), "PUT", "agent/check/fail/service:red-web").json()
+    wait_for_sessions(agent)
+
+
+@pytest.mark.full
+def test_token_expires_in_an_outage_after_the_agents_own_was_revoked(teams):
+    agent, expiring = teams.agent(*CLOSED), teams.token("expiring", "red", "--valid-for", "20s")
+    subscribers = [agent.redis(secret).connection_pool.get_connection() for secret in (expiring, teams.red)]
+    teams.revoke("agent")
+    revoke_and_wait(agent, "red", teams.red)
+    teams.cluster["n1"].kill()
+    with pytest.raises(redis.ConnectionError):
+        subscribers[0].can_read(TIMEOUT_S)
 
 
 @pytest.mark.full
@@ -113,6 +155,16 @@ def test_new_token_works_at_once_after_its_secret_was_refused(teams):
     agent, secret = teams.agent(*CLOSED), str(uuid.UUID(int=7))
     assert agent.consul(secret, "GET", LOOKUP).status == 403
     assert agent.consul(teams.adopt("adopted", secret), "GET", LOOKUP).json()
+
+
+@pytest.mark.timed
+def test_open_agent_notices_an_adoption_on_the_next_call(teams):
+    agent, secret = teams.agent("--anonymous", "write"), str(uuid.UUID(int=7))
+    assert agent.consul(secret, "GET", "kv/blue/a").status == 404
+    teams.adopt("adopted", secret)
+    clock = teams.token("clock", "red", "--valid-for", "2s")
+    eventually(lambda: agent.consul(clock, "GET", LOOKUP).status, 403)
+    assert agent.consul(secret, "GET", "kv/blue/a").status == 403
 
 
 @pytest.mark.timed

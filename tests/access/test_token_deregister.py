@@ -7,6 +7,7 @@ import pytest
 from clients.agent import Agent
 from programs.consul_support import Api, eventually
 from prove.client import list_all, select_services
+from prove.logs import REJECTED_CALL_LOGS
 from prove.stubs import pb
 
 from .token_support import TIMEOUT_S
@@ -85,3 +86,16 @@ def test_agent_removes_records_without_the_command(cluster, agent):
     new_caller(cluster, agent, "team").register("web")
     cluster.nodes[0].auth.RevokeToken(pb.RevokeTokenRequest(name="team", deregister=True))
     wait_for_services(cluster, agent, set())
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+@pytest.mark.parametrize("path", ["agent/service/register", "catalog/register"])
+def test_cached_token_cannot_register_after_the_revocation(cluster, agent, path):
+    external = {"Node": "far", "Address": "127.0.0.9", "Service": {"Service": "web"}}
+    thief = new_caller(cluster, agent, "team")
+    thief.get("catalog/services")
+    cluster.cli("auth", "token", "revoke", "team", "--deregister")
+    new_caller(cluster, agent, "team")
+    with pytest.raises(AssertionError, match="ACL not found"):
+        thief.put(path, external if path.startswith("catalog") else {"Name": "web"})
+    assert records(cluster) == {}

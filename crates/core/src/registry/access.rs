@@ -61,8 +61,7 @@ impl AccessRules {
         self.anonymous == Some(Role::Admin) && self.by_name.is_empty()
     }
 
-    /// Returns the revision before which registrations under a token's name count as deregistered. That isn't the
-    /// revision of the revocation, because an agent accepts the token until its cache has caught up.
+    /// Returns the revision before which registrations under a token's name count as deregistered.
     #[doc(hidden)]
     pub fn cutoff_revision(&self, name: &TokenName) -> i64 {
         match self.cutoffs.get(name) {
@@ -276,6 +275,15 @@ mod tests {
         .unwrap();
         apply(registry, create("a", "y", &[])).unwrap();
         assert_eq!(cutoff(registry, "a"), reused_at);
+    }
+
+    #[test]
+    fn restore_spares_the_registrations_after_the_backup() {
+        let registry = &mut Registry::new();
+        apply(registry, cut_off("a")).unwrap();
+        let restored = registry.state().for_new_cluster(0).unwrap();
+        let cutoff = restored.access().cutoff_revision(&"a".parse().unwrap());
+        assert_eq!(cutoff, registry.state().revision().next().as_i64());
     }
 
     #[test]

@@ -170,6 +170,10 @@ impl State {
                     restored_at,
                     ..
                 } => (*deadline, *kept_until, *restored_at) = (self.clock.after(ttl.as_duration()), None, None),
+                // The old cluster may have given the name to a new token, whose services agents still keep.
+                SnapshotItem::Access(AccessItem::Cutoff(_, cutoff)) => {
+                    cutoff.reused_at.get_or_insert(self.revision().next());
+                }
                 _ => {}
             }
             Ok(item)

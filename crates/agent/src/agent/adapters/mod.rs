@@ -66,7 +66,8 @@ impl Adapters {
     /// Keeps Consul's sessions alive. Unlike [`Self::run`], it belongs on the thread for renewals.
     pub(super) async fn keep_sessions(self: Arc<Self>) -> Infallible {
         let context = &self.context;
-        let store = context.backend.keys();
-        self.consul.run(&context.config.name, &store, &context.local).await
+        self.consul
+            .run(&context.config.name, &context.backend, &context.local)
+            .await
     }
 }

@@ -9,7 +9,7 @@ use crate::{
         import::overlaps,
         policy::Policy,
     },
-    model::{Grant, InstanceKey, Namespace, Pattern, Role, Selector, ServicePattern},
+    model::{Grant, InstanceKey, Namespace, Pattern, Role, SecretHash, Selector, ServicePattern},
     wire::text::truncate,
 };
 
@@ -37,6 +37,13 @@ impl Access {
     pub(in crate::agent) fn token_name(&self) -> Option<&str> {
         match &self.0 {
             Identity::Token(token) => Some(&token.name),
+            Identity::Anonymous(_) => None,
+        }
+    }
+
+    pub(super) fn secret_hash(&self) -> Option<SecretHash> {
+        match &self.0 {
+            Identity::Token(token) => Some(token.hash),
             Identity::Anonymous(_) => None,
         }
     }

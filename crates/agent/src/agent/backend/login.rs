@@ -1,15 +1,16 @@
 //! Turns the password of a client into its [`Access`].
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use roster_client::Token;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
     Backend,
     access::Access,
     token_cache::{KnownToken, REFRESH_INTERVAL},
+    token_lookup,
 };
 use crate::{
     agent::{
@@ -20,6 +21,8 @@ use crate::{
 };
 
 const OLD_PASSWORDS_MAX: usize = 4_096;
+/// The time for which one call a second waits to learn whether a token has adopted its password.
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The passwords that an open agent has found to be no tokens, each with the time of its last lookup.
 #[derive(Default)]
@@ -76,7 +79,24 @@ impl Backend {
         known().ok_or(Error::UnknownToken)
     }
 
-    /// A program that still sends its old password only waits once, and never fails.
+    /// Fails if the caller's token had ended before this call, which the cache may not know yet.
+    pub(in crate::agent) async fn confirm_token(&self, access: &Access) -> Result<()> {
+        self.tokens
+            .refresh(&self.client, access.secret_hash().as_slice(), false)
+            .await?;
+        access.require_login()
+    }
+
+    /// Returns true if the caller's token is valid, or a new one has adopted its secret.
+    pub(in crate::agent) async fn is_secret_valid(&self, access: &Access) -> Result<bool> {
+        if access.require_login().is_ok() {
+            return Ok(true);
+        }
+        let found = token_lookup::by_hashes(&self.client, access.secret_hash().as_slice(), true).await?;
+        Ok(found.iter().any(Option::is_some))
+    }
+
+    /// A program that still sends its old password never fails, and only its first call waits long.
     async fn find_optional_token(&self, password: &str) -> Option<Arc<KnownToken>> {
         let hash = SecretHash::of(password.as_bytes());
         let known = self.tokens.get(hash, password);
@@ -90,6 +110,9 @@ impl Backend {
         let lookup = self.tokens.look_up(hash, Token::new(password).ok()?);
         if checked_at.is_none() {
             drop(Box::pin(self.unless_cut_off(lookup)).await);
+        } else {
+            self.old_passwords.record(hash);
+            drop(timeout(RECHECK_TIMEOUT, lookup).await);
         }
         self.old_passwords.record(hash);
         self.tokens.get(hash, password)

@@ -34,6 +34,7 @@ const LOOKUP_PAUSE: Duration = Duration::from_millis(10);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct KnownToken {
+    pub(super) hash: SecretHash,
     pub(super) name: String,
     pub(super) grants: Vec<Grant>,
     /// Is cancelled when the token has been revoked, or has expired.
@@ -111,11 +112,12 @@ impl TokenCache {
 
     /// Looks up one token outside the queue, at a node that needs no quorum for it.
     pub(super) async fn look_up_directly(&self, client: &Client, hash: SecretHash, secret: Token) -> Result<()> {
-        self.store(
-            hash,
-            token_lookup::by_secret(client, secret.clone()).await?,
-            Some(secret),
-        );
+        let mut found = token_lookup::by_secret(client, secret.clone()).await?;
+        // Such an answer lacks the token's end.
+        if let Some(found) = &mut found {
+            found.expires_at = self.entries.lock().get(&hash).and_then(|entry| entry.expires_at);
+        }
+        self.store(hash, found, Some(secret));
         Ok(())
     }
 
@@ -187,7 +189,7 @@ impl TokenCache {
         )
     }
 
-    async fn refresh(&self, client: &Client, hashes: &[SecretHash], in_use: bool) -> Result<()> {
+    pub(super) async fn refresh(&self, client: &Client, hashes: &[SecretHash], in_use: bool) -> Result<()> {
         for batch in hashes.chunks(TOKEN_LOOKUPS_MAX) {
             let mut results = token_lookup::by_hashes(client, batch, in_use).await?.into_iter();
             for &hash in batch {
@@ -226,6 +228,7 @@ impl TokenCache {
         let same = old.filter(|old| old.token.name == name && old.token.grants == grants);
         let mut entry = same.unwrap_or_else(|| Entry {
             token: Arc::new(KnownToken {
+                hash,
                 name,
                 grants,
                 end: CancellationToken::new(),

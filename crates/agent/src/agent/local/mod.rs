@@ -42,7 +42,7 @@ pub(super) use self::{
 };
 pub(super) use super::consul_model::CheckStatus;
 use super::{
-    backend::Backend,
+    backend::{Access, Backend},
     config::Config,
     consul_model::{CheckKind, CheckSpec, Identity, Registration},
     error::{Error, Result, StartError},
@@ -222,7 +222,7 @@ impl LocalState {
         host: &str,
         registration: Registration,
         existing: ExistingChecks,
-        token_name: Option<&str>,
+        access: &Access,
     ) -> Result<()> {
         let Registration {
             definition,
@@ -252,6 +252,8 @@ impl LocalState {
 
         let _guard = self.lock(host, &id).await?;
         let snapshot = self.backend.sync().await?;
+        // A cutoff only covers the registration if the token was still valid at this revision.
+        self.backend.confirm_token(access).await?;
         let (registered, old) = self.with_host(host, |host| {
             if let Some(check_id) = new_checks.keys().find(|check_id| host.is_check_id_taken(check_id, &id)) {
                 let check_id = truncate(check_id);
@@ -267,7 +269,7 @@ impl LocalState {
             let record = snapshot.instance(&key).map(Arc::as_ref);
             let mut service = LocalService::new(definition, checks, old, choose_incarnation(old, record));
             service.has_default_address = has_default_address;
-            service.registrant = token_name.map(|token| Registrant {
+            service.registrant = access.token_name().map(|token| Registrant {
                 token: token.into(),
                 revision: snapshot.revision.as_i64(),
             });

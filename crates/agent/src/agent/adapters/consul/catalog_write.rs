@@ -51,10 +51,36 @@ pub(super) async fn register(context: &Context, access: &Access, request: &Catal
     if let Some(service) = &request.service {
         access.require(Role::Write, &service.name)?;
     }
-    change_node(context, access, &request.node.name, |edit| {
+    let node = &request.node.name;
+    let write = change_node(context, access, node, |edit| {
         edit.register(request, access.token_name())
-    })
-    .await
+    });
+    let (backend, Some(token)) = (&context.backend, access.token_name()) else {
+        return write.await;
+    };
+    // No agent looks after these records, and `revoke --deregister` misses one that is written while it runs.
+    let valid_at = backend.sync().await?.revision.as_i64();
+    backend.confirm_token(&access.caller).await?;
+    let result = write.await;
+    if !backend
+        .token_cutoffs([token.into()].into())
+        .await?
+        .covers(token, valid_at)
+    {
+        return result;
+    }
+    let undo = |snapshot: Arc<Snapshot>| async move {
+        let is_own = |entry: &Entry<'_>| {
+            request.service.as_ref().is_some_and(|service| service.id == entry.id())
+                && entry.annotation.is_some_and(|it| it.token.as_deref() == Some(token))
+        };
+        let written = snapshot.on_node(&context.config.namespace, node).find(is_own);
+        let record = written
+            .and_then(|entry| snapshot.instance(entry.instance.key()))
+            .cloned();
+        backend.remove(&backend::Access::OF_AGENT, record.as_slice()).await
+    };
+    backend.retry_on_conflict(undo).await.and(Err(Error::UnknownToken))
 }
 
 pub(super) async fn deregister(context: &Context, access: &Access, request: &CatalogDeregistration) -> Result<()> {

@@ -41,10 +41,9 @@ impl LocalWrite<'_> {
         } else {
             ExistingChecks::Keep
         };
-        let token = self.access.token_name();
         self.context
             .local
-            .register(self.host, registration, existing, token)
+            .register(self.host, registration, existing, &self.access.caller)
             .await
     }
 

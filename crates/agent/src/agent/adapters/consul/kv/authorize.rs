@@ -65,7 +65,11 @@ impl Call<'_> {
     /// a successor: a token that may write all keys that the session holds, if it holds any.
     pub(super) async fn allows_session(&self, role: Role, session: &Session) -> Result<bool> {
         let own_key = session_key(&session.id).start;
-        let is_creator = session.token.is_some() && session.token.as_deref() == self.access.token_name();
+        let is_creator = match session.token.as_deref() {
+            // Its program may have got a token since, and anybody could use the session without one.
+            None => !self.context.config.policy.is_closed(),
+            creator => creator == self.access.token_name(),
+        };
         if is_creator || self.access.allows_key(role, &own_key) {
             return Ok(true);
         }

@@ -12,7 +12,7 @@ use super::session::{Session, all_sessions, session_key};
 use crate::{
     agent::{
         backend::{
-            Access,
+            Access, Backend,
             keys::{KeyStore, range_request},
         },
         consul_model::CheckStatus,
@@ -69,7 +69,8 @@ impl SessionKeeper {
     }
 
     /// Keeps the sessions of the agent `name`, with connections that belong to the current runtime.
-    pub(in crate::agent) async fn run(&self, name: &str, store: &KeyStore, local: &LocalState) -> Infallible {
+    pub(in crate::agent) async fn run(&self, name: &str, backend: &Backend, local: &LocalState) -> Infallible {
+        let store = &backend.keys();
         let (mut running, mut leases) = (FuturesUnordered::new(), BTreeSet::new());
         let mut adoption = std::pin::pin!(self.adopt(name, store).fuse());
         loop {
@@ -82,7 +83,7 @@ impl SessionKeeper {
                 let lease = kept.session.lease;
                 kept.store = kept.store.with_runtime(Handle::current());
                 if leases.insert(lease) {
-                    running.push(kept.run(local).map(move |()| lease));
+                    running.push(kept.run(backend, local).map(move |()| lease));
                 }
             }
         }
@@ -111,8 +112,8 @@ impl SessionKeeper {
 }
 
 impl Kept {
-    /// Returns when the session or its creator's token has ended.
-    async fn run(self, local: &LocalState) {
+    /// Returns when the session has ended.
+    async fn run(self, backend: &Backend, local: &LocalState) {
         let has_checks = self.session.local_checks().next().is_some();
         let check_failure = async {
             while failed_check(local, &self.session).is_none() {
@@ -121,10 +122,8 @@ impl Kept {
         };
         tokio::select! {
             // Somebody may have deleted only the key, so revoke the lease in either case.
-            () = self.follow() => {}
+            () = self.follow(backend) => {}
             () = check_failure, if has_checks => {}
-            // The lease runs out, unless a successor renews it.
-            _ = self.access.ended() => return,
         }
         while let Err(error) = self.store.revoke(self.session.lease).await
             && self.should_retry(&error)
@@ -133,11 +132,12 @@ impl Kept {
         }
     }
 
-    /// Renews the session unless it has a TTL. Returns when its key no longer exists.
-    async fn follow(&self) {
+    /// Renews the session unless it has a TTL, or its creator's token has ended. Returns when its key no longer exists.
+    async fn follow(&self, backend: &Backend) {
         loop {
             let exists = async {
-                let has_lease = self.session.ttl().is_some() || renew(&self.store, &self.session).await?;
+                let renews = self.session.ttl().is_none() && self.has_valid_creator(backend).await?;
+                let has_lease = !renews || renew(&self.store, &self.session).await?;
                 Ok(has_lease && self.store.get(&session_key(&self.session.id)).await?.is_some())
             };
             match exists.await {
@@ -145,6 +145,17 @@ impl Kept {
                 Err(error) if self.should_retry(&error) => sleep(RETRY_INTERVAL).await,
                 Ok(false) | Err(_) => return,
             }
+        }
+    }
+
+    async fn has_valid_creator(&self, backend: &Backend) -> Result<bool> {
+        match &self.session.token {
+            // After a restart, the agent only knows the token's name.
+            Some(name) if !self.access.has_token() => {
+                let cutoffs = backend.token_cutoffs([name.clone()].into()).await?;
+                Ok(!cutoffs.covers(name, self.session.create_index.unwrap_or_default()))
+            }
+            _ => backend.is_secret_valid(&self.access).await,
         }
     }
 

@@ -55,7 +55,7 @@ pub(super) struct Session {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     checks: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    create_index: Option<i64>,
+    pub(super) create_index: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     modify_index: Option<i64>,
     /// The name of the agent that watches the session's checks. Responses leave it out.
