@@ -21,6 +21,7 @@ from .token_support import TIMEOUT_S, closed_cluster
 
 pytestmark = pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 
+STOPPED_RENEWAL = "no longer renewing a Consul session"
 LOOKUP = "health/service/red-db"
 
 
@@ -82,6 +83,7 @@ def revoke_and_wait(agent, name, secret):
 
 
 @pytest.mark.full
+@pytest.mark.expected_logs({STOPPED_RENEWAL: "the test revokes its token"})
 def test_agent_keeps_a_session_while_its_secret_is_valid(teams):
     agent, adopted = teams.agent(*CLOSED), teams.adopt("old", str(uuid.UUID(int=7)))
     kept = agent.consul(adopted, "PUT", "session/create").json()["ID"]
@@ -90,9 +92,11 @@ def test_agent_keeps_a_session_while_its_secret_is_valid(teams):
     agent.consul(teams.red, "PUT", "session/create").json()
     teams.revoke("red")
     wait_for_sessions(agent, kept)
+    assert STOPPED_RENEWAL in agent.process.output()
 
 
 @pytest.mark.full
+@pytest.mark.expected_logs({STOPPED_RENEWAL: "the test revokes its token"})
 def test_restarted_agent_drops_the_sessions_of_a_deregistered_token(teams):
     agent = teams.agent(*CLOSED)
     kept, _ = [agent.consul(secret, "PUT", "session/create").json()["ID"] for secret in (teams.blue, teams.red)]

@@ -277,3 +277,11 @@ def test_anonymous_read_allows_no_write(teams):
         zookeeper.create("/services/red-new")
     zookeeper.add_auth("digest", f"app:{teams.red}")
     zookeeper.create("/red/late", ephemeral=True, makepath=True)
+
+
+def test_only_plain_text_needs_an_allowed_host(teams):
+    agent = teams.agent(*teams.tls_flags(), "--tls-optional", "--anonymous", "read", name="named")
+    for ca, status in [(teams.ca, 200), (None, 403)]:
+        agent.ca = ca
+        for protocol, path in [("consul", "/v1/catalog/services"), ("eureka", "/eureka/apps")]:
+            assert agent.request(protocol, "GET", path, None, {"Host": "web-1.internal"}).status == status

@@ -29,6 +29,10 @@ pub(in crate::agent) enum Stream {
 }
 
 impl Stream {
+    pub(in crate::agent) fn is_tls(&self) -> bool {
+        matches!(self, Self::Tls(_))
+    }
+
     pub(in crate::agent) fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Plain { socket, .. } => socket.local_addr(),

@@ -56,9 +56,10 @@ fn reserve_memory(response: Response<Vec<u8>>) -> Response<Body> {
 }
 
 /// Returns an error response if the request is for an unknown host, which may be an attempt at DNS rebinding.
-pub(in crate::agent) fn reject_host(head: &Parts, allowed: &AllowedHosts) -> Option<Response<Vec<u8>>> {
+/// With TLS, a browser has already checked the name against the certificate.
+pub(in crate::agent) fn reject_host(head: &Parts, is_tls: bool, allowed: &AllowedHosts) -> Option<Response<Vec<u8>>> {
     match requested_host(head) {
-        Ok(Some(host)) if !allowed.contains(&host) => {
+        Ok(Some(host)) if !is_tls && !allowed.contains(&host) => {
             let advice = format!("use an IP address, or start the agent with --allowed-host {host}");
             Some(text_response(
                 StatusCode::FORBIDDEN,

@@ -69,6 +69,7 @@ struct Caller {
     context: Arc<Context>,
     session_keeper: Arc<SessionKeeper>,
     peer: IpAddr,
+    is_tls: bool,
     host: String,
     /// The default address of the host's services.
     address: String,
@@ -98,6 +99,7 @@ pub(super) async fn serve(
         context,
         session_keeper,
         peer: connection.peer,
+        is_tls: connection.stream.is_tls(),
         host,
         address,
         eviction_guard,
@@ -123,7 +125,7 @@ pub(super) async fn serve(
 impl Caller {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Vec<u8>> {
         let (head, body) = request.into_parts();
-        if let Some(response) = reject_host(&head, &self.context.config.allowed_hosts) {
+        if let Some(response) = reject_host(&head, self.is_tls, &self.context.config.allowed_hosts) {
             return response;
         }
         let is_for_keys = kv::has_route(head.uri.path());

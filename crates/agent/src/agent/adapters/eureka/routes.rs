@@ -44,6 +44,7 @@ pub(in crate::agent) async fn serve(
     state: Arc<State>,
 ) -> io::Result<()> {
     let eviction_guard = Mutex::new(connection.eviction_guard);
+    let is_tls = connection.stream.is_tls();
     let handle = |request: Request<Incoming>| {
         let span = tracing::debug_span!(
             target: "roster::agent::eureka",
@@ -54,7 +55,10 @@ pub(in crate::agent) async fn serve(
         let respond = async {
             let (head, body) = request.into_parts();
             let mut access = Access::anonymous(&context.config.policy);
-            let result = respond(&context, &state, &eviction_guard, &mut access, &head, body).await;
+            let result = match reject_host(&head, is_tls, &context.config.allowed_hosts) {
+                Some(response) => Ok(response),
+                None => respond(&context, &state, &eviction_guard, &mut access, &head, body).await,
+            };
             let response = result.unwrap_or_else(|error| {
                 let method = format_args!("{} {}", head.method, head.uri.path());
                 audit(Protocol::Eureka, connection.peer, &access, method, &error);
@@ -77,9 +81,6 @@ async fn respond(
     head: &Parts,
     body: Incoming,
 ) -> Result<Reply> {
-    if let Some(response) = reject_host(head, &context.config.allowed_hosts) {
-        return Ok(response);
-    }
     let body = read_body(body, REQUEST_MAX_BYTES).await?;
     let segments = head.uri.path().split('/').filter(|segment| !segment.is_empty());
     let decoded = segments

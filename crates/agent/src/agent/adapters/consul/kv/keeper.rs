@@ -6,7 +6,11 @@ use std::{collections::BTreeSet, convert::Infallible, mem, sync::LazyLock, time:
 
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::Notify, time::sleep};
+use tokio::{
+    runtime::Handle,
+    sync::Notify,
+    time::{sleep, timeout},
+};
 
 use super::session::{Session, all_sessions, session_key};
 use crate::{
@@ -28,6 +32,7 @@ use crate::{
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -134,9 +139,23 @@ impl Kept {
 
     /// Renews the session unless it has a TTL, or its creator's token has ended. Returns when its key no longer exists.
     async fn follow(&self, backend: &Backend) {
+        let mut renews = self.session.ttl().is_none();
         loop {
+            // Without an answer, the last one stands, so that a slow lookup costs no lock.
+            if self.session.ttl().is_none()
+                && let Ok(Ok(is_valid)) = timeout(LOOKUP_TIMEOUT, self.has_valid_creator(backend)).await
+            {
+                if renews && !is_valid {
+                    tracing::warn!(
+                        target: "roster::agent::consul",
+                        session = self.session.id,
+                        token = self.session.token,
+                        "no longer renewing a Consul session, because its token has ended: it will release its locks"
+                    );
+                }
+                renews = is_valid;
+            }
             let exists = async {
-                let renews = self.session.ttl().is_none() && self.has_valid_creator(backend).await?;
                 let has_lease = !renews || renew(&self.store, &self.session).await?;
                 Ok(has_lease && self.store.get(&session_key(&self.session.id)).await?.is_some())
             };
