@@ -28,7 +28,7 @@ def teams(harness):
         yield teams
 
 
-@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"left during the TLS handshake": "Go dials spare connections"})
 @pytest.mark.parametrize("holders", ["1", "2"])
 def test_consul_lock_with_an_adopted_uuid(teams, holders):
     agent = teams.agent(*teams.tls_flags(), *DNS)

@@ -86,3 +86,10 @@ def test_lock(consul, tmp_path, limit):
     (tmp_path / "done").touch()
     for process in (*holders, waiter):
         assert process.wait(60) == 0 and "finished" in process.output(), process.output()
+
+
+def test_go_client_sees_the_error_for_a_body_that_is_not_read_to_its_end(consul, tmp_path):
+    (tmp_path / "state").write_bytes(bytes(30_000_000))
+    command = [program("consul"), "kv", "put", "state", f"@{tmp_path / 'state'}"]
+    for _ in range(20):
+        assert "too large" in subprocess.run(command, env=consul.env, capture_output=True, text=True, timeout=60).stderr

@@ -13,7 +13,10 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::time::timeout;
+use tokio::{
+    io::AsyncReadExt as _,
+    time::{sleep, timeout},
+};
 
 use super::{context::Context, metrics};
 use crate::{
@@ -30,10 +33,12 @@ use crate::{
 const IDLE_TIMEOUT: Duration = Duration::from_secs(337);
 const HEADERS_MAX_BYTES: usize = 32 << 10;
 /// The number of bytes after which the agent stops reading a body that is too large.
-const DISCARDED_MAX_BYTES: u64 = 4 << 20;
+const DISCARDED_MAX_BYTES: u64 = 8 << 20;
+/// The time that a client gets to read its response while it is still sending.
+const LINGER_TIME: Duration = Duration::from_secs(2);
 
 /// Answers the requests on a connection.
-pub(in crate::agent) async fn serve<F>(stream: Stream, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
+pub(in crate::agent) async fn serve<F>(mut stream: Stream, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
 where
     F: Future<Output = Response<Vec<u8>>>,
 {
@@ -43,7 +48,11 @@ where
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(HEADERS_MAX_BYTES);
-    let result = builder.serve_connection(TokioIo::new(stream), service).await;
+    let result = builder.serve_connection(TokioIo::new(&mut stream), service).await;
+    // Closing with unread input resets the connection. Go's client would often report that instead of the response.
+    if result.is_ok() && matches!(timeout(LINGER_TIME, stream.read_u8()).await, Ok(Ok(_))) {
+        sleep(LINGER_TIME).await;
+    }
     result.map_err(io::Error::other)
 }
 
