@@ -19,7 +19,7 @@ from prove.logs import REJECTED_CALL_LOGS
 from .teams import CLOSED, Teams, add_auth
 from .token_support import TIMEOUT_S, closed_cluster
 
-pytestmark = pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+pytestmark = pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"kind=TOKEN_EXPIRING": "some tokens last for seconds"})
 
 STOPPED_RENEWAL = "no longer renewing a Consul session"
 LOOKUP = "health/service/red-db"
