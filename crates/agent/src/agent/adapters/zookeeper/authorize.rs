@@ -8,13 +8,13 @@ use bytes::Bytes;
 use super::{
     path::{self, ROOT},
     stored::DATA_KEYS,
-    tree::{Tree, mount_at, mounts_below},
+    tree::{Tree, mount_at},
     wire::{Action, Operation, Query, Read, Request},
 };
 use crate::{
     agent::{backend::Access, error::Result},
     model::{KeyRange, Pattern, Role, Scope, Selector},
-    mount::Mounts,
+    mount::{Adapter, Mounts},
     wire::text::truncate,
 };
 
@@ -137,8 +137,10 @@ impl Permissions<'_> {
         path == ROOT || (leads_to_grant && mount_at(self.mounts, path).is_none())
     }
 
+    /// Returns what each mount can have at the path or below it.
     fn selectors_below(self, path: &str) -> impl Iterator<Item = Selector> {
-        mounts_below(self.mounts, path).filter_map(|mount| mount.selector_below(path::as_prefix(path)))
+        let mounts = self.mounts.for_adapter(Adapter::Zookeeper);
+        mounts.filter_map(|mount| mount.selector_below(path::as_prefix(path)))
     }
 }
 
