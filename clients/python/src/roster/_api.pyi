@@ -109,6 +109,388 @@ class ErrorInfo(_message.Message):
     metadata: _containers.ScalarMap[str, str]
     def __init__(self, reason: _Optional[str] = ..., domain: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
+class EtcdCompare(_message.Message):
+    __slots__ = ("result", "target", "key", "version", "create_revision", "mod_revision", "value", "lease", "range_end")
+    class CompareResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        EQUAL: _ClassVar[EtcdCompare.CompareResult]
+        GREATER: _ClassVar[EtcdCompare.CompareResult]
+        LESS: _ClassVar[EtcdCompare.CompareResult]
+        NOT_EQUAL: _ClassVar[EtcdCompare.CompareResult]
+    EQUAL: EtcdCompare.CompareResult
+    GREATER: EtcdCompare.CompareResult
+    LESS: EtcdCompare.CompareResult
+    NOT_EQUAL: EtcdCompare.CompareResult
+    class CompareTarget(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        VERSION: _ClassVar[EtcdCompare.CompareTarget]
+        CREATE: _ClassVar[EtcdCompare.CompareTarget]
+        MOD: _ClassVar[EtcdCompare.CompareTarget]
+        VALUE: _ClassVar[EtcdCompare.CompareTarget]
+        LEASE: _ClassVar[EtcdCompare.CompareTarget]
+        LOCK_DELAY: _ClassVar[EtcdCompare.CompareTarget]
+    VERSION: EtcdCompare.CompareTarget
+    CREATE: EtcdCompare.CompareTarget
+    MOD: EtcdCompare.CompareTarget
+    VALUE: EtcdCompare.CompareTarget
+    LEASE: EtcdCompare.CompareTarget
+    LOCK_DELAY: EtcdCompare.CompareTarget
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    result: EtcdCompare.CompareResult
+    target: EtcdCompare.CompareTarget
+    key: bytes
+    version: int
+    create_revision: int
+    mod_revision: int
+    value: bytes
+    lease: int
+    range_end: bytes
+    def __init__(self, result: _Optional[_Union[EtcdCompare.CompareResult, str]] = ..., target: _Optional[_Union[EtcdCompare.CompareTarget, str]] = ..., key: _Optional[bytes] = ..., version: _Optional[int] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., value: _Optional[bytes] = ..., lease: _Optional[int] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+
+class EtcdDeleteRangeRequest(_message.Message):
+    __slots__ = ("key", "range_end", "prev_kv")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    PREV_KV_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    range_end: bytes
+    prev_kv: bool
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., prev_kv: _Optional[bool] = ...) -> None: ...
+
+class EtcdDeleteRangeResponse(_message.Message):
+    __slots__ = ("header", "deleted", "prev_kvs")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    PREV_KVS_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    deleted: int
+    prev_kvs: _containers.RepeatedCompositeFieldContainer[EtcdKeyValue]
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ..., prev_kvs: _Optional[_Iterable[_Union[EtcdKeyValue, _Mapping]]] = ...) -> None: ...
+
+class EtcdEvent(_message.Message):
+    __slots__ = ("type", "kv", "prev_kv")
+    class EventType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        PUT: _ClassVar[EtcdEvent.EventType]
+        DELETE: _ClassVar[EtcdEvent.EventType]
+    PUT: EtcdEvent.EventType
+    DELETE: EtcdEvent.EventType
+    TYPE_FIELD_NUMBER: _ClassVar[int]
+    KV_FIELD_NUMBER: _ClassVar[int]
+    PREV_KV_FIELD_NUMBER: _ClassVar[int]
+    type: EtcdEvent.EventType
+    kv: EtcdKeyValue
+    prev_kv: EtcdKeyValue
+    def __init__(self, type: _Optional[_Union[EtcdEvent.EventType, str]] = ..., kv: _Optional[_Union[EtcdKeyValue, _Mapping]] = ..., prev_kv: _Optional[_Union[EtcdKeyValue, _Mapping]] = ...) -> None: ...
+
+class EtcdKeyAttributes(_message.Message):
+    __slots__ = ("flags", "lock_index", "holder")
+    FLAGS_FIELD_NUMBER: _ClassVar[int]
+    LOCK_INDEX_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    flags: int
+    lock_index: int
+    holder: EtcdLockHolder
+    def __init__(self, flags: _Optional[int] = ..., lock_index: _Optional[int] = ..., holder: _Optional[_Union[EtcdLockHolder, _Mapping]] = ...) -> None: ...
+
+class EtcdKeyOrigin(_message.Message):
+    __slots__ = ("create_revision", "version")
+    CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    create_revision: int
+    version: int
+    def __init__(self, create_revision: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+
+class EtcdKeyValue(_message.Message):
+    __slots__ = ("key", "create_revision", "mod_revision", "version", "value", "lease", "attributes")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    value: bytes
+    lease: int
+    attributes: EtcdKeyAttributes
+    def __init__(self, key: _Optional[bytes] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., lease: _Optional[int] = ..., attributes: _Optional[_Union[EtcdKeyAttributes, _Mapping]] = ...) -> None: ...
+
+class EtcdLockHolder(_message.Message):
+    __slots__ = ("session", "delay_ms", "keeps_key")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_KEY_FIELD_NUMBER: _ClassVar[int]
+    session: str
+    delay_ms: int
+    keeps_key: bool
+    def __init__(self, session: _Optional[str] = ..., delay_ms: _Optional[int] = ..., keeps_key: _Optional[bool] = ...) -> None: ...
+
+class EtcdPutRequest(_message.Message):
+    __slots__ = ("key", "value", "lease", "prev_kv", "ignore_value", "ignore_lease", "attributes", "origin")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    PREV_KV_FIELD_NUMBER: _ClassVar[int]
+    IGNORE_VALUE_FIELD_NUMBER: _ClassVar[int]
+    IGNORE_LEASE_FIELD_NUMBER: _ClassVar[int]
+    ATTRIBUTES_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    value: bytes
+    lease: int
+    prev_kv: bool
+    ignore_value: bool
+    ignore_lease: bool
+    attributes: EtcdKeyAttributes
+    origin: EtcdKeyOrigin
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., lease: _Optional[int] = ..., prev_kv: _Optional[bool] = ..., ignore_value: _Optional[bool] = ..., ignore_lease: _Optional[bool] = ..., attributes: _Optional[_Union[EtcdKeyAttributes, _Mapping]] = ..., origin: _Optional[_Union[EtcdKeyOrigin, _Mapping]] = ...) -> None: ...
+
+class EtcdPutResponse(_message.Message):
+    __slots__ = ("header", "prev_kv")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    PREV_KV_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    prev_kv: EtcdKeyValue
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., prev_kv: _Optional[_Union[EtcdKeyValue, _Mapping]] = ...) -> None: ...
+
+class EtcdRangeRequest(_message.Message):
+    __slots__ = ("key", "range_end", "limit", "revision", "sort_order", "sort_target", "serializable", "keys_only", "count_only", "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision", "skip_count")
+    class SortOrder(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[EtcdRangeRequest.SortOrder]
+        ASCEND: _ClassVar[EtcdRangeRequest.SortOrder]
+        DESCEND: _ClassVar[EtcdRangeRequest.SortOrder]
+    NONE: EtcdRangeRequest.SortOrder
+    ASCEND: EtcdRangeRequest.SortOrder
+    DESCEND: EtcdRangeRequest.SortOrder
+    class SortTarget(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        KEY: _ClassVar[EtcdRangeRequest.SortTarget]
+        VERSION: _ClassVar[EtcdRangeRequest.SortTarget]
+        CREATE: _ClassVar[EtcdRangeRequest.SortTarget]
+        MOD: _ClassVar[EtcdRangeRequest.SortTarget]
+        VALUE: _ClassVar[EtcdRangeRequest.SortTarget]
+    KEY: EtcdRangeRequest.SortTarget
+    VERSION: EtcdRangeRequest.SortTarget
+    CREATE: EtcdRangeRequest.SortTarget
+    MOD: EtcdRangeRequest.SortTarget
+    VALUE: EtcdRangeRequest.SortTarget
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    SORT_ORDER_FIELD_NUMBER: _ClassVar[int]
+    SORT_TARGET_FIELD_NUMBER: _ClassVar[int]
+    SERIALIZABLE_FIELD_NUMBER: _ClassVar[int]
+    KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
+    MIN_MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    MAX_MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    MIN_CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    MAX_CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    SKIP_COUNT_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    range_end: bytes
+    limit: int
+    revision: int
+    sort_order: EtcdRangeRequest.SortOrder
+    sort_target: EtcdRangeRequest.SortTarget
+    serializable: bool
+    keys_only: bool
+    count_only: bool
+    min_mod_revision: int
+    max_mod_revision: int
+    min_create_revision: int
+    max_create_revision: int
+    skip_count: bool
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., limit: _Optional[int] = ..., revision: _Optional[int] = ..., sort_order: _Optional[_Union[EtcdRangeRequest.SortOrder, str]] = ..., sort_target: _Optional[_Union[EtcdRangeRequest.SortTarget, str]] = ..., serializable: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., count_only: _Optional[bool] = ..., min_mod_revision: _Optional[int] = ..., max_mod_revision: _Optional[int] = ..., min_create_revision: _Optional[int] = ..., max_create_revision: _Optional[int] = ..., skip_count: _Optional[bool] = ...) -> None: ...
+
+class EtcdRangeResponse(_message.Message):
+    __slots__ = ("header", "kvs", "more", "count")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    KVS_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    kvs: _containers.RepeatedCompositeFieldContainer[EtcdKeyValue]
+    more: bool
+    count: int
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[EtcdKeyValue, _Mapping]]] = ..., more: _Optional[bool] = ..., count: _Optional[int] = ...) -> None: ...
+
+class EtcdRequestOp(_message.Message):
+    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn")
+    REQUEST_RANGE_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_PUT_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_TXN_FIELD_NUMBER: _ClassVar[int]
+    request_range: EtcdRangeRequest
+    request_put: EtcdPutRequest
+    request_delete_range: EtcdDeleteRangeRequest
+    request_txn: EtcdTxnRequest
+    def __init__(self, request_range: _Optional[_Union[EtcdRangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[EtcdPutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[EtcdDeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[EtcdTxnRequest, _Mapping]] = ...) -> None: ...
+
+class EtcdResponseHeader(_message.Message):
+    __slots__ = ("cluster_id", "member_id", "revision", "raft_term")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    RAFT_TERM_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    member_id: int
+    revision: int
+    raft_term: int
+    def __init__(self, cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., revision: _Optional[int] = ..., raft_term: _Optional[int] = ...) -> None: ...
+
+class EtcdResponseOp(_message.Message):
+    __slots__ = ("response_range", "response_put", "response_delete_range", "response_txn")
+    RESPONSE_RANGE_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_PUT_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_TXN_FIELD_NUMBER: _ClassVar[int]
+    response_range: EtcdRangeResponse
+    response_put: EtcdPutResponse
+    response_delete_range: EtcdDeleteRangeResponse
+    response_txn: EtcdTxnResponse
+    def __init__(self, response_range: _Optional[_Union[EtcdRangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[EtcdPutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[EtcdDeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[EtcdTxnResponse, _Mapping]] = ...) -> None: ...
+
+class EtcdTxnRequest(_message.Message):
+    __slots__ = ("compare", "success", "failure", "min_revision", "request_id")
+    COMPARE_FIELD_NUMBER: _ClassVar[int]
+    SUCCESS_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    compare: _containers.RepeatedCompositeFieldContainer[EtcdCompare]
+    success: _containers.RepeatedCompositeFieldContainer[EtcdRequestOp]
+    failure: _containers.RepeatedCompositeFieldContainer[EtcdRequestOp]
+    min_revision: int
+    request_id: str
+    def __init__(self, compare: _Optional[_Iterable[_Union[EtcdCompare, _Mapping]]] = ..., success: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., failure: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., min_revision: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class EtcdTxnResponse(_message.Message):
+    __slots__ = ("header", "succeeded", "responses")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    succeeded: bool
+    responses: _containers.RepeatedCompositeFieldContainer[EtcdResponseOp]
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., responses: _Optional[_Iterable[_Union[EtcdResponseOp, _Mapping]]] = ...) -> None: ...
+
+class EtcdWatchCancelRequest(_message.Message):
+    __slots__ = ("watch_id",)
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    watch_id: int
+    def __init__(self, watch_id: _Optional[int] = ...) -> None: ...
+
+class EtcdWatchCreateRequest(_message.Message):
+    __slots__ = ("key", "range_end", "start_revision", "progress_notify", "filters", "prev_kv", "watch_id", "fragment")
+    class FilterType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NOPUT: _ClassVar[EtcdWatchCreateRequest.FilterType]
+        NODELETE: _ClassVar[EtcdWatchCreateRequest.FilterType]
+    NOPUT: EtcdWatchCreateRequest.FilterType
+    NODELETE: EtcdWatchCreateRequest.FilterType
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    START_REVISION_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_NOTIFY_FIELD_NUMBER: _ClassVar[int]
+    FILTERS_FIELD_NUMBER: _ClassVar[int]
+    PREV_KV_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    range_end: bytes
+    start_revision: int
+    progress_notify: bool
+    filters: _containers.RepeatedScalarFieldContainer[EtcdWatchCreateRequest.FilterType]
+    prev_kv: bool
+    watch_id: int
+    fragment: bool
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., start_revision: _Optional[int] = ..., progress_notify: _Optional[bool] = ..., filters: _Optional[_Iterable[_Union[EtcdWatchCreateRequest.FilterType, str]]] = ..., prev_kv: _Optional[bool] = ..., watch_id: _Optional[int] = ..., fragment: _Optional[bool] = ...) -> None: ...
+
+class EtcdWatchProgressRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class EtcdWatchRequest(_message.Message):
+    __slots__ = ("create_request", "cancel_request", "progress_request")
+    CREATE_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    create_request: EtcdWatchCreateRequest
+    cancel_request: EtcdWatchCancelRequest
+    progress_request: EtcdWatchProgressRequest
+    def __init__(self, create_request: _Optional[_Union[EtcdWatchCreateRequest, _Mapping]] = ..., cancel_request: _Optional[_Union[EtcdWatchCancelRequest, _Mapping]] = ..., progress_request: _Optional[_Union[EtcdWatchProgressRequest, _Mapping]] = ...) -> None: ...
+
+class EtcdWatchResponse(_message.Message):
+    __slots__ = ("header", "watch_id", "created", "canceled", "compact_revision", "cancel_reason", "fragment", "events")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    CANCELED_FIELD_NUMBER: _ClassVar[int]
+    COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_REASON_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    watch_id: int
+    created: bool
+    canceled: bool
+    compact_revision: int
+    cancel_reason: str
+    fragment: bool
+    events: _containers.RepeatedCompositeFieldContainer[EtcdEvent]
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., watch_id: _Optional[int] = ..., created: _Optional[bool] = ..., canceled: _Optional[bool] = ..., compact_revision: _Optional[int] = ..., cancel_reason: _Optional[str] = ..., fragment: _Optional[bool] = ..., events: _Optional[_Iterable[_Union[EtcdEvent, _Mapping]]] = ...) -> None: ...
+
+class GetRequest(_message.Message):
+    __slots__ = ("key", "read")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    READ_FIELD_NUMBER: _ClassVar[int]
+    key: InstanceKey
+    read: ReadOptions
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ...) -> None: ...
+
+class GetResponse(_message.Message):
+    __slots__ = ("header", "instance")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    header: Header
+    instance: Instance
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ...) -> None: ...
+
+class GrantLeaseRequest(_message.Message):
+    __slots__ = ("lease_id", "ttl", "request_id")
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    lease_id: int
+    ttl: _duration_pb2.Duration
+    request_id: str
+    def __init__(self, lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class GrantLeaseResponse(_message.Message):
+    __slots__ = ("header", "lease", "renew_after")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    RENEW_AFTER_FIELD_NUMBER: _ClassVar[int]
+    header: Header
+    lease: Lease
+    renew_after: _duration_pb2.Duration
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., renew_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
 class Header(_message.Message):
     __slots__ = ("cluster_id", "node", "term", "revision", "stale", "age", "leader")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -206,6 +588,20 @@ class InstanceKey(_message.Message):
     service: str
     id: str
     def __init__(self, namespace: _Optional[str] = ..., service: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
+
+class Lease(_message.Message):
+    __slots__ = ("lease_id", "ttl", "remaining", "instances", "own")
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_FIELD_NUMBER: _ClassVar[int]
+    INSTANCES_FIELD_NUMBER: _ClassVar[int]
+    OWN_FIELD_NUMBER: _ClassVar[int]
+    lease_id: int
+    ttl: _duration_pb2.Duration
+    remaining: _duration_pb2.Duration
+    instances: int
+    own: bool
+    def __init__(self, lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., instances: _Optional[int] = ..., own: _Optional[bool] = ...) -> None: ...
 
 class ListMembersRequest(_message.Message):
     __slots__ = ("local",)
@@ -440,6 +836,24 @@ class Reset(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     reason: Reset.Reason
     def __init__(self, reason: _Optional[_Union[Reset.Reason, str]] = ...) -> None: ...
+
+class RevokeLeaseRequest(_message.Message):
+    __slots__ = ("lease_id", "request_id")
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    lease_id: int
+    request_id: str
+    def __init__(self, lease_id: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class RevokeLeaseResponse(_message.Message):
+    __slots__ = ("header", "existed", "removed")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    EXISTED_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    header: Header
+    existed: bool
+    removed: int
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: _Optional[bool] = ..., removed: _Optional[int] = ...) -> None: ...
 
 class Selector(_message.Message):
     __slots__ = ("namespace", "all_namespaces", "services", "service_prefix", "all_services", "serving", "matches")
