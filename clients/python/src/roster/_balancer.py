@@ -16,6 +16,7 @@ from itertools import accumulate
 from types import TracebackType
 from typing import Literal, Self
 
+from . import _fork
 from ._clock import now
 from ._endpoints import host_port
 from ._errors import NoInstanceError
@@ -36,10 +37,14 @@ def _after_fork() -> None:
     _random.seed()
 
 
+def _before_fork() -> None:
+    _fork.check()
+    _lock.acquire()
+
+
+_fork.on_fork(_after_fork)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=lambda: _lock.acquire(), after_in_parent=lambda: _lock.release(), after_in_child=_after_fork
-    )
+    os.register_at_fork(before=_before_fork, after_in_parent=lambda: _lock.release())
 
 
 @dataclass(frozen=True, slots=True)

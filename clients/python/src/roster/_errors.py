@@ -8,6 +8,7 @@ class Error(Exception):
         super().__init__(message)
         self.reason = reason
         """The reason that a node gave, such as `FENCED`, or `None` if no node gave one."""
+        self._metadata: dict[str, str] = {}
 
 
 class UnavailableError(Error):

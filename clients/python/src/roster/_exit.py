@@ -14,6 +14,8 @@ from collections.abc import Callable, Coroutine
 from types import FrameType
 from typing import Any, Protocol
 
+from . import _fork
+
 # Longer than a drain and a deregistration. It only matters if an event loop is blocked.
 _TIMEOUT_S = 12.0
 
@@ -73,6 +75,7 @@ def _terminate() -> None:
 
 
 def _run_for_all(action: Callable[[Closable], Coroutine[Any, Any, None]]) -> None:
+    _fork.check()
     running = [(registration, loop) for registration, loop in _registrations.copy().items() if loop.is_running()]
     futures = [asyncio.run_coroutine_threadsafe(action(registration), loop) for registration, loop in running]
     concurrent.futures.wait(futures, _TIMEOUT_S)
@@ -85,5 +88,4 @@ def _after_fork() -> None:
 
 
 atexit.register(_run_for_all, lambda registration: registration.close())
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+_fork.on_fork(_after_fork)

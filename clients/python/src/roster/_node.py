@@ -52,17 +52,17 @@ LIST_MEMBERS = Method("Cluster/ListMembers", pb.ListMembersRequest, pb.ListMembe
 
 
 class _ReasonCodec(StatusDetailsCodecBase):
-    """Extracts Roster's reason from the details of an error."""
+    """Extracts Roster's `ErrorInfo` from the details of an error."""
 
     def encode(self, status: Status, message: str | None, details: Any) -> bytes:
         raise NotImplementedError("only servers send details")
 
-    def decode(self, status: Status, message: str | None, data: bytes) -> str | None:
+    def decode(self, status: Status, message: str | None, data: bytes) -> pb.ErrorInfo | None:
         try:
             for detail in pb.Status.FromString(data).details:
                 if detail.type_url.endswith("/google.rpc.ErrorInfo"):
                     info = pb.ErrorInfo.FromString(detail.value)
-                    return info.reason if info.domain == "roster" else None
+                    return info if info.domain == "roster" else None
         except DecodeError:
             pass
         return None
@@ -158,7 +158,7 @@ class Node:
             raise
         except GRPCError as error:
             self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
-            if error.details == "NOT_READY":
+            if error.details is not None and error.details.reason == "NOT_READY":
                 self._known_cluster.on_refusal()
             raise self._classify(error, secret) from None
         except TimeoutError:
@@ -198,11 +198,14 @@ class Node:
             channel.close()
 
     def _classify(self, error: GRPCError, sent_secret: str | None) -> Error:
-        reason: str | None = error.details
-        if reason is None:
+        info: pb.ErrorInfo | None = error.details
+        if info is None:
             # A proxy can end a call with any code.
             kind = RejectedError if error.status in _DENIED else UnavailableError
             return kind(f"{self.endpoint} returned {error.status.name}: {error.message}")
         has_new_token = error.status in _DENIED and self._token.secret(reload=True) != sent_secret
-        is_temporary = error.status in _TEMPORARY or reason == "FORMAT_NOT_ACTIVE" or has_new_token
-        return (UnavailableError if is_temporary else RejectedError)(f"{reason}: {error.message}", reason)
+        is_temporary = error.status in _TEMPORARY or info.reason == "FORMAT_NOT_ACTIVE" or has_new_token
+        kind = UnavailableError if is_temporary else RejectedError
+        classified = kind(f"{info.reason}: {error.message}", info.reason)
+        classified._metadata = dict(info.metadata)
+        return classified

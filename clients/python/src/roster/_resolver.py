@@ -7,12 +7,12 @@ daemon thread, which occupies no executor of the program and doesn't delay its e
 import asyncio
 import ipaddress
 import math
-import os
 import socket
 import threading
 import time
 from concurrent.futures import Future
 
+from . import _fork
 from ._thread import start_daemon
 
 # A lookup that has run for this long is no longer awaited if the name has known addresses.
@@ -129,5 +129,4 @@ def _after_fork() -> None:
         name.forget_lookup()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+_fork.on_fork(_after_fork)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from . import _fork
 from ._config import Config
 from ._nodes import Nodes
 from ._renewer import Renewer
@@ -29,6 +30,7 @@ _sessions: dict[tuple[asyncio.AbstractEventLoop, Config], Session] = {}
 @contextmanager
 def use_session(config: Config) -> Iterator[Session]:
     """Provides the shared session, which ends with its last user."""
+    _fork.check()
     key = (asyncio.get_running_loop(), config)
     if key not in _sessions:
         _sessions[key] = Session(config)
