@@ -12,10 +12,14 @@ Renewals and watches run on the caller's event loop, so code that blocks it also
 from typing import Unpack
 
 from ._discovery import Discovery
+from ._keys.lock import Lock
+from ._keys.options import KeyOptions, LockOptions
+from ._keys.store import Keys
+from ._keys.value import WatchedValue
 from ._options import DiscoverOptions, RegisterOptions
 from ._registration import Registration
 
-__all__ = ["Discovery", "Registration", "discover", "register"]
+__all__ = ["Discovery", "Keys", "Lock", "Registration", "WatchedValue", "discover", "keys", "lock", "register", "watch"]
 
 
 def register(service: str, **options: Unpack[RegisterOptions]) -> Registration:
@@ -26,3 +30,18 @@ def register(service: str, **options: Unpack[RegisterOptions]) -> Registration:
 def discover(service: str, **options: Unpack[DiscoverOptions]) -> Discovery:
     """Like `roster.discover`. Await the result, or use it with `async with`."""
     return Discovery(service, options)
+
+
+def keys(**options: Unpack[KeyOptions]) -> Keys:
+    """Like `roster.keys`."""
+    return Keys(options)
+
+
+def watch(key: str, **options: Unpack[KeyOptions]) -> WatchedValue:
+    """Like `roster.watch`. Await the result, or use it with `async with`."""
+    return WatchedValue(key, options)
+
+
+def lock(name: str, **options: Unpack[LockOptions]) -> Lock:
+    """Like `roster.lock`. Await the result, or use it with `async with`."""
+    return Lock(name, options)

@@ -1,0 +1,84 @@
+"""Makes the calls for keys and locks, on the node that the session has chosen."""
+
+import asyncio
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from .._clock import backoff, now, patience
+from .._config import Config
+from .._errors import Error, SlowNodeError, UnavailableError
+from .._node import Method, Node, Request, Response
+from .._nodes import Nodes
+from .._session import Session, use_session
+from .node import KeyNode
+
+
+class KeyClient:
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self.users = 0
+        self._connections: dict[Node, KeyNode] = {}
+
+    def connection(self, node: Node) -> KeyNode:
+        if node not in self._connections:
+            self._connections[node] = KeyNode(node)
+        return self._connections[node]
+
+    async def call(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        deadline: float = math.inf,
+        has_succeeded: bool = False,
+    ) -> Response:
+        """Repeats a call until it succeeds or is rejected. Raises `UnavailableError` at the deadline, which is on a
+        clock that includes suspends, so that no write is repeated after the cluster has forgotten its request id."""
+        failures = timeouts = 0
+        cause: Error = UnavailableError("no response")
+        while (remaining_s := deadline - now()) > 0:
+            node = self.nodes.current
+            timeout_s = min(patience(timeouts, len(self.nodes)), remaining_s)
+            try:
+                return await self.connection(node).call(method, request, timeout_s)
+            except Error as error:
+                if not self.nodes.is_temporary(error, has_succeeded):
+                    raise
+                # An attempt that the deadline has cut short says less than an earlier one.
+                if not failures or now() < deadline:
+                    cause = error
+                failures += 1
+                timeouts += isinstance(error, SlowNodeError)
+                self.nodes.fail_over(node, error)
+            await asyncio.sleep(min(backoff(failures, len(self.nodes)), deadline - now()))
+        raise UnavailableError(f"timed out: {cause}", cause.reason)
+
+    def disconnect(self) -> None:
+        for connection in self._connections.values():
+            connection.disconnect()
+
+
+_clients: dict[Session, KeyClient] = {}
+
+
+@contextmanager
+def use_client(config: Config) -> Iterator[KeyClient]:
+    """Provides the shared client, which ends with its last user."""
+    with use_session(config) as session:
+        client = _clients.setdefault(session, KeyClient(session.nodes))
+        client.users += 1
+        try:
+            yield client
+        finally:
+            client.users -= 1
+            if client.users == 0:
+                _clients.pop(session).disconnect()
+
+
+@contextmanager
+def described_as(action: str) -> Iterator[None]:
+    """Makes each error of the library say what has failed."""
+    try:
+        yield
+    except Error as error:
+        raise type(error)(f"cannot {action}: {error}", error.reason) from None

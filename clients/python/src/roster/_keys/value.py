@@ -1,0 +1,207 @@
+"""Keeps the value of one key up to date.
+
+If the event loop that follows the key is gone, as after a fork, the library's own thread takes over.
+"""
+
+import asyncio
+import weakref
+from collections.abc import Generator
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from typing import Any, Self
+
+from .. import _api as pb
+from .. import _fork, _thread, _uwsgi
+from .._clock import now
+from .._errors import Error
+from .._options import Duration
+from .._tasks import log
+from .background import Background
+from .changes import wait_for_change
+from .client import described_as, use_client
+from .entry import Entry, encode_key, to_entry
+from .node import RANGE
+from .options import KeyOptions, key_config, optional_seconds
+
+_REJECTION_DELAY_S = 1.0
+
+
+class _Follower:
+    """Follows a key. It doesn't refer to the watched value, so that an unused one can be collected."""
+
+    def __init__(self, key: str, options: KeyOptions) -> None:
+        self.key = key
+        self._request = pb.EtcdRangeRequest(key=encode_key(key))
+        self.config = key_config(options)
+        self.entry: Entry | None = None
+        self.confirmed_at = 0.0
+        self.has_started = False
+        self.is_closed = False
+        self._background = Background()
+        self._is_resuming = False
+        # A waiter may be on any event loop.
+        self._waiters: set[Future[None]] = set()
+        _followers.add(self)
+
+    async def start(self) -> None:
+        self._require_open()
+        with described_as(f"watch {self.key}"), use_client(self.config) as client:
+            sent_at = now()
+            read = await client.call(RANGE, self._request, sent_at + self.config.timeout_s)
+            if not self.has_started:
+                self._publish(read, sent_at)
+                self.has_started = True
+            if not _uwsgi.forks_unsafely():
+                await self._resume()
+                # The new task takes the connection over.
+                await asyncio.sleep(0)
+
+    def ensure_running(self) -> None:
+        _fork.check()
+        if not self.has_started:
+            raise Error(f"the watch of {self.key} hasn't started: await it first")
+        if self._background.loop is None and not (self.is_closed or self._is_resuming or _uwsgi.forks_unsafely()):
+            self._is_resuming = True
+            _thread.submit(self._resume())
+
+    def after_fork(self) -> None:
+        self._waiters = set()
+        self._is_resuming = False
+        if self.has_started:
+            self.ensure_running()
+
+    async def wait_for_change(self, seen: Entry | None, timeout_s: float | None) -> Entry | None:
+        if not isinstance(seen, Entry | None):
+            raise TypeError(f"invalid entry {seen!r}: expected the `entry` that was last seen")
+        self.ensure_running()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while (entry := self.entry) == seen:
+                    await self._wait_for_wakeup(seen)
+                return entry
+        raise TimeoutError(f"{self.key} hasn't changed within {timeout_s:g} s")
+
+    def cancel(self) -> None:
+        self.is_closed = True
+        self._background.cancel()
+
+    async def close(self) -> None:
+        _fork.check()
+        self.is_closed = True
+        self._wake_waiters()
+        await self._background.stop()
+
+    def _require_open(self) -> None:
+        if self.is_closed:
+            raise Error(f"the watch of {self.key} is closed")
+
+    async def _wait_for_wakeup(self, seen: Entry | None) -> None:
+        waiter: Future[None] = Future()
+        self._waiters.add(waiter)
+        try:
+            self._require_open()
+            # In uWSGI's master, only a wait makes the key be followed.
+            if not self._is_resuming:
+                await self._resume()
+            if self.entry == seen:
+                await asyncio.wrap_future(waiter)
+        finally:
+            self._waiters.discard(waiter)
+
+    async def _resume(self) -> None:
+        if self._background.loop is None and not self.is_closed:
+            self._background.start(self._follow())
+        self._is_resuming = False
+
+    async def _follow(self) -> None:
+        """Even a rejection is retried, because the alternative is a frozen value."""
+        has_warned = False
+        with use_client(self.config) as client:
+            while not self.is_closed:
+                try:
+                    sent_at = now()
+                    read = await client.call(RANGE, self._request)
+                    self._publish(read, sent_at)
+                    has_warned = False
+                    await wait_for_change(client, self._request.key, read, self._confirm)
+                except Error as error:
+                    if not has_warned:
+                        log.warning("cannot watch %s; keeping the last value: %s", self.key, error)
+                    has_warned = True
+                    await asyncio.sleep(_REJECTION_DELAY_S)
+
+    def _publish(self, read: pb.EtcdRangeResponse, sent_at: float) -> None:
+        self.entry = to_entry(read.kvs[0]) if read.kvs else None
+        self._confirm(sent_at)
+        self._wake_waiters()
+
+    def _confirm(self, sent_at: float) -> None:
+        self.confirmed_at = sent_at
+
+    def _wake_waiters(self) -> None:
+        for waiter in self._waiters.copy():
+            with suppress(InvalidStateError):
+                waiter.set_result(None)
+
+
+class BaseWatchedValue:
+    """The part of a watched value that is the same with and without asyncio. It does no I/O, and is thread-safe."""
+
+    def __init__(self, key: str, options: KeyOptions) -> None:
+        self._follower = _Follower(key, options)
+        weakref.finalize(self, self._follower.cancel).atexit = False
+
+    @property
+    def entry(self) -> Entry | None:
+        """The key, or `None` while it doesn't exist. The last one stays while the cluster is unavailable."""
+        self._follower.ensure_running()
+        return self._follower.entry
+
+    @property
+    def text(self) -> str | None:
+        """The value of `entry`, decoded as UTF-8."""
+        entry = self.entry
+        return None if entry is None else entry.text
+
+    @property
+    def age(self) -> float:
+        """An upper bound on the age of `entry` in seconds."""
+        self._follower.ensure_running()
+        return now() - self._follower.confirmed_at
+
+    def __repr__(self) -> str:
+        return f"<WatchedValue {self._follower.key}>"
+
+
+class WatchedValue(BaseWatchedValue):
+    """The live value of a key. Await it, or use it with `async with`."""
+
+    async def wait_for_change(self, seen: Entry | None, timeout: Duration | None = None) -> Entry | None:
+        """Returns `entry` as soon as it differs from `seen`. Raises `TimeoutError` after `timeout`."""
+        return await self._follower.wait_for_change(seen, optional_seconds("timeout", timeout))
+
+    async def close(self) -> None:
+        """Stops following the key."""
+        await self._follower.close()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        if not self._follower.has_started:
+            await self._follower.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+_followers: weakref.WeakSet[_Follower] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for follower in _followers:
+        follower.after_fork()
+
+
+_fork.on_fork(_after_fork)
