@@ -1,0 +1,177 @@
+package roster
+
+import (
+	"context"
+	"time"
+)
+
+const (
+	// An outdated node gets less patience than a silent one.
+	nodeAgeMax = 8 * time.Second
+	// A stream is healthy while its messages are at most this far apart, and this old.
+	healthyDelay = 1500 * time.Millisecond
+	// A stream must be healthy for this long before earlier failures are forgotten.
+	stableTime = 2 * time.Second
+)
+
+// event is a message of a watch.
+type event struct {
+	envelope
+	Kind    string
+	More    bool
+	Changes []struct {
+		Kind     string
+		Instance record
+		Removed  instanceKey
+	}
+	Position *position
+	Reset    struct{ Reason string }
+}
+
+// follower keeps a view up to date, on one node after another.
+//
+// It lists before each watch. Over HTTP, a node doesn't learn the age of a position, so it would resume a watch in
+// the wrong history after its disks have been rolled back.
+type follower struct {
+	nodes    *nodes
+	selector selector
+	view     *view
+	onError  func(err error, failures int)
+
+	list         *listing
+	positionedAt time.Time
+	tried        attempts
+}
+
+// run even retries rejections, because the alternative is a frozen list.
+func (f *follower) run(ctx context.Context) {
+	for {
+		n := f.nodes.current()
+		err := f.load(ctx, n)
+		if err == nil {
+			err = f.watch(ctx, n)
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		f.tried.add(err)
+		f.onError(err, f.tried.failures)
+		f.nodes.failOver(n)
+		sleep(ctx, f.tried.backoff(f.nodes.count(), backoffMax), nil)
+	}
+}
+
+func (f *follower) patience() time.Duration { return f.tried.patience(f.nodes.count()) }
+
+func (f *follower) load(ctx context.Context, n *node) error {
+	list, err := f.selector.list(ctx, n, false, f.patience())
+	if err != nil {
+		return err
+	}
+	// The list of a datacenter isn't linearizable, so it may be older than the view.
+	if f.list != nil && f.selector.Datacenter != "" {
+		if list.position.ClusterID != f.list.position.ClusterID {
+			// The watch lets the node decide which cluster is the current one.
+			return nil
+		}
+		if !list.position.hasReached(f.list.position) && !list.currentAt.After(f.positionedAt) {
+			return newError(unavailable, "%s is behind the last list", n.endpoint)
+		}
+		if list.currentAt.Before(f.list.currentAt) {
+			list.currentAt = f.list.currentAt
+		}
+	}
+	f.list, f.positionedAt = list, now()
+	f.view.replace(newSnapshot(list, true))
+	return nil
+}
+
+// stream is the state of one watch.
+type stream struct {
+	*follower
+	node                               *node
+	probe                              *ageProbe
+	step                               []*event
+	openedAt, receivedAt, healthySince time.Time
+}
+
+func (f *follower) watch(ctx context.Context, n *node) error {
+	s := &stream{follower: f, node: n, openedAt: now()}
+	s.startProbe(ctx)
+	defer func() { s.probe.stop() }()
+	return n.watch(ctx, f.selector.watchPath(f.list.position), f.patience, func(message *event) error {
+		if message.Reset.Reason == "OTHER_CLUSTER" && message.Datacenter == "" {
+			// Only a linearizable list shows which cluster is the current one.
+			return newError(unavailable, "%s belongs to another cluster", n.endpoint)
+		}
+		s.receive(ctx, message)
+		return s.checkHealth(message.Header)
+	})
+}
+
+func (s *stream) startProbe(ctx context.Context) {
+	s.probe = startAgeProbe(ctx, s.node, s.selector.probeRequest(s.list.datacenter), probeInterval-since(s.list.currentAt))
+}
+
+func (s *stream) receive(ctx context.Context, message *event) {
+	if message.Kind == "SNAPSHOT" || message.Kind == "CHANGES" {
+		if message.Reset.Reason != "" || len(s.step) > 0 && s.step[0].Kind != message.Kind {
+			s.step = nil
+		}
+		s.step = append(s.step, message)
+		if !message.More {
+			s.applyStep(ctx)
+		}
+	}
+	if len(s.step) == 0 && message.Position != nil {
+		s.list.position, s.positionedAt = *message.Position, now()
+		if currentAt := s.probe.advance(s.list.position); currentAt.After(s.list.currentAt) {
+			s.list.currentAt = currentAt
+			s.view.confirm(currentAt)
+		}
+	}
+}
+
+func (s *stream) applyStep(ctx context.Context) {
+	first := s.step[0]
+	if first.Reset.Reason == "OTHER_CLUSTER" {
+		s.list.datacenter, s.list.currentAt = first.Datacenter, time.Time{}
+		s.probe.stop()
+		s.startProbe(ctx)
+	}
+	if first.Kind == "SNAPSHOT" {
+		s.list.instances = map[string]*Instance{}
+	}
+	for _, message := range s.step {
+		for _, change := range message.Changes {
+			switch instance := change.Instance.instance(); {
+			case change.Kind == "REMOVE":
+				delete(s.list.instances, change.Removed.ID)
+			case change.Kind == "PUT" && s.selector.accepts(instance):
+				s.list.instances[instance.ID] = instance
+			case change.Kind == "PUT":
+				delete(s.list.instances, instance.ID)
+			}
+		}
+	}
+	s.step = nil
+	s.view.replace(newSnapshot(s.list, true))
+}
+
+func (s *stream) checkHealth(h header) error {
+	age, known := h.age()
+	limit := lesser(s.patience(), nodeAgeMax)
+	// Leaving within a step would waste it. If all nodes have an old mirror, leaving at once would list without a pause.
+	mayLeave := len(s.step) == 0 && since(s.openedAt) >= limit/2
+	if mayLeave && (!known || age > limit) {
+		return newError(slow, "the state of %s is outdated", s.node.endpoint)
+	}
+	if len(s.step) > 0 || !known || age > healthyDelay || since(s.receivedAt) > healthyDelay {
+		s.healthySince = now()
+	}
+	s.receivedAt = now()
+	if since(s.healthySince) >= stableTime {
+		s.tried = attempts{}
+	}
+	return nil
+}

@@ -1,0 +1,3 @@
+module roster.invalid/roster
+
+go 1.19

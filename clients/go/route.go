@@ -1,0 +1,137 @@
+package roster
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// A refusal is immediate, but each of these attempts takes the whole connect timeout.
+const connectTimeoutsMax = 3
+
+// route sends the requests of a [Transport] to one service.
+type route struct {
+	base      *http.Transport
+	started   chan struct{} // Closed once discovery or err is set.
+	discovery *Discovery
+	err       error
+}
+
+func (r *route) roundTrip(req *http.Request) (*http.Response, error) {
+	body := req.Body
+	pick, err := r.discovery.Pick()
+	var tried []string
+	for timeouts, ok := 0, err == nil; ok; pick, ok = r.discovery.view.balancer.pickOther(tried) {
+		try := &attempt{ReadCloser: body}
+		var response *http.Response
+		if response, err = r.base.RoundTrip(try.request(req, pick.Address)); err == nil {
+			// Cookies and redirects keep using the name of the service.
+			response.Request = req
+			endWithBody(pick, response)
+			return response, nil
+		}
+		pick.Done(err)
+		// If the request's own deadline comes first, the error doesn't mention the dial.
+		if try.isDialing.Load() && hasExpired(req.Context()) {
+			pick.Skip()
+		}
+		if os.IsTimeout(err) {
+			timeouts++
+		}
+		mayRetry := isConnectFailure(err) && req.Context().Err() == nil && timeouts < connectTimeoutsMax
+		if try.hasConnected.Load() && hasBody(req) {
+			// A failed dial now means that net/http has lost an idle connection, and found the request safe to repeat.
+			if body = nil; mayRetry {
+				body = newBody(req)
+			}
+			mayRetry = body != nil
+		}
+		if !mayRetry {
+			break
+		}
+		tried = append(tried, pick.Address)
+	}
+	closeBody(body)
+	return nil, err
+}
+
+// hasExpired reads the clock, because the timeout of an http.Client may end a request just before its context.
+func hasExpired(ctx context.Context) bool {
+	deadline, ok := ctx.Deadline()
+	return ok && !time.Now().Before(deadline)
+}
+
+func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != http.NoBody }
+
+// newBody returns another copy of a request's body, or nil.
+func newBody(req *http.Request) io.ReadCloser {
+	if req.GetBody != nil {
+		if body, err := req.GetBody(); err == nil {
+			return body
+		}
+	}
+	return nil
+}
+
+func closeBody(body io.Closer) {
+	if body != nil {
+		body.Close()
+	}
+}
+
+// attempt is a request body that stays open for the next instance unless there has been a connection.
+type attempt struct {
+	io.ReadCloser
+	isDialing, hasConnected atomic.Bool
+}
+
+func (a *attempt) Close() error {
+	if a.hasConnected.Load() {
+		return a.ReadCloser.Close()
+	}
+	return nil
+}
+
+func (a *attempt) request(original *http.Request, address string) *http.Request {
+	req := original.WithContext(httptrace.WithClientTrace(original.Context(), &httptrace.ClientTrace{
+		DNSStart:          func(httptrace.DNSStartInfo) { a.isDialing.Store(!a.hasConnected.Load()) },
+		ConnectStart:      func(_, _ string) { a.isDialing.Store(!a.hasConnected.Load()) },
+		TLSHandshakeStart: func() { a.isDialing.Store(false) },
+		GotConn: func(httptrace.GotConnInfo) {
+			a.hasConnected.Store(true)
+			a.isDialing.Store(false)
+		},
+	}))
+	url := *original.URL
+	req.Host = orDefault(req.Host, url.Host)
+	url.Host, req.URL = address, &url
+	if hasBody(original) {
+		req.Body = a
+	}
+	return req
+}
+
+// endWithBody counts a call as in flight until its response is closed. The body of an upgrade must stay writable.
+func endWithBody(pick Pick, response *http.Response) {
+	if pick.load == nil || response.StatusCode == http.StatusSwitchingProtocols {
+		pick.Done(nil)
+		return
+	}
+	response.Body = &countedBody{ReadCloser: response.Body, pick: pick}
+}
+
+type countedBody struct {
+	io.ReadCloser
+	pick Pick
+	once sync.Once
+}
+
+func (b *countedBody) Close() error {
+	b.once.Do(func() { b.pick.Done(nil) })
+	return b.ReadCloser.Close()
+}

@@ -1,0 +1,128 @@
+package roster
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+)
+
+const (
+	// With a cached list, the start waits only long enough to get past one hung node.
+	cachedStartTimeout = 3 * time.Second
+	staleListInterval  = 250 * time.Millisecond
+)
+
+// startup chooses the first list of a discovery: the follower's, or else a node's stale one, or else the cached one.
+type startup struct {
+	*Discovery
+	cached    *snapshot
+	rejection chan error
+	outage    chan struct{} // With a cached list, signals that the follower has failed on each node.
+
+	mu           sync.Mutex
+	lastErr      error
+	hasEnded     bool
+	loggedReason string
+}
+
+func newStartup(d *Discovery) *startup {
+	return &startup{Discovery: d, rejection: make(chan error, 1), outage: make(chan struct{}, 1)}
+}
+
+// onError receives the follower's errors. A rejection fails the start, and is logged after that.
+func (s *startup) onError(err error, failures int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lastErr = moreUseful(s.lastErr, err)
+	switch {
+	case isTemporary(err):
+		if s.cached != nil && failures >= s.client.nodes.count() {
+			notify(s.outage)
+		}
+	case !s.hasEnded && len(s.rejection) == 0:
+		s.rejection <- err
+	case s.hasEnded && (failures == 1 || Reason(err) != s.loggedReason):
+		s.loggedReason = Reason(err)
+		s.client.logf("roster: cannot follow %s; keeping the last list: %v", s.selector.Service, err)
+	}
+}
+
+// end returns the follower's last error.
+func (s *startup) end() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.hasEnded = true
+	if s.lastErr == nil {
+		return newError(slow, "no response")
+	}
+	return s.lastErr
+}
+
+func (s *startup) wait(ctx context.Context, listed, stopped <-chan struct{}) error {
+	ctx, cancel := withDefaultTimeout(ctx)
+	defer cancel()
+	if s.cached != nil {
+		ctx, cancel = context.WithTimeout(ctx, cachedStartTimeout)
+		defer cancel()
+	}
+	fallback := make(chan *listing, 1)
+	go s.findFallback(ctx, fallback)
+	var stale *listing
+	select {
+	case err := <-s.rejection:
+		return err
+	case <-stopped:
+		return fmt.Errorf("the client is %w", ErrClosed)
+	case <-listed:
+	case stale = <-fallback:
+	case <-ctx.Done():
+	}
+	lastErr := s.end()
+	switch shown, _ := s.view.read(); {
+	case shown.isFollowed:
+	case stale != nil:
+		s.client.logf("roster: using a stale list of %s: %v", s.selector.Service, lastErr)
+		s.view.replace(newSnapshot(stale, false))
+	case s.cached != nil && ctx.Err() != context.Canceled:
+		s.client.logf("roster: using the cached list of %s: %v", s.selector.Service, lastErr)
+		s.view.replace(*s.cached)
+	default:
+		return gaveUp(ctx.Err(), lastErr)
+	}
+	return nil
+}
+
+// findFallback sends a stale list, or nil if waiting longer would only delay the use of the cached one.
+func (s *startup) findFallback(ctx context.Context, fallback chan<- *listing) {
+	deadline, _ := ctx.Deadline()
+	// The delay outlasts an election, so that a program sees its own registration.
+	if !sleep(ctx, lesser(time.Until(deadline), defaultTimeout)/2, s.outage) {
+		return
+	}
+	// Some nodes may hang, so all are asked at once.
+	nodes := s.client.nodes.list()
+	results := make(chan *listing, len(nodes))
+	for _, n := range nodes {
+		go func(n *node) { results <- s.staleList(ctx, n, deadline) }(n)
+	}
+	var list *listing
+	for i := 0; i < len(nodes) && list == nil; i++ {
+		list = <-results
+	}
+	fallback <- list
+}
+
+// staleList keeps asking a node until ctx ends, but only once if there is a cached list.
+func (s *startup) staleList(ctx context.Context, n *node, deadline time.Time) *listing {
+	for {
+		list, err := s.selector.list(ctx, n, true, time.Until(deadline))
+		// A node that doesn't know its age may never have loaded the registry, or may be older than the cache.
+		if err == nil && (!list.currentAt.IsZero() || len(list.instances) > 0 && s.cached == nil) {
+			return list
+		}
+		if s.cached != nil || !sleep(ctx, staleListInterval, nil) {
+			return nil
+		}
+	}
+}
