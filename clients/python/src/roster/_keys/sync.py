@@ -1,14 +1,22 @@
 """The synchronous API of keys and locks, which runs the one for asyncio on the library's thread."""
 
+from contextlib import suppress
 from typing import Self, Unpack
 
-from .. import _thread
+from .. import _fork, _thread, _uwsgi
+from .._clock import now
+from .._errors import Error
 from .._options import Duration
 from . import store
 from .entry import Entry, Leader
 from .lock import BaseLock
 from .options import KeyOptions, LockOptions, optional_seconds
 from .value import BaseWatchedValue
+
+# uWSGI's master reads a value again if it is older than this.
+_RELOAD_INTERVAL_S = 1.0
+# Long enough to get past one hung node.
+_RELOAD_TIMEOUT_S = 3.0
 
 
 class Keys:
@@ -58,7 +66,7 @@ class WatchedValue(BaseWatchedValue):
 
     def __init__(self, key: str, options: KeyOptions) -> None:
         super().__init__(key, options)
-        _thread.run(self._follower.start(), self._follower.config.timeout_s)
+        self._load(self._follower.config.timeout_s)
 
     def wait_for_change(self, seen: Entry | None, timeout: Duration | None = None) -> Entry | None:
         """Returns `entry` as soon as it differs from `seen`. Raises `TimeoutError` after `timeout`."""
@@ -74,6 +82,21 @@ class WatchedValue(BaseWatchedValue):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _load(self, timeout_s: float) -> None:
+        try:
+            _thread.run(self._follower.start(timeout_s), timeout_s)
+        finally:
+            self._loaded_at = now()
+
+    def _before_read(self) -> None:
+        _fork.check()
+        is_recent = _uwsgi.forks_unsafely() and now() - self._loaded_at < _RELOAD_INTERVAL_S
+        # A fork may have been long ago, so the caller waits for the current value.
+        if self._follower.is_suspended and not is_recent:
+            with suppress(Error):
+                self._load(min(self._follower.config.timeout_s, _RELOAD_TIMEOUT_S))
+        super()._before_read()
 
 
 class Lock(BaseLock):

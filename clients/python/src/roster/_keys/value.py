@@ -4,6 +4,7 @@ If the event loop that follows the key is gone, as after a fork, the library's o
 """
 
 import asyncio
+import os
 import weakref
 from collections.abc import Generator
 from concurrent.futures import Future, InvalidStateError
@@ -43,12 +44,18 @@ class _Follower:
         self._waiters: set[Future[None]] = set()
         _followers.add(self)
 
-    async def start(self) -> None:
+    @property
+    def is_suspended(self) -> bool:
+        """True if nothing follows the key, as in uWSGI's master or after a fork."""
+        return self.has_started and self._background.loop is None and not (self.is_closed or self._is_resuming)
+
+    async def start(self, timeout_s: float) -> None:
         self._require_open()
         with described_as(f"watch {self.key}"), use_client(self.config) as client:
             sent_at = now()
-            read = await client.call(RANGE, self._request, sent_at + self.config.timeout_s)
-            if not self.has_started:
+            read = await client.call(RANGE, self._request, sent_at + timeout_s)
+            # A task that is already running may have a newer value.
+            if self._background.loop is None:
                 self._publish(read, sent_at)
                 self.has_started = True
             if not _uwsgi.forks_unsafely():
@@ -60,15 +67,14 @@ class _Follower:
         _fork.check()
         if not self.has_started:
             raise Error(f"the watch of {self.key} hasn't started: await it first")
-        if self._background.loop is None and not (self.is_closed or self._is_resuming or _uwsgi.forks_unsafely()):
+        if self.is_suspended and not _uwsgi.forks_unsafely():
+            _uwsgi.require_threads()
             self._is_resuming = True
             _thread.submit(self._resume())
 
     def after_fork(self) -> None:
         self._waiters = set()
         self._is_resuming = False
-        if self.has_started:
-            self.ensure_running()
 
     async def wait_for_change(self, seen: Entry | None, timeout_s: float | None) -> Entry | None:
         if not isinstance(seen, Entry | None):
@@ -154,7 +160,7 @@ class BaseWatchedValue:
     @property
     def entry(self) -> Entry | None:
         """The key, or `None` while it doesn't exist. The last one stays while the cluster is unavailable."""
-        self._follower.ensure_running()
+        self._before_read()
         return self._follower.entry
 
     @property
@@ -166,11 +172,14 @@ class BaseWatchedValue:
     @property
     def age(self) -> float:
         """An upper bound on the age of `entry` in seconds."""
-        self._follower.ensure_running()
+        self._before_read()
         return now() - self._follower.confirmed_at
 
     def __repr__(self) -> str:
         return f"<WatchedValue {self._follower.key}>"
+
+    def _before_read(self) -> None:
+        self._follower.ensure_running()
 
 
 class WatchedValue(BaseWatchedValue):
@@ -189,7 +198,7 @@ class WatchedValue(BaseWatchedValue):
 
     async def __aenter__(self) -> Self:
         if not self._follower.has_started:
-            await self._follower.start()
+            await self._follower.start(self._follower.config.timeout_s)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -204,4 +213,13 @@ def _after_fork() -> None:
         follower.after_fork()
 
 
+def _resume_all() -> None:
+    """Runs at the time of the fork, when the values are still current. Without hooks, each resumes on its first use."""
+    for follower in _followers:
+        if follower.has_started:
+            follower.ensure_running()
+
+
 _fork.on_fork(_after_fork)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_resume_all)
