@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from contextlib import closing
 
+from libraries.drivers import LIBRARY
 from manual.examples import example, read_pages
 from prove.checks import assert_equal, check, poll, require
 
-from .support import OLD_PYTHON, TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_contenders
+from .support import TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_contenders
 
 PAGES = ("docs/use/keys.md", "docs/use/locks.md", "docs/use/queues.md")
 
@@ -42,8 +44,8 @@ def run_session(harness, cluster, session: str) -> int:
 
 
 def start_program(harness, cluster, use: str, *arguments):
-    source = example(PAGES, f"{use}-python").replace("7400", str(cluster["n1"].client_port))
-    return start(harness, cluster, OLD_PYTHON, "-c", source, *arguments)
+    source = example(PAGES, f"{use}-python")
+    return start(harness, cluster, "env", f"PYTHONPATH={LIBRARY}", sys.executable, "-c", source, *arguments)
 
 
 def output_of(process) -> str:
@@ -80,7 +82,7 @@ def programs_work_under_contention(harness):
     wait_for_contenders(cluster, "billing", 3)
     assert_equal(kv(cluster, "get", "--prefix", "invoices/")["keys"], [], "writes of candidates that don't lead")
     leader.finish()
-    assert_equal([output_of(candidate) for candidate in candidates], ["led and wrote\n"] * 2, "output")
+    assert_equal([output_of(candidate) for candidate in candidates], ["host-c led and wrote\n"] * 2, "output")
 
     items = [f"q/{number}" for number in range(20)]
     for item in items:
