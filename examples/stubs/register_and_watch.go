@@ -26,7 +26,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	pb "roster/v1"
+	pb "example.com/hello/roster/v1" // the generated stubs, under the path of your module
 )
 
 const (

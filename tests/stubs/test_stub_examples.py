@@ -18,11 +18,13 @@ from prove.logs import NO_QUORUM_LOGS
 from prove.operations import restore
 from prove.runner import REPO_ROOT
 from prove.stubs import pb
+from stubs import go_proxy
 
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 full = pytest.mark.full
-in_both_languages = pytest.mark.parametrize("command", ["python", pytest.param("go", marks=full)], indirect=True)
+LANGUAGES = ["python", pytest.param("go", marks=full), pytest.param("java", marks=full)]
+in_all_languages = pytest.mark.parametrize("command", LANGUAGES, indirect=True)
 
 # Far longer than anything takes, even on a busy machine.
 TIMEOUT_S = 60
@@ -35,14 +37,21 @@ LONG_OUTAGE_S = 30
 def command(request, tmp_path_factory):
     """Builds an example with the commands of the manual, and returns the command that runs it."""
     directory = tmp_path_factory.mktemp(request.param)
+    env = child_env(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", ROSTER=str(REPO_ROOT))
+
+    def run(block, **variables):
+        script = examples.example("docs/use/grpc.md", block)
+        subprocess.run(["bash", "-euc", script], cwd=directory, env=env | variables, check=True)
+
+    if request.param == "go":
+        run("go-build", **go_proxy.create(tmp_path_factory.mktemp("go-proxy")))
+        return [directory / "hello"]
+    if request.param == "java":
+        run("java-build")
+        return ["java", "-cp", f"{directory}/classes:{directory}/lib/*", "RegisterAndWatch"]
     for name in ("proto", "examples"):
         (directory / name).symlink_to(REPO_ROOT / name)
-    block = {"python": "stubs", "go": "go-build"}[request.param]
-    script = examples.example("docs/use/grpc.md", block)
-    env = child_env(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    subprocess.run(["bash", "-euc", script], cwd=directory, env=env, check=True)
-    if request.param == "go":
-        return [directory / "target/register_and_watch"]
+    run("stubs")
     return ["env", f"PYTHONPATH={directory}", sys.executable, directory / "examples/stubs/register_and_watch.py"]
 
 
@@ -107,7 +116,7 @@ def cut_off(server):
     server.cluster.proxy.isolate(server.name, [other.name for other in server.cluster.others(server.name)])
 
 
-@in_both_languages
+@in_all_languages
 @pytest.mark.parametrize(
     ("fault", "role"),
     [
@@ -129,7 +138,7 @@ def test_example_leaves_a_failed_node(harness, command, fault, role):
 
 
 @full
-@in_both_languages
+@in_all_languages
 def test_example_keeps_its_lease_through_a_long_outage(harness, command):
     cluster = harness.new_cluster("cluster").start()
     example = Example(harness, command, cluster["n1"])
@@ -141,7 +150,7 @@ def test_example_keeps_its_lease_through_a_long_outage(harness, command):
     example.assert_survives(cluster["n1"])
 
 
-@in_both_languages
+@in_all_languages
 def test_example_registers_again_and_deregisters(harness, command):
     server = harness.new_cluster("cluster", size=1).start()["n1"]
     example = Example(harness, command, server)
@@ -154,7 +163,7 @@ def test_example_registers_again_and_deregisters(harness, command):
 
 
 @full
-@in_both_languages
+@in_all_languages
 def test_fenced_example_exits_and_spares_its_successor(harness, command):
     server = harness.new_cluster("cluster", size=1).start()["n1"]
     old = Example(harness, command, server)
@@ -165,7 +174,7 @@ def test_fenced_example_exits_and_spares_its_successor(harness, command):
 
 
 @full
-@in_both_languages
+@in_all_languages
 def test_example_follows_a_restored_cluster(harness, command, tmp_path):
     old = harness.new_cluster("old", size=1).start()
     example = Example(harness, command, old["n1"])
