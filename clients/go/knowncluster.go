@@ -54,7 +54,7 @@ func (k *knownCluster) onMismatch() {
 func (k *knownCluster) expectedAt(name resolution) string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if name.hasAnsweredSince(name.startedAt) || !k.mismatchAt.IsZero() && name.hasAnsweredSince(k.mismatchAt) {
+	if !k.mismatchAt.IsZero() && name.hasAnsweredSince(k.mismatchAt) {
 		return ""
 	}
 	return k.id
