@@ -9,6 +9,9 @@ from .drivers import COMMANDS, Driver
 from .programs import Programs
 from .support import Service
 
+# The default tier installs no Go, and has other tests of the synchronous API, which only wraps the one for asyncio.
+FULL_TIER = ("sync", "go")
+
 _service_numbers = itertools.count(1)
 
 
@@ -30,8 +33,7 @@ def service(cluster):
     return Service(cluster, f"service-{next(_service_numbers)}")
 
 
-# The synchronous API only wraps the one for asyncio, and the default tier has other tests of it.
-@pytest.fixture(params=[pytest.param(kind, marks=[pytest.mark.full] if kind == "sync" else []) for kind in COMMANDS])
+@pytest.fixture(params=[pytest.param(it, marks=[pytest.mark.full] if it in FULL_TIER else []) for it in COMMANDS])
 def start_driver(request, tmp_path):
     """A function that starts a driver for some endpoints, with further variables. Runs the test for each library."""
     numbers = itertools.count(1)
@@ -60,6 +62,6 @@ def programs(harness, cluster):
 @pytest.fixture
 def environment(monkeypatch):
     """Removes the variables that configure the library, for tests that use it in their own process."""
-    for name in ("ENDPOINTS", "NAMESPACE", "CA", "TOKEN", "TOKEN_FILE"):
+    for name in ("ENDPOINTS", "NAMESPACE", "CA", "TOKEN", "TOKEN_FILE", "REGISTER"):
         monkeypatch.delenv(f"ROSTER_{name}", raising=False)
     return monkeypatch

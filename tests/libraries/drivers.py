@@ -1,8 +1,8 @@
 """Runs drivers: small programs that wrap a client library, so that one table of scenarios tests all libraries.
 
-A driver takes its configuration from ROSTER_ENDPOINTS, ROSTER_NAMESPACE, ROSTER_CA, ROSTER_TOKEN and ROSTER_TOKEN_FILE,
-and uses one client for everything. It reads one JSON object per line from stdin, answers each with one line on stdout,
-logs to stderr, and exits with 0 at the end of its input.
+A driver takes its configuration from ROSTER_ENDPOINTS, ROSTER_NAMESPACE, ROSTER_CA, ROSTER_TOKEN, ROSTER_TOKEN_FILE and
+ROSTER_REGISTER, and uses one client for everything. It reads one JSON object per line from stdin, answers each with one
+line on stdout, logs to stderr, and exits with 0 at the end of its input.
 
 Each request has an `op`, and the `name` by which the test refers to a registration or discovery. `?` marks optional
 fields, which default to the library's defaults.
@@ -13,7 +13,8 @@ fields, which default to the library's defaults.
     state                                                         {"state": STATE, "reason": REASON or null}
     drain                                                         {}, once the library's drain has returned
     discover  service, policy?, zone?, port_name?, cache_file?,   {}, once there is a list
-              empty_grace_ms?, datacenter?
+              empty_grace_ms?, datacenter?, tags?, version?,
+              metadata?
     view                                                          {"ids": [ID, …] sorted, "age_ms": NUMBER or null}
     origin                                                        {"datacenter": NAME or null}
     pick      count, then? ("hold" or "refuse")                   {"addresses": ["HOST:PORT", …]}
@@ -22,7 +23,8 @@ fields, which default to the library's defaults.
 
 STATE is "registering", "registered", "lost" or "failed". REASON is that of a failed registration, such as "FENCED". The
 policies are "round_robin", "weighted" and "least_load". A pick ends before the next one, unless it is held as a call in
-flight. "refuse" reports it as refusing connections.
+flight. "refuse" reports it as refusing connections. A discovery selects the instances that have all of `tags` (a list),
+the `version`, and all entries of `metadata` (an object).
 
 If the library returns an error, the response is {"error": TEXT}. The text contains the node's reason, if there is one,
 and the name of the service if there is no instance to pick.
@@ -39,6 +41,8 @@ from pathlib import Path
 from prove.cluster import child_env
 from prove.runner import REPO_ROOT
 
+from . import go_tools
+
 TIMEOUT_S = 60
 LIBRARY = REPO_ROOT / "clients/python/src"
 PYTHON_DRIVER = Path(__file__).with_name("python_driver.py")
@@ -47,6 +51,7 @@ COMMANDS = {
     "sync": [sys.executable, PYTHON_DRIVER, "sync"],
     "asyncio": [sys.executable, PYTHON_DRIVER, "asyncio"],
     "rust": [TARGET_DIR / "debug/examples/library-driver"],
+    "go": [TARGET_DIR / "go/library-driver"],
 }
 
 
@@ -64,6 +69,9 @@ class Driver:
 
     def __init__(self, kind: str, log: Path, **variables):
         self.log = log
+        if kind == "go":
+            go_tools.build_driver(*COMMANDS[kind])
+            variables = {**go_tools.RUN_VARIABLES, **variables}
         with log.open("ab") as stderr:
             self.process = subprocess.Popen(
                 COMMANDS[kind],
@@ -104,3 +112,5 @@ class Driver:
     def kill(self) -> None:
         self.process.kill()
         self.process.communicate()
+        log = self.log.read_text()
+        assert not go_tools.CRASH.search(log), log
