@@ -7,6 +7,7 @@ Refusals and calls in flight are counted by address, because the workers of one 
 import math
 import os
 import random
+import sys
 import threading
 from bisect import bisect_right
 from collections import Counter
@@ -18,6 +19,7 @@ from typing import Literal, Self
 
 from . import _fork
 from ._clock import now
+from ._connect_errors import is_connect_error
 from ._endpoints import host_port
 from ._errors import NoInstanceError
 from ._instance import Instance
@@ -58,29 +60,31 @@ class _Target:
 class Pick:
     """The instance chosen for a call. It formats as `HOST:PORT`.
 
-    In a `with` block, it counts as a call in flight, and reports a `ConnectionRefusedError` that ends the block.
+    In a `with` block, it counts as a call in flight, and reports a failure to connect that ends the block.
     """
 
-    __slots__ = ("_balancer", "address", "host", "instance", "port")
+    __slots__ = ("_balancer", "_earlier_error", "address", "host", "instance", "port")
 
     def __init__(self, balancer: "Balancer", target: _Target) -> None:
         self._balancer = balancer
+        self._earlier_error: BaseException | None = None
         self.instance = target.instance
         self.host = target.host
         self.port = target.port
         self.address = target.address
 
     def refused(self) -> None:
-        """Reports that the instance refuses connections. It is skipped for 5 s, or until its record changes."""
+        """Reports that the instance can't be connected to. It is skipped for 5 s, or until its record changes."""
         self._balancer.skip(self.address, self.instance)
 
     def __enter__(self) -> Self:
+        self._earlier_error = sys.exception()
         self._balancer.add_load(self.address, 1)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
         self._balancer.add_load(self.address, -1)
-        if _is_refusal(error):
+        if error is not None and is_connect_error(error, self._earlier_error):
             self.refused()
 
     def __str__(self) -> str:
@@ -88,17 +92,6 @@ class Pick:
 
     def __repr__(self) -> str:
         return f"<Pick {self.instance.id} at {self.address}>"
-
-
-def _is_refusal(error: BaseException | None) -> bool:
-    """Searches the chain of exceptions, because HTTP libraries wrap the error of the socket."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        if isinstance(error, ConnectionRefusedError):
-            return True
-        seen.add(id(error))
-        error = error.__cause__ or error.__context__
-    return False
 
 
 class Balancer:
@@ -139,7 +132,8 @@ class Balancer:
         with _lock:
             if self._candidates and (pick := self.pick()).address not in tried:
                 return pick
-            return next((Pick(self, it) for it in self._targets.values() if it.address not in tried), None)
+            untried = [target for target in self._targets.values() if target.address not in tried]
+            return Pick(self, min(untried, key=lambda it: it.address in self._skipped_until)) if untried else None
 
     def skip(self, address: str, instance: Instance) -> None:
         with _lock:

@@ -40,7 +40,7 @@ class CacheFile:
                 raise ValueError("it is larger than 256 MiB")
             content = json.loads(self._path.read_bytes())
             if content["selector"] != self._selector:
-                raise ValueError("it belongs to another service, namespace or datacenter")
+                raise ValueError("it belongs to another service, namespace, datacenter or filter")
             records = json_format.ParseDict({"instances": content["instances"]}, pb.ListResponse()).instances
             if not all(record.key.id and record.address and record.weight for record in records):
                 raise ValueError("an instance is incomplete")

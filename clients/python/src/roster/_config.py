@@ -47,6 +47,12 @@ def load_config(options: ClusterOptions) -> Config:
     )
 
 
+def is_registration_enabled(option: object) -> bool:
+    if option is not None:
+        return _options.boolean("enabled", option)
+    return _options.boolean("ROSTER_REGISTER", os.environ.get("ROSTER_REGISTER") or True)
+
+
 def _setting(options: ClusterOptions, name: str, parse: Callable[[Any], T]) -> T | None:
     """Parses an argument or else its variable. An error names the source of the value."""
     source, value = name, options.get(name)

@@ -1,6 +1,7 @@
 """Starts and stops the work behind a discovery, and defines what the application can read."""
 
 import asyncio
+import os
 import weakref
 from collections.abc import Generator
 from contextlib import suppress
@@ -8,7 +9,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from . import _api as pb
-from . import _options
+from . import _fork, _options
 from ._balancer import Balancer, Pick, Policy
 from ._cache import CacheFile
 from ._config import load_config
@@ -18,12 +19,29 @@ from ._follower import Follower
 from ._instance import Instance
 from ._options import DiscoverOptions
 from ._session import use_session
+from ._stale import StaleList, read_stale
 from ._tasks import ignore_result, log, spawn, stop, wait_for
 from ._view import View
 
 # With a cache file, the start waits only long enough to get past one hung node.
 _CACHE_TIMEOUT_S = 3.0
 _REJECTION_DELAY_S = 1.0
+_RACE_INTERVAL_S = 0.05
+
+
+def _filters(options: DiscoverOptions) -> list[pb.Match]:
+    """Returns the conditions in a fixed order, because a cache file is compared by them."""
+    conditions = set()
+    if (tags := options.get("tags")) is not None:
+        conditions |= {("tag", tag) for tag in _options.tags(tags)}
+    if (version := options.get("version")) is not None:
+        conditions.add(("version", _options.text("version", version)))
+    for field, value in conditions:
+        if not value:
+            raise ValueError(f"invalid {field} '': no instance would match; omit it to select all")
+    if (metadata := options.get("metadata")) is not None:
+        conditions |= {(f"metadata.{key}", value) for key, value in _options.metadata(metadata).items()}
+    return [pb.Match(field=field, op=pb.Match.IN, values=[value]) for field, value in sorted(conditions)]
 
 
 class Worker:
@@ -33,11 +51,12 @@ class Worker:
         _options.reject_unknown(options, DiscoverOptions.__optional_keys__)
         self.service = _options.name("service", service)
         self._config = load_config(options)
+        self.timeout_s = self._config.timeout_s
         self._selector = pb.Selector(
             namespace=self._config.namespace,
             services=pb.Services(names=[service]),
             serving=True,
-            matches=in_datacenter(_options.datacenter(options.get("datacenter"))),
+            matches=in_datacenter(_options.datacenter(options.get("datacenter"))) + _filters(options),
         )
         zone, port, cache_file = options.get("zone"), options.get("port"), options.get("cache_file")
         balancer = Balancer(
@@ -51,6 +70,7 @@ class Worker:
         self._starting: asyncio.Task[None] | None = None
         self._running: asyncio.Task[None] | None = None
         self._error: Error | None = None
+        self._resumed = asyncio.Event()
         self.has_list = False
         self.is_closed = False
 
@@ -69,7 +89,20 @@ class Worker:
         self.view.forget_loop()
 
     async def resume(self) -> None:
-        self._running = spawn(self._run(asyncio.Event()))
+        """Follows the service again, and waits a short time for the current list."""
+        if self._running is None:
+            self._resumed = asyncio.Event()
+            self._running = spawn(self._run(self._resumed, settle_on_outage=True))
+        await wait_for(self._resumed, min(self.timeout_s, _CACHE_TIMEOUT_S))
+
+    async def load_once(self) -> None:
+        """Reads the current list, and leaves nothing running."""
+        await (self.resume() if self.has_list else self.start())
+        running, self._running = self._running, None
+        await stop(running)
+
+    def has_lost_its_loop(self) -> bool:
+        return not self.is_closed and self._running is not None and self._running.get_loop().is_closed()
 
     async def close(self) -> None:
         self.is_closed = True
@@ -89,12 +122,16 @@ class Worker:
         settled = asyncio.Event()
         self._running = spawn(self._run(settled, settle_on_outage=cached is not None))
         self._running.add_done_callback(lambda _: settled.set())
-        await wait_for(settled, timeout_s)
+        stale = await self._wait_for_list(settled, timeout_s, has_cache=cached is not None)
         if self.has_list:
             return
         if self.is_closed:
             raise Error(f"the discovery of {self.service} is closed")
         error = self._error or UnavailableError("no response")
+        if stale is not None and not isinstance(error, RejectedError):
+            log.warning("using a stale list of %s: %s", self.service, error)
+            self._show_stale(stale)
+            return
         if cached is not None and not isinstance(error, RejectedError):
             log.warning("using the cached list of %s: %s", self.service, error)
             self.view.replace(cached)
@@ -104,6 +141,34 @@ class Worker:
         if isinstance(error, RejectedError):
             raise RejectedError(f"cannot discover {self.service}: {error}", error.reason)
         raise UnavailableError(f"cannot discover {self.service} within {timeout_s:g} s: {error}", error.reason)
+
+    async def _wait_for_list(self, settled: asyncio.Event, timeout_s: float, has_cache: bool) -> StaleList | None:
+        """Waits for the outcome of the linearizable list. Returns a stale list if one arrives first."""
+        with suppress(TimeoutError), use_session(self._config) as session:
+            async with asyncio.timeout(timeout_s):
+                await wait_for(settled, timeout_s / 2)
+                if not self._has_outcome():
+                    reading = spawn(read_stale(session.nodes, self._selector, timeout_s, has_cache))
+                    try:
+                        while not reading.done() and not self._has_outcome():
+                            await asyncio.wait([reading], timeout=_RACE_INTERVAL_S)
+                        if not self._has_outcome() and (stale := reading.result()):
+                            return stale
+                    finally:
+                        reading.cancel()
+                await settled.wait()
+        return None
+
+    def _has_outcome(self) -> bool:
+        return self.has_list or self.is_closed or isinstance(self._error, RejectedError)
+
+    def _show_stale(self, stale: StaleList) -> None:
+        if stale.datacenter:
+            self.view.switch_to(stale.datacenter)
+        self.view.replace(stale.instances)
+        if stale.current_at is not None:
+            self.view.confirm(stale.current_at)
+        self.has_list = True
 
     async def _run(self, settled: asyncio.Event, settle_on_outage: bool = False) -> None:
         with use_session(self._config) as session:
@@ -144,9 +209,10 @@ class Worker:
 
 
 class BaseDiscovery:
-    """The part of a discovery that is the same with and without asyncio. It does no I/O, and is thread-safe."""
+    """The part of a discovery that is the same with and without asyncio. It is thread-safe."""
 
     def __init__(self, service: str, options: DiscoverOptions) -> None:
+        _fork.check()
         self._worker = Worker(service, options)
         self._view = self._worker.view
         weakref.finalize(self, self._worker.cancel).atexit = False
@@ -154,17 +220,20 @@ class BaseDiscovery:
     @property
     def instances(self) -> tuple[Instance, ...]:
         """The serving instances, ordered by id. The last list stays while the cluster is unavailable."""
+        self._before_read()
         return self._view.instances
 
     @property
     def age(self) -> float | None:
-        """An upper bound on the age of the list in seconds. `None` for a list from the cache file, and for a moment
-        after a change of datacenters."""
+        """An upper bound on the age of the list in seconds. `None` for a list from the cache file or from a node that
+        doesn't know its age, and for a moment after a change of datacenters."""
+        self._before_read()
         return self._view.age()
 
     @property
     def datacenter(self) -> str | None:
         """The datacenter of the list. `None` without the option `datacenter`, and for a list from the cache file."""
+        self._before_read()
         return self._view.datacenter
 
     def pick(self) -> Pick:
@@ -173,14 +242,21 @@ class BaseDiscovery:
             raise Error(f"the discovery of {self._worker.service} is closed")
         if not self._worker.has_list:
             raise Error(f"the discovery of {self._worker.service} hasn't started: await it first")
+        self._before_read()
         return self._view.balancer.pick()
 
     def __repr__(self) -> str:
-        return f"<Discovery {self._worker.service}: {len(self.instances)} instances>"
+        return f"<Discovery {self._worker.service}: {len(self._view.instances)} instances>"
+
+    def _before_read(self) -> None:
+        """Deals with a list that nothing keeps up to date."""
 
 
 class Discovery(BaseDiscovery):
     """A live list of a service's instances. Await it, or use it with `async with`."""
+
+    _pid: int | None = None
+    _has_warned = False
 
     async def close(self) -> None:
         """Stops following the service."""
@@ -191,7 +267,18 @@ class Discovery(BaseDiscovery):
 
     async def __aenter__(self) -> Self:
         await self._worker.start()
+        self._pid = self._pid or os.getpid()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    def _before_read(self) -> None:
+        _fork.check()
+        if not self._has_warned and (self._pid not in (None, os.getpid()) or self._worker.has_lost_its_loop()):
+            self._has_warned = True
+            log.warning(
+                "the list of %s is frozen: its event loop has ended, or belongs to the parent process; "
+                "start the discovery on the loop that uses it, or use roster.discover",
+                self._worker.service,
+            )

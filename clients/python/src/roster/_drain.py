@@ -9,7 +9,7 @@ from ._node import COUNT_WATCHERS
 from ._nodes import Nodes
 from ._tasks import log
 
-_TIMEOUT_S = 5.0
+TIMEOUT_S = 5.0
 # The watchers on a hung or cut-off node leave it within this time, and get the change from another node.
 _FAILOVER_S = 3.0
 # A watcher counts as informed once its node has queued the change.
@@ -22,8 +22,11 @@ async def wait_for_watchers(nodes: Nodes, key: pb.InstanceKey, change: Awaitable
     loop = asyncio.get_running_loop()
     failed_over_at = loop.time() + _FAILOVER_S
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             request = pb.CountWatchersRequest(key=key, revision=await change)
+            if not request.revision:
+                # The record belongs to a successor.
+                return False
             while True:
                 counts = (await nodes.call(COUNT_WATCHERS, request)).nodes
                 lacks_node = any(count.error for count in counts)

@@ -15,7 +15,7 @@ from ._nodes import Nodes
 from ._tasks import log, spawn
 from ._view import View
 
-_PAGE_SIZE = 5000
+PAGE_SIZE = 5000
 _PROGRESS_INTERVAL_MS = 500
 # Resuming a watch is cheap, so an outdated node gets less patience than a silent one.
 _NODE_AGE_MAX_S = 8.0
@@ -45,7 +45,7 @@ class Follower:
 
     async def load(self, on_error: Callable[[Error], None]) -> None:
         """Reads all pages of the latest list. Keeps trying until it succeeds or is rejected."""
-        request = latest(self._selector, _PAGE_SIZE)
+        request = latest(self._selector, PAGE_SIZE)
         sent_at = now()
         age_s = 0.0
         instances: dict[str, Instance] = {}

@@ -44,6 +44,7 @@ class Method(Generic[Request, Response]):
 REGISTER = Method("Registry/Register", pb.RegisterRequest, pb.RegisterResponse)
 UPDATE = Method("Registry/Update", pb.UpdateRequest, pb.UpdateResponse)
 DEREGISTER = Method("Registry/Deregister", pb.DeregisterRequest, pb.DeregisterResponse)
+GET = Method("Registry/Get", pb.GetRequest, pb.GetResponse)
 LIST = Method("Registry/List", pb.ListRequest, pb.ListResponse)
 WATCH = Method("Registry/Watch", pb.WatchRequest, pb.WatchResponse, Cardinality.UNARY_STREAM)
 COUNT_WATCHERS = Method("Registry/CountWatchers", pb.CountWatchersRequest, pb.CountWatchersResponse)

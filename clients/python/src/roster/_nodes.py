@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from . import _api as pb
@@ -35,6 +35,9 @@ class Nodes:
 
     def __len__(self) -> int:
         return len(self._nodes)
+
+    def __iter__(self) -> Iterator[Node]:
+        return iter(self._nodes)
 
     def fail_over(self, node: Node, error: Error) -> None:
         """Selects the node after `node`, unless a concurrent call has already done so."""

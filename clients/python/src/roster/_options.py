@@ -10,8 +10,19 @@ from typing import Literal, TypedDict, get_args
 from ._balancer import Policy
 
 Status = Literal["starting", "up", "draining", "down"]
-Duration = float | timedelta
+Duration = float | timedelta | str
 Path = str | PathLike[str]
+
+_UNITS_S = {
+    **dict.fromkeys(("ms", "msec", "millis"), 0.001),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86400),
+}
+_NUMBER = r"[0-9]{1,10}(?:\.[0-9]{1,10})?"
+_DURATION_PART = rf"({_NUMBER}) *({'|'.join(_UNITS_S)})(?![a-z]) *"
+_BOOLEANS = dict.fromkeys(("true", "1", "yes", "on"), True) | dict.fromkeys(("false", "0", "no", "off"), False)
 
 
 class ClusterOptions(TypedDict, total=False):
@@ -28,8 +39,8 @@ class ClusterOptions(TypedDict, total=False):
 class UpdateOptions(TypedDict, total=False):
     """The fields that can change while an instance is registered."""
 
-    status: Status
-    weight: int
+    status: Status | str
+    weight: int | str
     version: str
     tags: Collection[str]
     metadata: Mapping[str, str]
@@ -38,21 +49,25 @@ class UpdateOptions(TypedDict, total=False):
 class RegisterOptions(ClusterOptions, UpdateOptions, total=False):
     """Describes an instance."""
 
-    port: int
-    ports: Mapping[str, int]
+    port: int | str
+    ports: Mapping[str, int | str]
     address: str | None
     id: str | None
     region: str
     zone: str
     ttl: Duration
-    wait: bool
+    wait: bool | str
+    enabled: bool | str | None
 
 
 class DiscoverOptions(ClusterOptions, total=False):
     """Configures a discovery and its balancer."""
 
     datacenter: str | None
-    policy: Policy
+    tags: Collection[str] | None
+    version: str | None
+    metadata: Mapping[str, str] | None
+    policy: Policy | str
     zone: str | None
     port: str | None
     cache_file: Path | None
@@ -66,17 +81,41 @@ def reject_unknown(options: Mapping[str, object], known: Collection[str]) -> Non
 
 
 def seconds(what: str, value: object, low: float = 0.0, high: float = math.inf) -> float:
+    if isinstance(value, str):
+        value = _parse_duration(what, value)
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"invalid {what} {value!r}: expected a number of seconds or a timedelta")
+        raise TypeError(f"invalid {what} {value!r}: expected a number of seconds, a timedelta or a str such as '30s'")
     if not low <= value <= high:
         limits = f"at least {low:g}" if high == math.inf else f"{low:g} to {high:g}"
         raise ValueError(f"invalid {what} {value!r}: expected {limits} seconds")
     return value
 
 
+def _parse_duration(what: str, value: str) -> float:
+    if re.fullmatch(_NUMBER, value.strip()):
+        return float(value)
+    if not re.fullmatch(f"(?:{_DURATION_PART})+", value.strip()):
+        raise ValueError(f"invalid {what} {value!r}: expected a duration such as 15s, 1m30s or 250ms")
+    return sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_DURATION_PART, value))
+
+
+def boolean(what: str, value: object) -> bool:
+    if isinstance(value, bool):
+        return value
+    if not isinstance(value, str):
+        raise TypeError(f"invalid {what} {value!r}: expected a bool")
+    if value.strip().lower() not in _BOOLEANS:
+        raise ValueError(f"invalid {what} {value!r}: expected one of {', '.join(_BOOLEANS)}")
+    return _BOOLEANS[value.strip().lower()]
+
+
 def integer(what: str, value: object, low: int, high: int) -> int:
+    if isinstance(value, str):
+        if not re.fullmatch("[-+]?[0-9]{1,20}", value.strip()):
+            raise ValueError(f"invalid {what} {value!r}: expected a whole number")
+        value = int(value)
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"invalid {what} {value!r}: expected an int")
     if not low <= value <= high:
@@ -90,10 +129,23 @@ def text(what: str, value: object) -> str:
     return value
 
 
+def tags(value: object) -> list[str]:
+    if isinstance(value, str | Mapping) or not isinstance(value, Collection):
+        raise TypeError(f"invalid tags {value!r}: expected a list of str")
+    return [text("tag", tag) for tag in value]
+
+
+def metadata(value: object) -> dict[str, str]:
+    if not isinstance(value, Mapping):
+        raise TypeError(f"invalid metadata {value!r}: expected a dict")
+    return {text("metadata key", key): text(f"value of metadata {key!r}", item) for key, item in value.items()}
+
+
 def choice(what: str, value: object, literal: object) -> str:
-    if value not in get_args(literal):
+    chosen = value.strip().lower().replace("-", "_") if isinstance(value, str) else value
+    if chosen not in get_args(literal):
         raise ValueError(f"invalid {what} {value!r}: expected one of {', '.join(map(repr, get_args(literal)))}")
-    return str(value)
+    return str(chosen)
 
 
 def datacenter(value: object) -> str | None:

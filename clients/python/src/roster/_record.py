@@ -80,14 +80,8 @@ def new_update(options: UpdateOptions) -> pb.UpdateRequest:
         update.weight = _options.integer("weight", options["weight"], 0, 65535)
     if "version" in options:
         update.version = _options.text("version", options["version"])
-    tags, metadata = options.get("tags", ()), options.get("metadata", {})
-    if isinstance(tags, str | Mapping) or not isinstance(tags, Collection):
-        raise TypeError(f"invalid tags {tags!r}: expected a list of str")
-    update.add_tags.extend(_options.text("tag", tag) for tag in tags)
-    if not isinstance(metadata, Mapping):
-        raise TypeError(f"invalid metadata {metadata!r}: expected a dict")
-    for key, value in metadata.items():
-        update.set_metadata[_options.text("metadata key", key)] = _options.text(f"value of metadata {key!r}", value)
+    update.add_tags.extend(_options.tags(options.get("tags", ())))
+    update.set_metadata.update(_options.metadata(options.get("metadata", {})))
     return update
 
 

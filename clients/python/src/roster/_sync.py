@@ -3,15 +3,21 @@
 After a fork, the child's discoveries continue on its own thread and connections. Registrations stay with the parent.
 """
 
+import math
 import os
 import weakref
+from contextlib import suppress
 from typing import Self, Unpack
 
-from . import _exit, _registration, _thread
+from . import _drain, _exit, _fork, _registration, _thread, _uwsgi
+from ._clock import now
 from ._discovery import BaseDiscovery
-from ._errors import Error
+from ._errors import Error, UnavailableError
 from ._options import DiscoverOptions, RegisterOptions, UpdateOptions
 from ._registration import State
+
+# uWSGI's master reads a list again if it is older than this.
+_RELOAD_INTERVAL_S = 1.0
 
 
 class Registration:
@@ -19,10 +25,20 @@ class Registration:
 
     def __init__(self, service: str, options: RegisterOptions) -> None:
         self._inner = _registration.Registration(service, options)
+        self._inner._is_unused = False
         self._pid = os.getpid()
+        self._timeout_s = self._inner._config.timeout_s
+        if not self._inner._is_enabled:
+            _thread.run(self._inner.__aenter__(), self._timeout_s)
+            return
+        _uwsgi.require_threads()
         _exit.postpone_sigterm()
         try:
-            _thread.run(self._inner.__aenter__())
+            _thread.run(self._inner.__aenter__(), self._timeout_s)
+        except UnavailableError:
+            # The time is up, so the deregistration goes on in the background.
+            _exit.restore_sigterm()
+            raise
         except BaseException:
             self.close()
             raise
@@ -54,16 +70,19 @@ class Registration:
         change is still sent in the background."""
         if self._is_inherited():
             raise Error(f"the registration belongs to the parent process {self._pid}")
-        _thread.run(self._inner.update(**fields))
+        _thread.run(self._inner.update(**fields), self._timeout_s)
 
     def drain(self) -> bool:
         """Takes the instance out of service, and waits up to 5 s until its watchers know. Returns True if they do."""
-        return not self._is_inherited() and _thread.run(self._inner.drain())
+        with suppress(UnavailableError):
+            return not self._is_inherited() and _thread.run(self._inner.drain(), _drain.TIMEOUT_S)
+        return False
 
     def close(self) -> None:
         """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire."""
         if not self._is_inherited():
-            _thread.run(self._inner.close())
+            with suppress(UnavailableError):
+                _thread.run(self._inner.close(), _registration.CLOSE_TIMEOUT_S)
             _exit.restore_sigterm()
 
     def __enter__(self) -> Self:
@@ -84,12 +103,15 @@ class Discovery(BaseDiscovery):
 
     def __init__(self, service: str, options: DiscoverOptions) -> None:
         super().__init__(service, options)
+        self._is_following = True
+        self._loaded_at = -math.inf
         _discoveries.add(self)
 
     def close(self) -> None:
         """Stops following the service."""
         if not self._worker.is_closed:
-            _thread.run(self._worker.close())
+            with suppress(UnavailableError):
+                _thread.run(self._worker.close(), self._worker.timeout_s)
 
     def __enter__(self) -> Self:
         return self
@@ -99,8 +121,28 @@ class Discovery(BaseDiscovery):
 
     def _start(self) -> Self:
         if not self._worker.has_list:
-            _thread.run(self._worker.start())
+            if _uwsgi.forks_unsafely():
+                self._load_once()
+            else:
+                _thread.run(self._worker.start(), self._worker.timeout_s)
         return self
+
+    def _before_read(self) -> None:
+        _fork.check()
+        if self._is_following or self._worker.is_closed:
+            return
+        with suppress(UnavailableError):
+            if not _uwsgi.forks_unsafely():
+                # The fork may have been long ago, so the caller waits for the current list.
+                _thread.run(self._worker.resume(), self._worker.timeout_s)
+                self._is_following = True
+            elif now() - self._loaded_at > _RELOAD_INTERVAL_S:
+                self._load_once()
+
+    def _load_once(self) -> None:
+        self._is_following = False
+        _thread.run(self._worker.load_once(), self._worker.timeout_s)
+        self._loaded_at = now()
 
 
 def register(service: str, **options: Unpack[RegisterOptions]) -> Registration:
@@ -115,8 +157,8 @@ def register(service: str, **options: Unpack[RegisterOptions]) -> Registration:
 def discover(service: str, **options: Unpack[DiscoverOptions]) -> Discovery:
     """Lists the serving instances of a service, and keeps the list up to date.
 
-    Raises `RejectedError` if the cluster refuses the call, and `UnavailableError` after `timeout` unless there is a
-    cache file. A service without instances has an empty list.
+    Raises `RejectedError` if the cluster refuses the call, and `UnavailableError` after `timeout` unless a node or
+    the cache file has an older list. A service without instances has an empty list.
     """
     return Discovery(service, options)._start()
 
@@ -126,11 +168,18 @@ _discoveries: weakref.WeakSet[Discovery] = weakref.WeakSet()
 
 def _after_fork() -> None:
     for discovery in _discoveries:
-        worker = discovery._worker
-        worker.forget_tasks()
-        if worker.has_list and not worker.is_closed:
-            _thread.submit(worker.resume())
+        discovery._worker.forget_tasks()
+        discovery._is_following = not discovery._worker.has_list
 
 
+def _resume_all() -> None:
+    """Runs at the time of the fork, when the lists are still current. Without hooks, each resumes on its first use."""
+    for discovery in _discoveries:
+        if not discovery._is_following and not discovery._worker.is_closed:
+            discovery._is_following = True
+            _thread.submit(discovery._worker.resume())
+
+
+_fork.on_fork(_after_fork)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(after_in_child=_resume_all)
