@@ -1,12 +1,14 @@
 """Runs Python programs that use the library, and calls their ports."""
 
+import os
+import signal
 import sys
 import threading
 import urllib.error
-from contextlib import contextmanager
+import urllib.request
+from contextlib import contextmanager, suppress
 
 from manual.examples import parse_examples, read_pages
-from prove.checks import http_get
 
 from .drivers import library_env
 from .support import TIMEOUT_S, eventually
@@ -24,10 +26,26 @@ class Programs:
         self.harness = harness
         self.directory = harness.new_dir("programs")
         self.variables = {"ROSTER_ENDPOINTS": endpoints, "PYTHONUNBUFFERED": "1", "PYTHONWARNINGS": "default"}
+        self.variables["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        self.processes = []
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        """Kills the programs with their workers."""
+        for process in self.processes:
+            print(process.output())
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
     def start(self, *arguments, **variables):
+        return self.start_command(sys.executable, *arguments, **variables)
+
+    def start_command(self, *command, **variables):
         process = self.harness.new_process("python")
-        process.spawn([sys.executable, *arguments], library_env(**{**self.variables, **variables}), self.directory)
+        process.spawn(command, library_env(**{**self.variables, **variables}), self.directory)
+        self.processes.append(process)
         return process
 
     def run(self, code: str, *arguments, **variables) -> str:
@@ -41,10 +59,11 @@ def wait_for_output(process, text: str) -> None:
     eventually(lambda: text in process.output() or process.output())
 
 
-def get(port: int, path: str = "/") -> str:
+def get(port: int, path: str = "/", timeout_s: float = 5) -> str:
     """Returns the body of a response, or a description of the error."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with http_get(f"http://127.0.0.1:{port}{path}") as response:
+        with opener.open(f"http://127.0.0.1:{port}{path}", timeout=timeout_s) as response:
             return response.read().decode()
     except urllib.error.HTTPError as error:
         with error:

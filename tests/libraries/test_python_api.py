@@ -3,15 +3,21 @@
 import asyncio
 import gc
 import re
+import socket
+import threading
+import time
 from contextlib import ExitStack
 
 import pytest
 
 import roster
 from prove.checks import http_get
+from prove.logs import NO_QUORUM_LOGS
 from prove.peer_proxy import slow_link
 from prove.ports import free_port
+from roster import _thread
 
+from .programs import get
 from .support import Service, eventually
 
 
@@ -136,3 +142,69 @@ def test_closing_leaves_no_task(service):
 def test_admin_socket_is_an_endpoint(cluster, service):
     with roster.register(service.name, id="a", address="web-1", endpoints=f"unix:{cluster['n1'].data_dir}/admin.sock"):
         assert service.statuses() == {"a": "UP"}
+
+
+def test_values_may_come_from_the_environment(service):
+    with roster.register(service.name, port="8080", ttl="1m30s", status="UP", weight=" 5\n", wait="True") as me:
+        record = service.records()["127.0.0.1:8080"]
+        assert (record.ttl.seconds, record.weight, service.statuses()) == (90, 5, {me.id: "UP"})
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("function", [roster.register, roster.discover])
+def test_hung_node_takes_only_the_timeout(function):
+    with socket.create_server(("127.0.0.1", free_port())) as hung:
+        started_at = time.monotonic()
+        with pytest.raises(roster.UnavailableError, match="cannot .* within 1.5 s"):
+            function("web", endpoints=f"127.0.0.1:{hung.getsockname()[1]}", timeout=1.5)
+        assert time.monotonic() - started_at < 2
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("function", [roster.register, roster.discover])
+def test_call_ends_although_the_thread_is_blocked(service, function):
+    released = threading.Event()
+
+    async def block():
+        released.wait(20)
+
+    _thread.submit(block())
+    try:
+        with pytest.raises(roster.UnavailableError, match="thread is blocked"):
+            function(service.name, timeout=0.1)
+    finally:
+        released.set()
+
+
+def test_frozen_list_is_reported_once(service, caplog):
+    async def start():
+        return await roster.aio.discover(service.name)
+
+    discovery = asyncio.run(start())
+    assert discovery.instances == discovery.instances == ()
+    assert caplog.text.count("is frozen") == 1
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs(NO_QUORUM_LOGS)
+def test_stale_list_beats_the_cache_only_with_an_age(harness, tmp_path):
+    cluster = harness.new_cluster("pair", size=2).start()
+    service, cache = Service(cluster, "web"), tmp_path / "cache"
+
+    def start(name="web", **options):
+        with roster.discover(name, endpoints=cluster.endpoints, timeout=4, **options) as discovery:
+            return [instance.id for instance in discovery.instances], discovery.age is not None
+
+    service.add("a", 1)
+    start(cache_file=cache)
+    service.add("b", 2)
+    cluster["n2"].kill()
+    assert start(cache_file=cache) == (["a", "b"], True)
+    # A node that restarts without a quorum doesn't know its age.
+    cluster["n1"].terminate()
+    cluster["n1"].start()
+    eventually(lambda: "roster_" in get(cluster["n1"].client_port, "/metrics"))
+    assert start() == (["a", "b"], False)
+    assert start(cache_file=cache) == (["a"], False)
+    with pytest.raises(roster.UnavailableError):
+        start("empty")

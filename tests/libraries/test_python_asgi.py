@@ -1,9 +1,13 @@
 """Tests `roster.asgi` with uvicorn."""
 
+import copy
 import os
 import signal
+from unittest import mock
 
 import pytest
+from starlette.applications import Starlette
+from starlette.testclient import TestClient
 
 import roster
 from prove.logs import NO_QUORUM_LOGS
@@ -122,7 +126,7 @@ def test_application_starts_without_a_cluster(start_app, cluster, service):
 @pytest.mark.full
 def test_example_of_the_manual_registers(programs, service):
     port = free_port()
-    code = examples("docs/use/python.md", port)["python-asgi"].replace("shop", service.name)
+    code = examples("docs/use/python-servers.md", port)["python-asgi"].replace("shop", service.name)
     (programs.directory / "main.py").write_text(code)
     process = programs.start("-m", "uvicorn", "main:app", "--port", port)
     eventually(service.statuses, {f"127.0.0.1:{port}": "UP"})
@@ -132,3 +136,27 @@ def test_example_of_the_manual_registers(programs, service):
 def test_port_is_required(environment):
     with pytest.raises(TypeError, match="missing option 'port'"):
         roster.asgi.Registered(print, "web")
+
+
+def test_attributes_are_the_applications(environment):
+    inner = Starlette()
+    app = roster.asgi.Registered(inner, "web", port=1)
+    assert app.state is copy.copy(app).state is inner.state
+    with mock.patch.object(app, "debug", True):
+        assert inner.debug is True
+    assert (inner.debug, hasattr(app, "missing"), hasattr(inner, "registration")) == (False, False, False)
+
+
+def test_own_tests_need_no_cluster(environment):
+    app = roster.asgi.Registered(Starlette(), "web", port=1, endpoints=f"127.0.0.1:{free_port()}", enabled=False)
+    with TestClient(app) as client:
+        assert (client.get("/").status_code, app.registration.state) == (404, "registered")
+    assert app.registration.state == "closed"
+
+
+@pytest.mark.full
+def test_missing_lifespan_is_reported(start_app):
+    port = free_port()
+    process = start_app(port, "--lifespan=off")
+    eventually(lambda: get(port), str(process.pid))
+    assert "turn the server's lifespan on" in process.output()

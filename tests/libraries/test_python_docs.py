@@ -77,6 +77,6 @@ def test_examples_run_in_a_new_environment(source, repository, cluster, tmp_path
 def test_installed_types_catch_a_mistake(repository, tmp_path):
     python = new_venv(tmp_path / "venv")
     run(python, "-m", "pip", "install", *requirements("wheel", repository))
-    code = examples(PAGES[0])["readme"] + 'roster.register("web", port="80")  # type: ignore[arg-type]\n'
+    code = examples(PAGES[0])["readme"] + 'roster.register("web", port=8.0)  # type: ignore[arg-type]\n'
     mypy = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", os.devnull, "--python-executable", python]
     assert run(*mypy, "-c", code, cwd=tmp_path, PYTHONPATH="").startswith("Success")

@@ -1,6 +1,7 @@
 """Tests both httpx transports with real servers."""
 
 import asyncio
+import socket
 import threading
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -129,3 +130,19 @@ def test_cache_directory_bridges_an_outage(new_client, service, start_server, tm
     expected = new_client(cache_dir=tmp_path).post(url).text
     eventually((tmp_path / f"{service.name}.json").exists)
     assert new_client(cache_dir=tmp_path, endpoints=f"127.0.0.1:{free_port()}").post(url).text == expected
+
+
+@pytest.mark.full
+def test_connect_timeout_goes_to_another_instance(new_client, service, start_server):
+    address = ("127.0.0.1", free_port())
+    # The kernel ignores further attempts while the backlog is full.
+    with socket.create_server(address, backlog=0), socket.create_connection(address):
+        live = start_server()
+        service.add("full", address[1], tags=["blue"])
+        service.add("live", live.server_port, tags=["blue"])
+        service.add("filtered", start_server().server_port)
+        client = new_client(policy="round_robin", tags=["blue"])
+        client.client.timeout = httpx.Timeout(30, connect=1)
+        for _ in range(4):
+            client.post(f"http://{service.name}/")
+        assert live.requests == 4

@@ -156,3 +156,88 @@ def test_gevent_program_does_not_see_the_librarys_event_loop(programs, service):
         print(roster.discover(sys.argv[1]).pick(), asyncio._get_running_loop())
     """
     assert programs.run(code, service.name) == "127.0.0.1:1 None\n"
+
+
+CLEANUPS = {
+    "sync": """
+try:
+    with roster.register(sys.argv[1], id="a") as me:
+        print("ready")
+        time.sleep(600)
+finally:
+    print(me.state)
+""",
+    "asyncio": """
+async def main():
+    may_end = asyncio.Event()
+    call = asyncio.create_task(may_end.wait())
+    me = await roster.aio.register(sys.argv[1], id="a")
+    try:
+        print("ready")
+        await asyncio.sleep(600)
+    finally:
+        may_end.set()
+        await call
+        print(me.state)
+asyncio.run(main())
+""",
+    "only-a-thread": """
+me = roster.register(sys.argv[1], id="a")
+atexit.register(lambda: print(me.state))
+threading.Thread(target=lambda: (threading.main_thread().join(), print("ready"), time.sleep(600))).start()
+""",
+}
+
+
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[] if kind == "sync" else [pytest.mark.full]) for kind in [*CLEANUPS, "gevent"]]
+)
+def test_sigterm_runs_the_cleanup_after_the_drain(programs, service, kind):
+    prelude = "from gevent import monkey; monkey.patch_all()\n" if kind == "gevent" else ""
+    prelude += "import atexit; atexit.register(print, 'atexit'); import asyncio, sys, threading, time, roster"
+    process = programs.start("-c", prelude + CLEANUPS.get(kind, CLEANUPS["sync"]), service.name)
+    wait_for_output(process, "ready")
+    process.signal(signal.SIGTERM)
+    assert (process.wait(TIMEOUT_S), process.output()) == (-signal.SIGTERM, "ready\nclosed\natexit\n")
+    assert "DRAINING" in service.cluster.cli("explain", f"{service.name}/a")
+
+
+@pytest.mark.full
+def test_endless_thread_does_not_outlive_sigterm(programs, service):
+    prelude = "import threading, time; threading.Thread(target=time.sleep, args=[600], name='endless').start()"
+    process = programs.start("-c", prelude + SERVE, service.name)
+    wait_for_output(process, "ready")
+    process.signal(signal.SIGTERM)
+    assert process.wait(TIMEOUT_S) == -signal.SIGTERM
+    assert "still running: endless" in process.output()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("signals", [1, 2])
+def test_endless_cleanup_is_cut(programs, service, signals):
+    code = "import sys, time, roster" + CLEANUPS["sync"] + "    time.sleep(600)"
+    process = programs.start("-c", code, service.name)
+    for text in ["ready", "closed"][:signals]:
+        wait_for_output(process, text)
+        process.signal(signal.SIGTERM)
+    assert process.wait(TIMEOUT_S) == -signal.SIGTERM
+    assert ("still running: MainThread" in process.output()) == (signals == 1)
+
+
+@pytest.mark.full
+def test_terminated_multiprocessing_child_cleans_up(programs, service):
+    code = """if True:
+        import multiprocessing, sys, time, roster
+        def serve():
+            try:
+                roster.register(sys.argv[1], id="a")
+                ready.set()
+                time.sleep(600)
+            finally:
+                print("cleanup")
+        context = multiprocessing.get_context("fork")
+        ready, child = context.Event(), context.Process(target=serve)
+        child.start(), ready.wait(), child.terminate(), child.join()
+        print(child.exitcode)
+    """
+    assert programs.run(code, service.name) == "cleanup\n-15\n"

@@ -1,5 +1,6 @@
 """Tests the parts of the Python library that need no cluster."""
 
+import signal
 import subprocess
 import sys
 import tomllib
@@ -8,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 import roster
+from prove.ports import free_port
 from prove.runner import REPO_ROOT
 from roster import _api as pb
 from roster._age import RoundTrips
@@ -76,11 +78,16 @@ def test_endpoints_have_the_syntax_of_the_cli(text, expected):
         ({"token_file": "roster_secret"}, "^token_file: no such file; to pass the token itself"),
         ({"timeout": 0}, "timeout"),
         ({"prot": 80}, "unknown option 'prot'"),
-        ({"port": "80"}, "expected an int"),
+        ({"port": "tcp://web:80"}, "whole number"),
+        ({"port": 80.5}, "expected an int"),
+        ({"port": "65536"}, "1 to 65535"),
         ({"port": 0}, "1 to 65535"),
         ({"port": 1, "ports": {"a": 2}}, "not both"),
         ({"ports": [80]}, "names and numbers"),
-        ({"ttl": "30s"}, "number of seconds"),
+        ({"ttl": None}, "number of seconds"),
+        ({"ttl": ""}, "such as 15s"),
+        ({"ttl": "1m30"}, "such as 15s"),
+        ({"ttl": "500ms"}, "1 to 86400"),
         ({"ttl": timedelta(milliseconds=500)}, "1 to 86400"),
         ({"ttl": float("nan")}, "ttl"),
         ({"address": "127.0.0.1:80"}, "without a port"),
@@ -90,7 +97,8 @@ def test_endpoints_have_the_syntax_of_the_cli(text, expected):
         ({"weight": -1}, "0 to 65535"),
         ({"tags": "blue"}, "list of str"),
         ({"metadata": {"build": 42}}, "'build'"),
-        ({"wait": "no"}, "bool"),
+        ({"wait": 5}, "bool"),
+        ({"wait": "maybe"}, "true, 1, yes"),
     ],
 )
 def test_invalid_registration_names_the_cause(options, cause):
@@ -104,6 +112,9 @@ def test_invalid_registration_names_the_cause(options, cause):
         ("prod/web", {}, "invalid service"),
         ("web", {"policy": "random"}, "'least_load'"),
         ("web", {"port": 80}, "port name"),
+        ("web", {"tags": "blue"}, "list of str"),
+        ("web", {"version": ""}, "no instance would match"),
+        ("web", {"metadata": {"build": 42}}, "'build'"),
         ("web", {"ttl": 5}, "unknown option 'ttl'"),
         ("web", {"datacenter": ""}, "invalid datacenter"),
         ("web", {"datacenter": "east,west"}, "invalid datacenter"),
@@ -188,3 +199,28 @@ def test_damaged_cache_file_is_ignored_with_a_warning(tmp_path, caplog, content)
     (tmp_path / "cache").write_text(content)
     assert CacheFile(tmp_path / "cache", pb.Selector()).read() is None
     assert "ignoring the cache file" in caplog.text
+
+
+@pytest.mark.parametrize("text, expected", [("30", 30), (" 1.5s\n", 1.5), ("250ms", 0.25), ("1h 2 min3s", 3723)])
+def test_durations_may_be_text(text, expected):
+    assert load_config({"timeout": text}).timeout_s == expected
+
+
+def test_registration_that_is_off_only_validates(environment, caplog):
+    environment.setenv("ROSTER_REGISTER", "No")
+    handler = signal.getsignal(signal.SIGTERM)
+    with roster.register("web", port=1, endpoints=f"127.0.0.1:{free_port()}") as me:
+        me.update(weight=1)
+        assert (me.id, me.state, me.drain()) == ("127.0.0.1:1", "registered", True)
+        assert signal.getsignal(signal.SIGTERM) is handler
+        with pytest.raises(ValueError, match="weight"):
+            me.update(weight=-1)
+    assert (me.state, caplog.text.count("turned off")) == ("closed", 1)
+    environment.setenv("ROSTER_REGISTER", "never")
+    with pytest.raises(ValueError, match="ROSTER_REGISTER 'never'"):
+        roster.aio.register("web")
+
+
+def test_registration_that_is_never_awaited_warns():
+    with pytest.warns(RuntimeWarning, match="web was never awaited"):
+        roster.aio.register("web")
