@@ -2,6 +2,7 @@
 and uses its revisions again."""
 
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -20,10 +21,21 @@ RELOADED = ["kept", "new"]
 def lose_instance(site, wait_until_seen):
     site.add("web/kept")
     take_image(site.server)
-    site.add("web/lost")
     for number in range(5):
         site.add(f"other/{number}")
+    # A reader that has seen the last write gets no new position while it is paused (ADR 46).
+    site.add("web/lost")
     wait_until_seen(["kept", "lost"])
+
+
+def wait_for_unread_message(server):
+    """Waits until a paused client has been sent more than a ping."""
+
+    def unread_bytes():
+        sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        return [int(it[4].partition(":")[2], 16) for it in sockets if it[2] == f"0100007F:{server.client_port:04X}"]
+
+    eventually(lambda: any(count > 50 for count in unread_bytes()))
 
 
 def restart_from_image(site, further_writes):
@@ -57,6 +69,7 @@ def test_agent_reloads(harness, sites, reader, further_writes):
 
     lose_instance(sites.west, wait_until_seen)
     api.agent.process.signal(signal.SIGSTOP)
+    wait_for_unread_message(getattr(sites, reader).server)
     restart_from_image(sites.west, further_writes)
     eventually(lambda: sites.east.read("web", "west"), ("west", RELOADED))
     api.agent.process.signal(signal.SIGCONT)
@@ -66,10 +79,12 @@ def test_agent_reloads(harness, sites, reader, further_writes):
 @pytest.mark.full
 @pytest.mark.parametrize("datacenter", [None, "west"])
 def test_library_reloads(start_driver, sites, datacenter):
-    driver = start_driver((sites.east if datacenter else sites.west).cluster.endpoints)
+    site = sites.east if datacenter else sites.west
+    driver = start_driver(site.cluster.endpoints)
     driver.discover("d", service="web", **({"datacenter": datacenter} if datacenter else {}))
     lose_instance(sites.west, lambda ids: eventually(lambda: driver.ids("d"), ids))
     driver.pause()
+    wait_for_unread_message(site.server)
     restart_from_image(sites.west, 20)
     driver.resume()
     eventually(lambda: driver.ids("d"), RELOADED)

@@ -74,7 +74,7 @@ pub struct Watcher {
     idle_timeout: Option<Duration>,
     first_message_timeout_min: Duration,
     view: View,
-    /// The time at which a stream last reported the view's position.
+    /// The time at which the view reached its position.
     positioned_at: Option<ClockInstant>,
     age_tracker: Option<AgeTracker>,
     /// The messages received so far for an update that spans several messages. They are applied together.
@@ -158,6 +158,7 @@ impl Watcher {
     /// Continues from `view` and its position.
     pub(crate) fn with_view(mut self, view: View) -> Self {
         self.view = view;
+        self.positioned_at = Some(self.client.now());
         self
     }
 
@@ -220,7 +221,7 @@ impl Watcher {
                 }
                 Kind::Progress => {
                     // Don't advance the position while changes are buffered: a resumed watch would skip them.
-                    if self.buffer.is_empty() && message.position.is_some() {
+                    if self.buffer.is_empty() && message.position.is_some() && message.position != self.view.position {
                         self.view.position.clone_from(&message.position);
                         self.positioned_at = Some(self.client.now());
                     }
@@ -247,7 +248,13 @@ impl Watcher {
                 self.stream.insert(stream)
             }
         };
+        let waiting_since = self.client.now();
         let message = self.node.await_response(timeout, next_message(stream)).await?;
+        // After a pause of this process, a message may be of any age. Its position would pass for a recent one, and hide
+        // a rollback of the cluster.
+        if waiting_since.elapsed() > timeout {
+            return Err(self.node.error(ErrorKind::Timeout(timeout)));
+        }
         self.stable_at = self
             .stable_at
             .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));

@@ -146,7 +146,9 @@ class Follower:
                     self._start_probe(node)
                 self._apply_step()
         if not self._step and message.HasField("position"):
-            self._position, self._positioned_at = message.position, now()
+            # A message may have waited unread, so one that repeats the position must not make it look recent.
+            if message.kind != pb.WatchResponse.PROGRESS or message.position != self._position:
+                self._position, self._positioned_at = message.position, now()
             self._update_age()
         self._check_health(message.header)
         return self._patience()
