@@ -27,6 +27,16 @@ from ._tcp_channel import TcpChannel
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
+ETCD = "etcdserverpb"
+
+_ETCD_PERMANENT = {
+    Status.INVALID_ARGUMENT,
+    Status.NOT_FOUND,
+    Status.FAILED_PRECONDITION,
+    Status.OUT_OF_RANGE,
+    Status.RESOURCE_EXHAUSTED,
+}
+_ETCD_OVERLOADED = "etcdserver: too many requests"
 _DENIED = {Status.UNIMPLEMENTED, Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
 _TEMPORARY = {Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED, Status.RESOURCE_EXHAUSTED, Status.INTERNAL}
 # The time for which a connection follows its host name after an error. It exceeds every backoff.
@@ -39,6 +49,7 @@ class Method(Generic[Request, Response]):
     request: type[Request]
     response: type[Response]
     cardinality: Cardinality = Cardinality.UNARY_UNARY
+    package: str = "roster.v1"
 
 
 REGISTER = Method("Registry/Register", pb.RegisterRequest, pb.RegisterResponse)
@@ -145,7 +156,7 @@ class Node:
             metadata["authorization"] = f"Bearer {secret}"
         if cluster_id := self.cluster_id or self._known_cluster.expected_at(self.name):
             metadata["roster-cluster-id"] = cluster_id
-        path = f"/roster.v1.{method.name}"
+        path = f"/{method.package}.{method.name}"
         stream = channel.request(path, method.cardinality, method.request, method.response, metadata=metadata)
         self._calls[channel] += 1
         try:
@@ -161,7 +172,7 @@ class Node:
             self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
             if error.details is not None and error.details.reason == "NOT_READY":
                 self._known_cluster.on_refusal()
-            raise self._classify(error, secret) from None
+            raise self._classify(error, secret, method.package) from None
         except TimeoutError:
             # The connection may be dead without a reset, and TCP would take minutes to notice.
             if channel is self._channel:
@@ -180,7 +191,9 @@ class Node:
     def _report_cluster(self, response: Any) -> None:
         # The header of a remote datacenter's instances names that cluster.
         if response.header.cluster_id and not getattr(response, "datacenter", ""):
-            self._known_cluster.on_response(response.header.cluster_id)
+            cluster_id = response.header.cluster_id
+            # etcd's headers have the id as a number.
+            self._known_cluster.on_response(f"{cluster_id:016x}" if isinstance(cluster_id, int) else cluster_id)
 
     def _is_in_doubt(self) -> bool:
         return time.monotonic() < self._check_until or self._known_cluster.is_in_doubt
@@ -198,9 +211,12 @@ class Node:
             del self._calls[channel]
             channel.close()
 
-    def _classify(self, error: GRPCError, sent_secret: str | None) -> Error:
+    def _classify(self, error: GRPCError, sent_secret: str | None, package: str) -> Error:
         info: pb.ErrorInfo | None = error.details
         if info is None:
+            # etcd's errors have no reason, so the code takes its place.
+            if package == ETCD and error.status in _ETCD_PERMANENT and error.message != _ETCD_OVERLOADED:
+                return RejectedError(f"{error.status.name}: {error.message}", error.status.name)
             # A proxy can end a call with any code.
             kind = RejectedError if error.status in _DENIED else UnavailableError
             return kind(f"{self.endpoint} returned {error.status.name}: {error.message}")

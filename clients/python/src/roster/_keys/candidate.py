@@ -21,7 +21,7 @@ from .client import KeyClient, described_as, use_client
 from .entry import decode_key, encode_key, encode_value
 from .errors import LockBusyError, LockLostError
 from .lease import LockLease
-from .node import RANGE, REVOKE_LEASE, TXN
+from .methods import RANGE, REVOKE_LEASE, TXN
 from .options import LockOptions, key_config, optional_seconds
 
 _DEFAULT_TTL_S = 15.0

@@ -14,7 +14,7 @@ from .._errors import Error
 from .._node import Node
 from .._tasks import log, spawn, stop, wait_for
 from .client import KeyClient
-from .node import RANGE, WATCH
+from .methods import RANGE, WATCH
 from .requests import without_value
 
 _PROBE_INTERVAL_S = 2.0
@@ -28,7 +28,7 @@ async def wait_for_change(
     """Returns when the key may have changed since `read`. Calls `confirm` with times at which it hadn't."""
     node = client.nodes.current
     woken = asyncio.Event()
-    watch = spawn(_watch(client, node, key, read.header.revision + 1, woken))
+    watch = spawn(_watch(node, key, read.header.revision + 1, woken))
     try:
         while node is client.nodes.current and not await wait_for(woken, _PROBE_INTERVAL_S):
             sent_at = now()
@@ -53,7 +53,7 @@ def _version(read: pb.EtcdRangeResponse) -> tuple[int, int]:
     return read.header.cluster_id, read.kvs[0].mod_revision if read.kvs else 0
 
 
-async def _watch(client: KeyClient, node: Node, key: bytes, start_revision: int, woken: asyncio.Event) -> None:
+async def _watch(node: Node, key: bytes, start_revision: int, woken: asyncio.Event) -> None:
     def receive(response: pb.EtcdWatchResponse) -> float:
         if response.events or response.compact_revision:
             woken.set()
@@ -63,7 +63,7 @@ async def _watch(client: KeyClient, node: Node, key: bytes, start_revision: int,
 
     request = pb.EtcdWatchRequest(create_request=pb.EtcdWatchCreateRequest(key=key, start_revision=start_revision))
     try:
-        await client.connection(node).stream(WATCH, request, math.inf, receive)
+        await node.stream(WATCH, request, math.inf, receive)
     except Error as error:
         log.debug("cannot watch a key: %s", error)
     await asyncio.sleep(_REOPEN_DELAY_S * jitter.uniform(0.5, 1.0))

@@ -8,22 +8,14 @@ from contextlib import contextmanager
 from .._clock import backoff, now, patience
 from .._config import Config
 from .._errors import Error, SlowNodeError, UnavailableError
-from .._node import Method, Node, Request, Response
+from .._node import Method, Request, Response
 from .._nodes import Nodes
-from .._session import Session, use_session
-from .node import KeyNode
+from .._session import use_session
 
 
 class KeyClient:
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
-        self.users = 0
-        self._connections: dict[Node, KeyNode] = {}
-
-    def connection(self, node: Node) -> KeyNode:
-        if node not in self._connections:
-            self._connections[node] = KeyNode(node)
-        return self._connections[node]
 
     async def call(
         self,
@@ -40,7 +32,7 @@ class KeyClient:
             node = self.nodes.current
             timeout_s = min(patience(timeouts, len(self.nodes)), remaining_s)
             try:
-                return await self.connection(node).call(method, request, timeout_s)
+                return await node.call(method, request, timeout_s)
             except Error as error:
                 if not self.nodes.is_temporary(error, has_succeeded):
                     raise
@@ -53,26 +45,12 @@ class KeyClient:
             await asyncio.sleep(min(backoff(failures, len(self.nodes)), deadline - now()))
         raise UnavailableError(f"timed out: {cause}", cause.reason)
 
-    def disconnect(self) -> None:
-        for connection in self._connections.values():
-            connection.disconnect()
-
-
-_clients: dict[Session, KeyClient] = {}
-
 
 @contextmanager
 def use_client(config: Config) -> Iterator[KeyClient]:
-    """Provides the shared client, which ends with its last user."""
+    """Provides a client on the shared connections."""
     with use_session(config) as session:
-        client = _clients.setdefault(session, KeyClient(session.nodes))
-        client.users += 1
-        try:
-            yield client
-        finally:
-            client.users -= 1
-            if client.users == 0:
-                _clients.pop(session).disconnect()
+        yield KeyClient(session.nodes)
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from .._node import RENEW
 from .._renewer import _CLOCK_DRIFT, _EXPIRY_MARGIN_S, _SLEEP_MAX_S, _response_timeout
 from .client import KeyClient
 from .errors import LockLostError
-from .node import GRANT_LEASE
+from .methods import GRANT_LEASE
 from .requests import request_id
 
 # etcd's API shows each id with this bit inverted.
@@ -51,7 +51,7 @@ class LockLease:
             node = client.nodes.current
             sent_at = now()
             try:
-                response = await client.connection(node).call(RENEW, request, _response_timeout(self.ttl_s, is_slow))
+                response = await node.call(RENEW, request, _response_timeout(self.ttl_s, is_slow))
                 if not self._is_renewed(response):
                     return
             except Error as error:

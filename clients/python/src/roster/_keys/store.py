@@ -17,7 +17,7 @@ from .client import KeyClient, described_as, use_client
 from .entry import Entry, Leader, decode_key, encode_key, encode_value, to_entry
 from .errors import ConflictError, LockLostError
 from .lock import BaseLock
-from .node import RANGE, TXN
+from .methods import RANGE, TXN
 from .options import KeyOptions, key_config
 
 _PAGE_SIZE = 1000

@@ -21,7 +21,7 @@ from .background import Background
 from .changes import wait_for_change
 from .client import described_as, use_client
 from .entry import Entry, encode_key, to_entry
-from .node import RANGE
+from .methods import RANGE
 from .options import KeyOptions, key_config, optional_seconds
 
 _REJECTION_DELAY_S = 1.0
