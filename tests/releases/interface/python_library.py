@@ -63,6 +63,9 @@ def describe_class(path: str, cls: type) -> Iterator[str]:
     for name, annotation in inspect.get_annotations(cls).items():
         if PUBLIC_MEMBER.fullmatch(name):
             yield f"{path}.{name} field {type_name(annotation)}"
+            if typing.is_typeddict(cls):
+                # An option that also takes text still takes its other types.
+                yield f"{path}.{name} field {type_name(annotation).replace(' | str', '')}"
     if typing.is_typeddict(cls):
         yield f"{path} requires {sorted(cls.__required_keys__)}"
     for name in filter(PUBLIC_MEMBER.fullmatch, dir(cls)):

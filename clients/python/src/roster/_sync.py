@@ -31,7 +31,6 @@ class Registration:
         if not self._inner._is_enabled:
             _thread.run(self._inner.__aenter__(), self._timeout_s)
             return
-        _uwsgi.require_threads()
         _exit.postpone_sigterm()
         try:
             _thread.run(self._inner.__aenter__(), self._timeout_s)

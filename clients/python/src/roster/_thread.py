@@ -80,13 +80,9 @@ def submit(coroutine: Coroutine[Any, Any, T]) -> Future[T]:
     """Starts a coroutine on the loop, and the loop if necessary."""
     global _loop, _runner
     _fork.check()
-    try:
-        _uwsgi.require_threads()
-    except Exception:
-        coroutine.close()
-        raise
     with _lock:
         if _loop is None:
+            _uwsgi.report_missing_threads()
             _loop = asyncio.SelectorEventLoop(_new_selector())
             _loop.set_default_executor(_DaemonExecutor())
         if _runner is None:

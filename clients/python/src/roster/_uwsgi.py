@@ -3,13 +3,14 @@
 import os
 import sys
 
-from ._errors import Error
+from ._tasks import log
 
 
-def require_threads() -> None:
-    """Raises an error if uWSGI holds the GIL between requests, which is its default before 2.0.27."""
+def report_missing_threads() -> None:
+    """Logs an error if uWSGI holds the GIL between requests, which is its default before 2.0.27. A program that reads
+    a new list for each request works even so."""
     if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
-        raise Error("cannot run in the background: uWSGI has threads turned off; start it with --enable-threads")
+        log.error("uWSGI has threads turned off, so lists and leases stall between requests; use --enable-threads")
 
 
 def forks_unsafely() -> bool:
