@@ -4,7 +4,7 @@
 //! The public API's message types are in the `roster-api` crate. This script generates:
 //! 1. the server stubs for the public API, whose most frequent responses carry pre-encoded records (`wire::raw`);
 //! 2. the internal message types for the log, snapshots and peers;
-//! 3. the message types and stubs for the xDS and etcd APIs.
+//! 3. the message types and stubs for xDS, and the server stubs for etcd's API.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -81,12 +81,17 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let adapters = protox::compile(["envoy/xds.proto", "etcd/rpc.proto"], [PROTO_DIR])?;
     fs::write(out.join("adapters.bin"), adapters.encode_to_vec())?;
-    tonic_prost_build::configure()
+    let lenient = tonic_prost_build::configure()
         .out_dir(out)
-        .codec_path("crate::wire::codec::LenientCodec")
-        .bytes(".etcdserverpb.KeyValue.value")
+        .codec_path("crate::wire::codec::LenientCodec");
+    lenient
+        .clone()
         .btree_map(".")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
-        .compile_fds(adapters)?;
+        .compile_fds(protox::compile(["envoy/xds.proto"], [PROTO_DIR])?)?;
+    lenient
+        .build_client(false)
+        .extern_path(".etcdserverpb", "::roster_api::etcd::rpc")
+        .compile_fds(protox::compile(["etcd/rpc.proto"], [PROTO_DIR])?)?;
     Ok(())
 }

@@ -66,7 +66,8 @@ impl AgentArgs {
         result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
         telemetry::abort_on_panic();
         if settings.needs_default_address() {
-            config = validate(wait_for_address(session.client.endpoints()).await.to_string())?;
+            let address = wait_for_address(session.client.endpoints()).await;
+            config = validate(address.to_string())?.with_detected_address(address);
         }
         file_limit::raise_limit();
         let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::wire::{
     Reason,
-    v1::{self, batch_register_request::Hold as BatchHold, register_request::Hold},
+    output_fields::{conflicting_field, single_hold, was_read},
+    v1::{self, register_request::Hold},
 };
 
 /// Returns the lease for a registration at a REST endpoint. `in_url` is the lease that the parameters name.
@@ -47,11 +48,7 @@ pub(super) fn check_call(name: &str, request: &[u8]) -> Result<()> {
         }
         "Registry/BatchRegister" => {
             let request = v1::BatchRegisterRequest::decode(request).map_err(to_error)?;
-            let hold = request.hold.map(|hold| match hold {
-                BatchHold::LeaseId(id) => Hold::LeaseId(id),
-                BatchHold::Permanent(permanent) => Hold::Permanent(permanent),
-            });
-            (request.instances, hold)
+            (request.instances, request.hold.map(single_hold))
         }
         _ => return Ok(()),
     };
@@ -60,11 +57,6 @@ pub(super) fn check_call(name: &str, request: &[u8]) -> Result<()> {
         .find_map(|instance| conflicting_field(instance, hold.as_ref()));
     let description = "is output only in an instance; set ownLease.ttl or leaseId in the request itself";
     conflict.map_or(Ok(()), |field| Err(Error::invalid(field, description)))
-}
-
-/// Returns true if the record has a field that only the server would write.
-fn was_read(instance: &v1::Instance) -> bool {
-    instance.create_revision != 0 || instance.registered_at.is_some() || instance.updated_at.is_some()
 }
 
 /// Returns true if the JSON has a `leaseId`. A record whose lease fields were deleted must not become permanent.
@@ -90,17 +82,6 @@ fn check_output_fields(instance: &v1::Instance) -> Result<()> {
         return Ok(());
     };
     Err(Error::invalid(field, format!("is output only; {advice}")))
-}
-
-/// Returns the name of the field that asks for another lease than `hold`.
-fn conflicting_field(instance: &v1::Instance, hold: Option<&Hold>) -> Option<&'static str> {
-    match hold {
-        _ if was_read(instance) => None,
-        Some(Hold::OwnLease(lease)) if lease.ttl.is_some() && lease.ttl == instance.ttl => None,
-        Some(Hold::LeaseId(id)) if *id == instance.lease_id => None,
-        _ if instance.ttl.is_some() => Some("ttl"),
-        _ => (instance.lease_id != 0).then_some("leaseId"),
-    }
 }
 
 /// Returns the lease for a record with both a lease id and a TTL. Only the lease itself says whether it is shared.

@@ -32,7 +32,9 @@ def secure(harness, tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("library", "host"), [("asyncio", "127.0.0.1"), ("sync", "localhost"), ("rust", "127.0.0.1")])
+@pytest.mark.parametrize(
+    ("library", "host"), [("asyncio", "127.0.0.1"), ("sync", "localhost"), ("rust", "127.0.0.1"), ("go", "localhost")]
+)
 def test_new_connections_follow_the_ca_file(harness, secure, cleanup, tmp_path, library, host):
     node, ca, token = secure["n1"], tmp_path / "trusted.crt", tmp_path / "token"
     ca.write_text(secure.client_ca.read_text())

@@ -1,17 +1,16 @@
 //! The driver of the Rust library. `drivers.py` describes the protocol.
 
-#![allow(clippy::print_stdout, reason = "the test reads the output")]
+mod driver_requests;
 
-use std::{collections::HashMap, error::Error, time::Duration};
+use std::collections::HashMap;
 
 use roster_client::{
     Balancer, BalancerOptions, Client, Discovery, DiscoveryOptions, Pick, Policy, Registration, RegistrationState,
     api::v1::instance::Status,
 };
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt as _, BufReader, stdin};
 
-type Result<T> = std::result::Result<T, Box<dyn Error>>;
+use self::driver_requests::{Request, Result, serve};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -20,31 +19,7 @@ async fn main() -> Result<()> {
         registrations: HashMap::new(),
         balancers: HashMap::new(),
     };
-    let mut lines = BufReader::new(stdin()).lines();
-    while let Some(line) = lines.next_line().await? {
-        let result = driver.answer(&Request(serde_json::from_str(&line)?)).await;
-        println!(
-            "{}",
-            result.unwrap_or_else(|error| json!({ "error": error.to_string() }))
-        );
-    }
-    Ok(())
-}
-
-struct Request(Value);
-
-impl Request {
-    fn text(&self, field: &str) -> Option<&str> {
-        self.0[field].as_str()
-    }
-
-    fn number<T: TryFrom<u64>>(&self, field: &str) -> Option<T> {
-        self.0[field].as_u64()?.try_into().ok()
-    }
-
-    fn duration(&self, field: &str) -> Option<Duration> {
-        self.number(field).map(Duration::from_millis)
-    }
+    serve(async |request| driver.answer(request).await).await
 }
 
 struct Driver {
@@ -137,7 +112,16 @@ async fn discover(client: &Client, request: &Request) -> Result<Balancer> {
         Some(name) => client.clone().with_datacenter(name),
         None => client.clone(),
     };
-    let selector = client.serving_selector(request.text("service").ok_or("no service")?);
+    let mut selector = client.serving_selector(request.text("service").ok_or("no service")?);
+    for tag in request.0["tags"].as_array().into_iter().flatten() {
+        selector = selector.with_tag(tag.as_str().ok_or("invalid tag")?);
+    }
+    for (key, value) in request.0["metadata"].as_object().into_iter().flatten() {
+        selector = selector.with_metadata(key, value.as_str().ok_or("invalid metadata")?);
+    }
+    if let Some(version) = request.text("version") {
+        selector = selector.with_version(version);
+    }
     let options = DiscoveryOptions {
         cache_file: request.text("cache_file").map(Into::into),
         empty_grace: request.duration("empty_grace_ms").unwrap_or_default(),

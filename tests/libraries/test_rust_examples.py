@@ -20,6 +20,13 @@ def test_readme_program_finds_itself(cluster):
     assert run(EXAMPLES / "hello", ROSTER_ENDPOINTS=cluster.endpoints) == "http://127.0.0.1:8080/"
 
 
+def test_keys_program_sees_its_write(cluster):
+    assert (
+        (REPO_ROOT / "crates/client/examples/keys.rs").read_text().endswith(examples("docs/use/rust.md")["rust-keys"])
+    )
+    assert run(EXAMPLES / "keys", ROSTER_ENDPOINTS=cluster.endpoints) == "v2"
+
+
 def test_grpc_client_calls_the_server_until_it_stops(harness, cluster):
     service, server = Service(cluster, "greeter"), harness.new_process("server")
     server.spawn([EXAMPLES / "grpc_server"], child_env(ROSTER_ENDPOINTS=cluster.endpoints))

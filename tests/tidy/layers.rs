@@ -52,10 +52,16 @@ const ADAPTER_ORDER: Order = &[&["consul", "dns", "eureka", "redis", "zookeeper"
 pub(crate) const BACKEND_USERS: &[&str] = &["agent::adapters", "agent::shared"];
 
 /// The modules and items with which they could go around it.
-pub(crate) const BEHIND_BACKEND: &[&str] = &["agent::copy", "key_client", "roster_client::Client", "tonic::transport"];
+pub(crate) const BEHIND_BACKEND: &[&str] = &[
+    "agent::copy",
+    "key_client",
+    "roster_client::Client",
+    "roster_client::key_client",
+    "tonic::transport",
+];
 
 /// The layers that log under the name of another, because the log filters of a release know their code by that name.
-pub(crate) const LOG_TARGETS: &[(&str, &str)] = &[("key_client", "agent"), ("tls", "transport")];
+pub(crate) const LOG_TARGETS: &[(&str, &str)] = &[("tls", "transport")];
 
 /// The rules of one layer.
 pub(crate) struct Layer {

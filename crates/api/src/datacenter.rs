@@ -3,7 +3,7 @@
 //! The choice is a condition of the selector, so that a node without datacenters rejects it. It would ignore a new
 //! field of the request, and return its own instances.
 
-use crate::v1::{self, r#match::Op};
+use crate::v1;
 
 /// The name of the condition's field.
 pub const FIELD: &str = "datacenter";
@@ -15,12 +15,7 @@ impl v1::Selector {
     #[must_use]
     pub fn in_datacenter(mut self, name: &str) -> Self {
         self.matches.retain(|condition| condition.field != FIELD);
-        self.matches.push(v1::Match {
-            field: FIELD.into(),
-            op: Op::In.into(),
-            values: vec![name.into()],
-        });
-        self
+        self.with_value(FIELD, name)
     }
 
     /// Returns the datacenter that the selector names.

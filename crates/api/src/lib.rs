@@ -6,6 +6,9 @@
 pub mod address_check;
 pub mod datacenter;
 pub mod error;
+#[doc(hidden)]
+pub mod etcd;
+mod filters;
 pub mod input;
 pub mod limits;
 pub mod raw;

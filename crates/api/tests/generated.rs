@@ -2,8 +2,6 @@
 
 use std::{env, error::Error, fs};
 
-const GENERATED_CODE_PATH: &str = "generated/roster.v1.rs";
-
 #[test]
 fn generated_code_matches_proto_files() -> Result<(), Box<dyn Error>> {
     let out = tempfile::tempdir()?;
@@ -15,13 +13,20 @@ fn generated_code_matches_proto_files() -> Result<(), Box<dyn Error>> {
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .out_dir(out.path())
         .compile_fds_with_config(protox::compile(["roster/v1/roster.proto"], ["../../proto"])?, config)?;
-    let generated = fs::read_to_string(out.path().join("roster.v1.rs"))?;
-    if generated != fs::read_to_string(GENERATED_CODE_PATH)? {
-        assert!(
-            env::var_os("UPDATE_GOLDEN").is_some(),
-            "{GENERATED_CODE_PATH} is out of date: run scripts/fix"
-        );
-        fs::write(GENERATED_CODE_PATH, generated)?;
+    tonic_prost_build::configure()
+        .build_server(false)
+        .bytes(".etcdserverpb.KeyValue.value")
+        .out_dir(out.path())
+        .compile_fds(protox::compile(["etcd/rpc.proto"], ["../../proto"])?)?;
+    for name in ["roster.v1.rs", "etcdserverpb.rs"] {
+        let (generated, path) = (fs::read_to_string(out.path().join(name))?, format!("generated/{name}"));
+        if generated != fs::read_to_string(&path)? {
+            assert!(
+                env::var_os("UPDATE_GOLDEN").is_some(),
+                "{path} is out of date: run scripts/fix"
+            );
+            fs::write(path, generated)?;
+        }
     }
     Ok(())
 }

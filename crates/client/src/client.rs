@@ -1,6 +1,11 @@
 //! The [`Client`], its options, and the retry loop for unary calls.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use roster_api::transport::Connector;
 use tokio::{runtime::Handle, time::Instant};
@@ -64,6 +69,17 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    fn for_one_node(self) -> Self {
+        Self {
+            unavailable_timeout: Duration::ZERO,
+            unreachable_timeout: Duration::ZERO,
+            discover_members: false,
+            ..self
+        }
+    }
+}
+
 /// A response, together with its request's send time and whether the request was a retry.
 pub(crate) struct TimedResponse<R> {
     pub(crate) response: R,
@@ -91,6 +107,8 @@ pub struct Client {
     pub(crate) options: Options,
     pub(crate) namespace: String,
     pub(crate) datacenter: Option<String>,
+    pub(crate) registers: bool,
+    pub(crate) detected_addresses: Arc<Mutex<BTreeSet<IpAddr>>>,
     call_token: Option<Token>,
 }
 
@@ -104,6 +122,8 @@ impl Client {
             options,
             namespace: String::new(),
             datacenter: None,
+            registers: true,
+            detected_addresses: Arc::default(),
             call_token: None,
         }
     }
@@ -113,6 +133,14 @@ impl Client {
     #[must_use]
     pub fn with_datacenter(mut self, name: impl Into<String>) -> Self {
         self.datacenter = Some(name.into());
+        self
+    }
+
+    /// Turns this client's [`Registration`](crate::Registration)s off, for an application's own tests. Their methods
+    /// succeed without a cluster, and their state stays `Registering`.
+    #[must_use]
+    pub fn without_registration(mut self) -> Self {
+        self.registers = false;
         self
     }
 
@@ -159,11 +187,18 @@ impl Client {
 
     /// Creates a client that calls only one node, and fails immediately if that node is unavailable.
     #[must_use]
-    pub fn for_node(endpoint: Endpoint, mut options: Options) -> Self {
-        options.unavailable_timeout = Duration::ZERO;
-        options.unreachable_timeout = Duration::ZERO;
-        options.discover_members = false;
-        Self::new(endpoint.into(), options)
+    pub fn for_node(endpoint: Endpoint, options: Options) -> Self {
+        Self::new(endpoint.into(), options.for_one_node())
+    }
+
+    /// Returns a client like that of [`Client::for_node`] for each known node, with this client's connections.
+    pub(crate) fn for_each_node(&self) -> Vec<Self> {
+        let for_node = |nodes| Self {
+            nodes: Arc::new(nodes),
+            options: self.options.clone().for_one_node(),
+            ..self.clone()
+        };
+        self.nodes.split().into_iter().map(for_node).collect()
     }
 
     /// Returns the endpoints of the cluster.

@@ -27,6 +27,9 @@ impl Registration {
     ///
     /// After an error, some callers may still use the instance. The client keeps trying to write the status.
     pub async fn drain(&mut self) -> Result<(), Error> {
+        if !self.client.registers {
+            return Ok(());
+        }
         let client = self.client.clone();
         let left_at = Instant::now() + FAILOVER_TIME;
         let drain = async {
@@ -62,7 +65,10 @@ impl Registration {
                 {
                     return Ok(Some(response.header.as_ref().map_or(0, |header| header.revision)));
                 }
-                RegistrationState::Failed(error) if error.reason() == Some(Reason::Fenced) => return Ok(None),
+                RegistrationState::Failed(error)
+                | RegistrationState::Registering {
+                    last_error: Some(error),
+                } if error.reason() == Some(Reason::Fenced) => return Ok(None),
                 RegistrationState::Failed(error)
                 | RegistrationState::Registering {
                     last_error: Some(error),

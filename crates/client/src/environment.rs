@@ -1,15 +1,10 @@
-//! Defaults for applications: the client's settings from the environment, and the address of this host.
+//! Defaults for applications: the client's settings from the environment, and the record for a port of this host.
 
-use std::{
-    env, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    path::Path,
-};
+use std::{env, io, net::Ipv4Addr, path::Path};
 
-use roster_api::{resolver, transport::Connector, v1};
-use tokio::net::UdpSocket;
+use roster_api::{input::boolean::parse_bool, transport::Connector, v1};
 
-use crate::{Client, DEFAULT_ENDPOINTS, Endpoint, Endpoints, Error, ErrorKind, Options, Registration, Token};
+use crate::{Client, DEFAULT_ENDPOINTS, Endpoints, Error, Options, Registration, Token, registration::default_id};
 
 /// An environment variable with an unusable value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,7 +42,7 @@ fn trust(_: &str) -> io::Result<Connector> {
 impl Client {
     /// Creates a client from the variables that the command line reads: `ROSTER_ENDPOINTS`, `ROSTER_NAMESPACE`,
     /// `ROSTER_CA`, and `ROSTER_TOKEN_FILE` or `ROSTER_TOKEN`. All are optional. The CA's file is read again for each
-    /// new connection.
+    /// new connection. `ROSTER_REGISTER=false` stands for [`Client::without_registration`].
     pub fn from_env() -> Result<Self, EnvironmentError> {
         let mut endpoints = variable("ROSTER_ENDPOINTS", str::parse::<Endpoints>)?
             .unwrap_or_else(|| DEFAULT_ENDPOINTS.parse().expect("the default is valid"));
@@ -61,20 +56,24 @@ impl Client {
             None => variable("ROSTER_TOKEN", Token::new)?,
         };
         let namespace = variable("ROSTER_NAMESPACE", str::parse::<String>)?;
-        Ok(Self::new(endpoints, options).with_namespace(namespace.unwrap_or_default()))
+        let mut client = Self::new(endpoints, options).with_namespace(namespace.unwrap_or_default());
+        client.registers = variable("ROSTER_REGISTER", parse_bool)?.unwrap_or(true);
+        Ok(client)
     }
 
     /// Returns the record of a service on a port of this host. Its address is the one through which this host reaches
     /// the cluster. Its id is `ADDRESS:PORT`, so a restarted process replaces its own record.
     pub async fn local_instance(&self, service: &str, port: u16) -> Result<v1::Instance, Error> {
-        let address = self.endpoints().local_address().await?;
-        let id = format!("{address}:{port}");
+        let address = if self.registers {
+            self.local_address().await?
+        } else {
+            Ipv4Addr::LOCALHOST.into()
+        };
         Ok(v1::Instance {
             key: Some(v1::InstanceKey {
                 namespace: self.namespace.clone(),
                 service: service.into(),
-                // An id can't start with a colon, as `::1` does.
-                id: if id.starts_with(':') { format!("0{id}") } else { id },
+                id: default_id(address, port.into()),
             }),
             address: address.to_string(),
             ports: vec![v1::Port {
@@ -90,43 +89,6 @@ impl Client {
         let instance = self.local_instance(service, port).await?;
         Ok(Registration::start(self.clone(), instance, None).await?.0)
     }
-}
-
-impl Endpoints {
-    /// Returns the local IP address used to reach the first routable endpoint. If no endpoint is routable, returns the
-    /// last error.
-    pub async fn local_address(&self) -> Result<IpAddr, Error> {
-        let mut result = local_address_for(self.first()).await;
-        for endpoint in &self.as_slice()[1..] {
-            if result.is_err() {
-                result = local_address_for(endpoint).await;
-            }
-        }
-        result
-    }
-}
-
-async fn local_address_for(endpoint: &Endpoint) -> Result<IpAddr, Error> {
-    let no_route = |error| Error::new(endpoint, ErrorKind::Unreachable(format!("no route: {error}")));
-    source_address(endpoint).await.map_err(no_route)
-}
-
-async fn source_address(endpoint: &Endpoint) -> io::Result<IpAddr> {
-    let mut last_error = io::Error::other("the host name did not resolve to any address");
-    for remote in resolver::resolve(endpoint.host(), endpoint.port()).await? {
-        let wildcard: IpAddr = if remote.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
-        let socket = UdpSocket::bind((wildcard, 0)).await?;
-        // Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
-        match socket.connect(remote).await {
-            Ok(()) => return socket.local_addr().map(|local| local.ip()),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 #[cfg(test)]

@@ -9,6 +9,8 @@
 //!   is lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
 //! * [`Discovery`]: a live list of a service's instances, which outlasts an outage of the cluster.
 //! * [`Balancer`]: chooses one of those instances for each call. [`ServiceChannel`] does so for a tonic client.
+//! * [`Keys`]: reads and writes stored keys. A [`WatchedKey`] is a configuration value that stays up to date.
+//! * [`Lock`]: a lock or the leadership of an election, with a fencing token.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances. It can also
 //!   measure the age of that view.
@@ -33,7 +35,12 @@ mod endpoints;
 mod environment;
 mod error;
 mod keep_alive;
+#[doc(hidden)]
+pub mod key_client;
+mod keys;
 mod known_cluster;
+mod latest;
+mod local_address;
 mod members;
 mod names;
 mod nodes;
@@ -59,6 +66,11 @@ pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_
 pub use environment::EnvironmentError;
 pub use error::{Error, ErrorKind};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};
+pub use keys::{Condition, Entry, KeyError, Keys, Leader, Lock, LockRequest, WatchedKey};
+#[doc(hidden)]
+pub use latest::Latest;
+#[doc(hidden)]
+pub use local_address::ADDRESS_CHECK_INTERVAL;
 pub use random::request_id;
 pub use registration::{DEFAULT_TTL, Registration, RegistrationState, new_incarnation};
 pub use roster_api as api;

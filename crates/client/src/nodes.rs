@@ -230,6 +230,22 @@ impl Nodes {
         nodes
     }
 
+    /// Returns a list for each node, which has only that node.
+    pub(crate) fn split(&self) -> Vec<Self> {
+        let state = self.state();
+        let alone = |node: &Arc<Node>| Self {
+            endpoints: node.endpoint.clone().into(),
+            commit_speed: CommitSpeed::default(),
+            known_cluster: Arc::clone(&self.known_cluster),
+            state: Mutex::new(State {
+                nodes: vec![Arc::clone(node)],
+                current: 0,
+                ..*state
+            }),
+        };
+        state.nodes.iter().map(alone).collect()
+    }
+
     /// Looks up all host names in the background, so that a failover doesn't depend on DNS.
     pub(crate) fn prefetch_names(&self) {
         for node in self.state().nodes.iter().filter(|node| node.address_check.is_some()) {

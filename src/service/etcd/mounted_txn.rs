@@ -41,7 +41,7 @@ fn unsupported<T>(reason: &str) -> Result<T, Status> {
 /// Checks that a transaction can be executed as a single conditional write.
 fn validate(request: &TxnRequest) -> Result<(), Status> {
     if has_addition(request) {
-        return unsupported("only stored keys have flags, sessions and an origin");
+        return unsupported("only stored keys have flags, sessions and an origin, and take writes with a request id");
     }
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
     if lengths.iter().any(|length| *length > OPERATIONS_MAX) {

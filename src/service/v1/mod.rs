@@ -14,6 +14,7 @@ pub(super) mod cluster;
 pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
+mod ignored_field;
 mod keep_alive;
 pub(super) mod leases;
 pub(super) mod members;

@@ -7,6 +7,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     drains::{LIST_DRAINS_METHOD, count_watchers, list_drains},
     explain::explain_instance,
+    ignored_field::IgnoredField,
     watch::serve_watch,
     watch_many::serve_watch_many,
     watch_services::{read_services, serve_watch_services, summary_to_proto},
@@ -32,6 +33,7 @@ use crate::{
         instance::{encode_uncached, encoded},
         lease::count_to_proto,
         member::position_to_proto,
+        output_fields::single_hold,
         raw,
         reply::register_effect_to_proto,
         request,
@@ -71,7 +73,9 @@ impl RegistryService {
 #[tonic::async_trait]
 impl Registry for RegistryService {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> RpcResult<raw::RegisterResponse> {
+        let ignored = IgnoredField::find(request.get_ref().instance.as_slice(), request.get_ref().hold);
         let (header, outcome) = write(request.map(WriteRequest::Register)).await?;
+        ignored.inspect(IgnoredField::log);
         let Outcome::Registered { instance, effect } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -85,12 +89,14 @@ impl Registry for RegistryService {
 
     async fn batch_register(&self, request: Request<v1::BatchRegisterRequest>) -> RpcResult<v1::BatchRegisterResponse> {
         let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let ignored = IgnoredField::find(&request.get_ref().instances, request.get_ref().hold.map(single_hold));
         let batch = validate_write(WriteRequest::BatchRegister(request.into_inner()))?;
         let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
             return Err(unexpected_outcome());
         };
         let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
         let (header, outcome) = execute(&caller, batch, deadline).await?;
+        ignored.inspect(IgnoredField::log);
         let Outcome::BatchRegistered { changed } = outcome else {
             return Err(unexpected_outcome());
         };

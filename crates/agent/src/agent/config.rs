@@ -180,8 +180,12 @@ pub struct Config {
     pub(super) name: String,
     /// True if clients may use the stored keys.
     pub(super) keys: bool,
-    /// The default address of local services.
-    pub(super) address: String,
+    /// Set if the node's address, which is the default for local services, follows the host.
+    pub(super) detected_address: Option<IpAddr>,
+    /// The ids of the configured services that have no address of their own.
+    pub(super) services_at_node: Vec<String>,
+    /// The settings that have no effect, each with its reason.
+    pub(super) ineffective: Vec<String>,
     /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
@@ -205,6 +209,16 @@ pub struct Config {
 }
 
 impl Config {
+    /// Says that the default address was detected, so that the agent replaces it if the host loses it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_detected_address(self, address: IpAddr) -> Self {
+        Self {
+            detected_address: Some(address),
+            ..self
+        }
+    }
+
     pub(super) fn serves(&self, protocol: Protocol) -> bool {
         self.listeners.iter().any(|(own, _)| *own == protocol)
     }
@@ -216,7 +230,7 @@ impl Config {
     /// Returns an address for services, such as `0.0.0.0`, that other hosts can't connect to.
     pub(super) fn wildcard_address(&self) -> Option<&str> {
         let services = self.services.iter().map(|service| &service.definition.address);
-        let mut addresses = services.chain([&self.address]).map(String::as_str);
+        let mut addresses = services.chain([&self.identity.node().address]).map(String::as_str);
         addresses.find(|address| is_wildcard(address))
     }
 }
@@ -266,6 +280,9 @@ impl Settings {
     pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
         let listeners = self.listeners()?;
         let policy = self.policy()?;
+        let ineffective = self.ineffective();
+        let without_address = self.services.iter().filter(|service| service.address.is_none());
+        let services_at_node = without_address.map(ServiceSettings::id).collect();
         if self.keys && !self.all && self.consul.is_none() && self.zookeeper.is_none() {
             return Err("--keys: only Consul and ZooKeeper use keys: add --consul, --zookeeper or --all".into());
         }
@@ -310,7 +327,9 @@ impl Settings {
             services: services.collect::<Result<_, _>>()?,
             allowed_hosts: allowed_hosts.map_err(|error| format!("--allowed-host: {error}"))?,
             name,
-            address,
+            detected_address: None,
+            services_at_node,
+            ineffective,
             namespace,
             data_dir: self.data_dir,
             client_tls: self.client_tls,
@@ -327,6 +346,24 @@ impl Settings {
     /// Returns true if `--address` isn't set and the agent needs an address for its node or its services.
     pub fn needs_default_address(&self) -> bool {
         self.address.is_none() && (self.all || self.consul.is_some() || self.dns.is_some() || !self.services.is_empty())
+    }
+
+    /// Releases accept these combinations, so they only get a warning.
+    fn ineffective(&self) -> Vec<String> {
+        let flags = [
+            (self.dns_ttl.is_some(), self.dns, "--dns-ttl needs --dns"),
+            (self.dns_max_age.is_some(), self.dns, "--dns-max-age needs --dns"),
+            (self.shared_node, self.consul, "--shared-node needs --consul"),
+        ];
+        let flags = flags
+            .into_iter()
+            .filter(|(is_set, listener, _)| *is_set && listener.is_none() && !self.all);
+        let services = self
+            .services
+            .iter()
+            .filter(|it| it.check_interval.is_some() && it.check.is_none());
+        let services = services.map(|it| format!("service {}: check-interval needs a check", it.name));
+        flags.map(|(_, _, reason)| reason.into()).chain(services).collect()
     }
 
     fn policy(&self) -> Result<Policy, String> {
@@ -436,8 +473,12 @@ fn parse_service_address(text: &str) -> Result<String, &'static str> {
 }
 
 impl ServiceSettings {
+    fn id(&self) -> String {
+        self.id.as_ref().unwrap_or(&self.name).clone()
+    }
+
     fn into_registration(self, default_address: &str) -> Result<Registration, String> {
-        let id = self.id.unwrap_or_else(|| self.name.clone());
+        let id = self.id();
         let address = parse_service_address(self.address.as_deref().unwrap_or(default_address));
         let address = address.map_err(|reason| format!("address: {reason}"))?;
         let mut checks = Vec::new();
@@ -483,6 +524,6 @@ mod tests {
         let listeners = Vec::from_iter(config.listeners.iter().map(|(_, address)| address.to_string()));
         assert_eq!(listeners, ["127.0.0.1:8500", "0.0.0.0:8600"]);
         assert_eq!(config.dns_ttl, Duration::from_secs(5));
-        assert_eq!(config.address, "::1");
+        assert_eq!(config.identity.node().address, "::1");
     }
 }

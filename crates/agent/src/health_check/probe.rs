@@ -144,6 +144,16 @@ pub struct GrpcTls {
 }
 
 impl Probe {
+    /// Makes a probe of the host `old` go to `new`.
+    pub(crate) fn replace_host(&mut self, old: &str, new: &str) {
+        if let Self::Tcp { address } | Self::Http { address, .. } | Self::Grpc { address, .. } = self
+            && let Some(port) = address.rsplit(':').next().and_then(|port| port.parse().ok())
+            && *address == host_port(old, port)
+        {
+            *address = host_port(new, port);
+        }
+    }
+
     /// Returns true if a failure of [`Self::run`] is only a warning, as in Consul.
     pub(super) fn is_warning(&self, reason: &str) -> bool {
         matches!(

@@ -1,11 +1,11 @@
 //! The health check options of `roster run`, and the loop that runs the check concurrently with the registration.
 
-use std::{cell::RefCell, convert::Infallible, time::Duration};
+use std::{cell::RefCell, time::Duration};
 
 use clap::{Args, builder::RangedI64ValueParser, value_parser};
 use roster_api::limits::METADATA_ENTRIES_MAX;
 use roster_client::{Registration, RegistrationState};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use super::{
     failure::Failure,
@@ -126,15 +126,18 @@ fn parse_check_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Runs the health check and writes its result to the instance record. Prints each change in the instance's health or
-/// registration state.
-pub(super) async fn monitor(
+/// registration state. Ends once `until` returns a result for a state.
+pub(super) async fn monitor<T>(
     check: &HealthCheck,
     registration: &mut Registration,
-    mut reporter: RegistrationReporter,
+    reporter: &mut RegistrationReporter,
     session: &mut Session,
-) -> Infallible {
-    let publisher = Publisher::new(session.client.clone(), registration);
-    let name = format_key(registration.key());
+    until: impl Fn(&RegistrationState) -> Option<T>,
+) -> T {
+    let client = &session.client;
+    let mut incarnation = registration.incarnation();
+    let mut publisher = Publisher::new(client.clone(), registration);
+    let (replace_publisher, mut next_publishers) = mpsc::unbounded_channel();
     let output = RefCell::new(&mut session.output);
     let (probed_tx, mut probed) = watch::channel(Health::Starting(None));
     let (to_publish, to_publish_rx) = watch::channel(Health::Starting(None));
@@ -143,7 +146,7 @@ pub(super) async fn monitor(
             tokio::select! {
                 Ok(()) = probed.changed() => {
                     let health = probed.borrow_and_update().clone();
-                    output.borrow_mut().print_note(&describe(&name, &health));
+                    output.borrow_mut().print_note(&describe(&format_key(registration.key()), &health));
                     registration.update_locally(|instance| apply_health(&health, instance));
                     to_publish.send_replace(health);
                 }
@@ -153,23 +156,38 @@ pub(super) async fn monitor(
                         // recheck the record.
                         to_publish.send_modify(|_| {});
                     }
-                    reporter.report_with_status(&mut output.borrow_mut(), &name, &state);
+                    reporter.report_with_status(&mut output.borrow_mut(), &format_key(registration.key()), &state);
+                    if let Some(result) = until(&state) {
+                        return result;
+                    }
+                    if incarnation != registration.incarnation() {
+                        incarnation = registration.incarnation();
+                        replace_publisher.send(Publisher::new(client.clone(), registration)).ok();
+                    }
                 }
             }
         }
     };
     let mut last_reason = None;
-    let on_error = |error: &roster_client::Error| {
+    let mut on_error = |error: &roster_client::Error| {
         if last_reason.replace(error.reason()) != Some(error.reason()) {
             output
                 .borrow_mut()
                 .print_recoverable_error("cannot update the instance's status, trying again", error);
         }
     };
+    let publish = async {
+        loop {
+            publisher = tokio::select! {
+                never = publisher.run(to_publish_rx.clone(), check.interval, &mut on_error) => return never,
+                Some(next) = next_publishers.recv() => next,
+            };
+        }
+    };
     tokio::select! {
-        never = check.run(|health| drop(probed_tx.send_replace(health.clone()))) => never,
-        never = publisher.run(to_publish_rx, check.interval, on_error) => never,
-        never = report => never,
+        never = check.run(|health| drop(probed_tx.send_replace(health.clone()))) => match never {},
+        never = publish => match never {},
+        result = report => result,
     }
 }
 

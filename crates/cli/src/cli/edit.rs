@@ -7,7 +7,7 @@ use roster_api::v1;
 
 use super::{
     failure::Failure,
-    instance,
+    instance, lookalikes,
     select::ReadArgs,
     session::Session,
     table::ColumnAligner,
@@ -123,6 +123,8 @@ impl UpdateArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let key = self.target.key(session.namespace.as_deref(), "update")?;
         let request = self.request(key.clone())?;
+        let tags = request.add_tags.iter().chain(&request.remove_tags);
+        lookalikes::warn_of_lists(&mut session.output, tags, request.set_metadata.values());
         let response = session.client.update(request).await?;
         let revision = response.instance.as_ref().map_or(0, |record| record.mod_revision);
         let key = instance::format_key(&key);

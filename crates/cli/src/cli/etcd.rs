@@ -1,7 +1,14 @@
 //! Translates the errors and the lease ids of the nodes' etcd API for the commands.
 
+use roster_client::KeyError;
+
 use super::failure::Failure;
-use crate::{key_client::watch::WatchEnded, model::LeaseId, mount::etcd::lease_to_etcd, wire::etcd_errors};
+use crate::{
+    key_client::watch::WatchEnded,
+    model::{KeyRange, LeaseId},
+    mount::etcd::lease_to_etcd,
+    wire::etcd_errors,
+};
 
 pub(super) const NAMESPACE_FLAG_ERROR: &str =
     "keys and locks have no namespace: remove --namespace, and use a prefix such as prod/";
@@ -28,6 +35,20 @@ impl From<WatchEnded> for Failure {
             WatchEnded::Other(reason) => Self::Other(reason),
         }
     }
+}
+
+impl From<KeyError> for Failure {
+    fn from(error: KeyError) -> Self {
+        match error {
+            KeyError::Call(error) => error.into(),
+            KeyError::LockLost(reason) => Self::LockLost(reason),
+            error => Self::Other(error.to_string()),
+        }
+    }
+}
+
+pub(super) fn one_key(key: &[u8]) -> KeyRange {
+    KeyRange::new(key, &[])
 }
 
 /// Converts a Roster lease id to the corresponding etcd lease id.

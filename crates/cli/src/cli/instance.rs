@@ -13,6 +13,7 @@ use roster_client::host_port;
 
 use super::{
     failure::Failure,
+    lookalikes,
     output::Output,
     session::Session,
     table::{Table, age_or_dash, duration_or_dash, or_dash},
@@ -34,7 +35,7 @@ pub(super) struct InstanceArgs {
     id: Option<String>,
     /// IP address or host name of the instance [default: the local address used to reach the cluster]
     #[arg(long, value_parser = parse_address)]
-    address: Option<String>,
+    pub(super) address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
     #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]
     pub(super) ports: Vec<v1::Port>,
@@ -77,10 +78,9 @@ impl InstanceArgs {
     /// cluster.
     pub(super) async fn build_record(&self, session: &Session) -> Result<v1::Instance, Failure> {
         let no_route = |error| Failure::Unavailable(format!("{error}; set the address of the instance with --address"));
-        let endpoints = session.client.endpoints();
         let address = match &self.address {
             Some(address) => address.clone(),
-            None => endpoints.local_address().await.map_err(no_route)?.to_string(),
+            None => session.client.local_address().await.map_err(no_route)?.to_string(),
         };
         self.record_at(session, address)
     }
@@ -106,8 +106,9 @@ impl InstanceArgs {
         Ok(v1::Instance { address, ..record })
     }
 
-    /// Warns of an address such as `0.0.0.0`, which a server can listen on, but a client can't connect to.
-    pub(super) fn warn_of_wildcard_address(&self, output: &mut Output) {
+    /// Warns of valid options that are probably not what the user meant.
+    pub(super) fn print_warnings(&self, output: &mut Output) {
+        lookalikes::warn_of_lists(output, &self.tags, self.metadata.iter().map(|(_, value)| value));
         let address = self.address.as_deref().unwrap_or_default();
         if is_wildcard(address) {
             output.print_note(&format!(

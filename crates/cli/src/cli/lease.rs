@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use roster_api::{
-    error::WriteOutcome,
     time::{duration_from_proto, duration_to_proto, format_duration},
     v1::{self, renew_result::Outcome},
 };
-use roster_client::{Client, DEFAULT_TTL, KeepAlive, KeepAliveEvent};
+use roster_client::{DEFAULT_TTL, KeepAlive, KeepAliveEvent};
 
 use super::{
     failure::Failure,
@@ -20,7 +19,6 @@ use super::{
     table::{Table, duration_or_dash},
     values::{parse_duration, parse_lease_id},
 };
-use crate::model::LeaseId;
 
 #[derive(Subcommand, Debug)]
 pub enum LeaseCommand {
@@ -104,24 +102,6 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
         "the lease expires in {ttl} unless it is renewed, for example with `roster lease keep-alive {id}`"
     ));
     Ok(())
-}
-
-/// Grants a lease for a command that attaches keys to it, such as `roster lock`. Returns the lease id.
-pub(super) async fn grant_lease(client: &Client, ttl: Duration) -> Result<i64, Failure> {
-    let request = v1::GrantLeaseRequest {
-        // Use a random id instead of a server-assigned id. If this cluster is replaced by an empty one, the new cluster
-        // assigns the same ids again, so a server-assigned id could end up referring to another client's lease.
-        lease_id: rand::random_range(LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 1..=i64::MAX),
-        ttl: Some(duration_to_proto(ttl)),
-        ..Default::default()
-    };
-    // An unused lease just expires, so the outcome of a failed grant doesn't matter to the user.
-    let result = client.grant_lease(request).await;
-    let lease = result
-        .map_err(|error| error.with_outcome(WriteOutcome::NotApplied))?
-        .lease;
-    let id = lease.map(|lease| lease.lease_id);
-    id.ok_or_else(|| Failure::Other("incomplete response: the lease is missing".into()))
 }
 
 async fn renew(session: &mut Session, ids: Vec<i64>) -> Result<(), Failure> {

@@ -42,6 +42,7 @@ impl ListArgs {
             ..Default::default()
         };
         let response = session.client.list_all(request).await?;
+        self.select.warn_of_lists(&mut session.output);
         if let Some(hint) = self.select.metadata_hint().filter(|_| response.instances.is_empty()) {
             session.output.print_note(&hint);
         }

@@ -25,6 +25,7 @@ mod kv;
 mod lease;
 mod list;
 pub mod lock;
+mod lookalikes;
 mod members;
 pub mod output;
 mod process;

@@ -52,7 +52,7 @@ pub struct RegisterArgs {
 impl RegisterArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let mut instance = self.instance.build_record(session).await?;
-        self.instance.warn_of_wildcard_address(&mut session.output);
+        self.instance.print_warnings(&mut session.output);
         if self.hold {
             ensure_id(&mut instance);
             return register_and_keep_alive(session, instance, &self.instance).await;
@@ -207,16 +207,18 @@ async fn register_and_keep_alive(
             _ = interrupts.next() => break Ok(()),
             failure = wait_for_closed_pipe() => break Err(failure),
             state = registration.changed() => match state {
-                RegistrationState::Failed(error) => {
-                    if error.reason() == Some(Reason::Fenced) {
-                        reporter.print_slash_hint(&mut session.output);
-                    }
+                RegistrationState::Failed(error) | RegistrationState::Registering { last_error: Some(error) }
+                    if error.reason() == Some(Reason::Fenced) =>
+                {
+                    reporter.print_slash_hint(&mut session.output);
                     break Err(Arc::unwrap_or_clone(error).into());
                 }
+                RegistrationState::Failed(error) => break Err(Arc::unwrap_or_clone(error).into()),
                 state => reporter.report(&mut session.output, &state),
             },
         }
     };
+    let key = instance::format_key(registration.key());
     let close_result = tokio::select! {
         result = registration.close() => result,
         _ = interrupts.next() => return Err(interrupt_error("deregistering")),
@@ -308,6 +310,12 @@ impl RegistrationReporter {
                 if !std::mem::replace(&mut self.is_lost, true) {
                     output.print_note("the lease expired or was revoked; registering again");
                 }
+            }
+            RegistrationState::Registering {
+                last_error: Some(error),
+            } if error.reason() == Some(Reason::Fenced) => {
+                let consequence = "another process has taken over the instance; registering again once it is gone";
+                output.print_recoverable_error(consequence, error);
             }
             RegistrationState::Registering {
                 last_error: Some(error),

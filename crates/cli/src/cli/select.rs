@@ -10,6 +10,8 @@ use roster_api::{
 
 use super::{
     failure::Failure,
+    lookalikes,
+    output::Output,
     session::Session,
     values::{PositionArg, matches_from_filters, parse_duration, parse_metadata_match, parse_status},
 };
@@ -148,6 +150,10 @@ impl SelectArgs {
             matches: self.matches(),
             scope: Some(scope),
         }))
+    }
+
+    pub(super) fn warn_of_lists(&self, output: &mut Output) {
+        lookalikes::warn_of_lists(output, &self.tags, self.metadata.iter().flat_map(|it| &it.values));
     }
 
     /// Returns a hint if a `--meta` looks like HTTP's `KEY:VALUE`. That can't be an error, because keys may have colons.

@@ -88,8 +88,8 @@ impl Pick {
         &self.target.instance
     }
 
-    /// Reports that the instance accepts no connections. The balancer skips it for 5 s or until its record changes,
-    /// unless all instances are skipped.
+    /// Reports that connecting has failed or timed out. The balancer skips the instance for 5 s or until its record
+    /// changes, unless all instances are skipped.
     pub fn refused(self) {
         lock(&self.pool).skip(Arc::clone(self.instance()), Instant::now());
         self.destination().refused.notify_waiters();

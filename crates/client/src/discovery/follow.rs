@@ -12,8 +12,11 @@ use roster_api::{
 };
 use tokio::time::sleep;
 
-use super::list::{Origin, SharedList};
-use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher, age::current_at};
+use super::{
+    list::{Origin, SharedList},
+    listed::Listed,
+};
+use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between the linearizable reads that bound the age.
@@ -23,27 +26,6 @@ const PATIENCE_MIN: Duration = Duration::from_secs(2);
 const PATIENCE_DOUBLINGS_MAX: usize = 3;
 /// The maximum backoff after an error that the watcher doesn't retry, such as a revoked token.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-
-/// The result of a list.
-pub(super) struct Listed {
-    pub(super) view: View,
-    pub(super) origin: Origin,
-}
-
-impl Listed {
-    pub(super) async fn read(client: &Client, selector: &v1::Selector) -> Result<Self, Error> {
-        let sent_at = client.now();
-        let response = client.list_all(v1::ListRequest::latest(selector.clone())).await?;
-        let origin = Origin {
-            datacenter: response.datacenter.clone(),
-            current_at: current_at(&response, sent_at),
-        };
-        Ok(Self {
-            view: View::from_list(response),
-            origin,
-        })
-    }
-}
 
 pub(super) struct Follower {
     client: Client,

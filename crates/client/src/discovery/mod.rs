@@ -3,6 +3,7 @@
 mod cache;
 mod follow;
 mod list;
+mod listed;
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -13,8 +14,9 @@ pub use self::list::Instances;
 pub(crate) use self::list::Subscriber;
 use self::{
     cache::Cache,
-    follow::{Follower, Listed},
+    follow::Follower,
     list::SharedList,
+    listed::{Listed, NotCurrent},
 };
 use crate::{Client, ClockInstant, Error};
 
@@ -32,7 +34,7 @@ pub struct DiscoveryOptions {
 /// The reason why a [`Discovery`] didn't start.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// The cluster rejected the request, or it is unavailable and no list is cached.
+    /// The cluster rejected the request, or neither a node nor the cache file has a list.
     #[error(transparent)]
     Call(#[from] Error),
     /// The cache file can't be read or written, or has other contents.
@@ -83,7 +85,8 @@ impl Client {
 
 impl Discovery {
     /// Reads the list and starts following it. The list includes every write that was acknowledged before this call,
-    /// unless it comes from the cache file, or the selector names a datacenter.
+    /// unless the selector names a datacenter, or no quorum responds within half of the client's timeout. It then comes
+    /// from a single node or from the cache file, and [`Discovery::age`] says how old it is.
     pub async fn start(
         client: Client,
         selector: v1::Selector,
@@ -95,19 +98,28 @@ impl Discovery {
             None => None,
         };
         let list = Arc::new(SharedList::default());
-        let listed = match (Listed::read(&client, &selector).await, cached) {
-            (Ok(listed), _) => {
-                list.replace(listed.view.instances().cloned().collect());
-                list.set_origin(listed.origin.clone());
+        let show = |listed: &Listed| {
+            list.replace(listed.view.instances().cloned().collect());
+            list.set_origin(listed.origin.clone());
+        };
+        let listed = match Listed::read_first(&client, &selector).await {
+            Ok(listed) => {
+                show(&listed);
                 Some(listed)
             }
-            (Err(error), Some(cached)) if !error.is_permanent() => {
-                tracing::warn!(%error, "cluster is unavailable, using the cached instances");
-                list.replace(cached);
+            Err(NotCurrent { error, stale }) => {
+                if let Some(stale) = stale.filter(|it| it.origin.current_at.is_some() || cached.is_none()) {
+                    tracing::warn!(%error, "cluster is unavailable, using a node's stale instances");
+                    show(&stale);
+                } else if let Some(cached) = cached.filter(|_| !error.is_permanent()) {
+                    tracing::warn!(%error, "cluster is unavailable, using the cached instances");
+                    list.replace(cached);
+                } else {
+                    return Err(error.into());
+                }
                 list.set_error(Some(error));
                 None
             }
-            (Err(error), _) => return Err(error.into()),
         };
         let mut tasks = Vec::new();
         if let Some(cache) = cache {
@@ -134,7 +146,8 @@ impl Discovery {
     /// Returns an upper bound on the age of the list: it includes every write that was acknowledged longer ago. With a
     /// healthy cluster, the bound stays below 3 s, and changes arrive within milliseconds.
     ///
-    /// Returns `None` for a list from the cache file, and for a moment after a change of datacenters.
+    /// Returns `None` for a list from the cache file or from a node that has had no quorum since its start, and for a
+    /// moment after a change of datacenters.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         self.list.origin().current_at.map(ClockInstant::elapsed)

@@ -73,7 +73,7 @@ impl Revision {
 
 impl LeaseId {
     /// The smallest id that a caller may choose. The state machine assigns the ids below it.
-    pub const FIRST_CALLER_CHOSEN: Self = Self(1 << 62);
+    pub const FIRST_CALLER_CHOSEN: Self = Self(roster_api::etcd::CHOSEN_LEASE_BIT.cast_unsigned());
 
     /// Returns true if the id is in the range for caller-chosen ids, which extends to `i64::MAX`.
     pub fn is_caller_chosen(self) -> bool {

@@ -92,12 +92,8 @@ impl KeyRange {
 
     /// Returns the range of all keys that start with `prefix`.
     pub fn with_prefix(prefix: &[u8]) -> Self {
-        let end = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
-            Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-            None => Self::UNBOUNDED.into(),
-        };
-        // No key is empty, so the smallest possible key is a single zero byte.
-        Self::new(if prefix.is_empty() { &[0] } else { prefix }, &end)
+        let (start, end) = roster_api::etcd::prefix_range(prefix);
+        Self { start, end }
     }
 
     pub fn is_single_key(&self) -> bool {

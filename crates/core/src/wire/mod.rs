@@ -30,7 +30,6 @@ pub mod decode;
 pub mod deltas;
 mod deprecated;
 mod element_count;
-pub mod etcd_errors;
 pub mod field;
 pub mod field_writer;
 pub mod instance;
@@ -39,6 +38,8 @@ pub mod json_input;
 pub mod lease;
 pub mod log;
 pub mod member;
+#[doc(hidden)]
+pub mod output_fields;
 pub mod page_token;
 mod rejection;
 pub mod reply;
@@ -59,7 +60,7 @@ pub use deprecated::*;
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
 pub use generated::{etcd, internal, server_stubs, xds};
-pub use roster_api::{raw, v1};
+pub use roster_api::{etcd::errors as etcd_errors, raw, v1};
 
 /// The API's error reasons and details.
 pub mod error {
@@ -88,6 +89,7 @@ mod generated {
     }
     /// The messages and the stubs of etcd's API.
     pub mod etcd {
+        pub use roster_api::etcd::rpc::*;
         include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
     }
     /// The generated xDS messages and gRPC stubs.

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use roster_client::Latest;
+
 use super::{
     annotation::{Annotation, Node},
     definition::ServiceDefinition,
@@ -19,12 +21,19 @@ pub(in crate::agent) const CONSUL_SERVICE: &str = "consul";
 /// The agent's node, and its instance of [`CONSUL_SERVICE`], which isn't in the registry.
 #[derive(Debug)]
 pub(in crate::agent) struct Identity {
+    namespace: Namespace,
+    port: Option<u16>,
+    record: Latest<Record>,
+}
+
+#[derive(Debug)]
+struct Record {
     instance: Instance,
     annotation: Annotation,
 }
 
-impl Identity {
-    pub(in crate::agent) fn new(namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
+impl Record {
+    fn new(namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
         let definition = ServiceDefinition {
             id: CONSUL_SERVICE.into(),
             name: CONSUL_SERVICE.into(),
@@ -38,9 +47,27 @@ impl Identity {
         let instance = instance_from_proto(record).expect("the key and the port are valid");
         Self { instance, annotation }
     }
+}
+
+impl Identity {
+    pub(in crate::agent) fn new(namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
+        Self {
+            namespace: namespace.clone(),
+            port,
+            record: Latest::new(Record::new(namespace, node, port)),
+        }
+    }
+
+    pub(in crate::agent) fn move_to(&self, address: String) {
+        let node = Node {
+            address,
+            ..self.node().clone()
+        };
+        self.record.set(Record::new(&self.namespace, &node, self.port));
+    }
 
     pub(in crate::agent) fn node(&self) -> &Node {
-        &self.annotation.node
+        &self.record.get().annotation.node
     }
 
     /// Returns the node of one of the agent's hosts: its own, or that of a remote caller.
@@ -56,9 +83,10 @@ impl Identity {
     }
 
     pub(in crate::agent) fn entry(&self) -> Entry<'_> {
+        let Record { instance, annotation } = self.record.get();
         Entry {
-            instance: &self.instance,
-            annotation: Some(&self.annotation),
+            instance,
+            annotation: Some(annotation),
         }
     }
 }

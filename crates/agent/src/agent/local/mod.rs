@@ -1,6 +1,7 @@
 //! The services that the agent keeps registered. They are either registered by Consul clients or defined in the agent's
 //! configuration file.
 
+mod address;
 mod alias;
 mod capacity;
 mod check;

@@ -38,6 +38,9 @@ impl Agent {
         if let Some(address) = config.wildcard_address() {
             tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
         }
+        for reason in &config.ineffective {
+            tracing::warn!(target: "roster::agent", reason, "a setting has no effect");
+        }
         let load_tls = |directory| ClientTls::load(directory, config.tls_optional).map(Arc::new);
         let tls = config
             .client_tls
@@ -129,12 +132,13 @@ impl Agent {
         let _reload_task = reload.map(tokio::spawn).map(AbortOnDropHandle::new);
         renewal_thread
             .handle()
-            .spawn(renew_leases(Arc::clone(&context), client));
+            .spawn(renew_leases(Arc::clone(&context), client.clone()));
         if context.config.keys {
             renewal_thread.handle().spawn(Arc::clone(&adapters).keep_sessions());
         }
         tokio::select! {
             never = context.local.run() => never,
+            never = context.local.follow_address(&context.config, &client) => never,
             never = adapters.run() => never,
             never = context.backend.run() => never,
             never = log_readiness(&context) => never,

@@ -11,7 +11,7 @@ use crate::{
     cli::failure::Failure,
     key_client::{
         KeyClient, Pages,
-        requests::{key_only_request, one_key, operation, range_request},
+        requests::{key_only_request, operation, range_request},
     },
     model::KeyRange,
     wire::{
@@ -94,7 +94,7 @@ impl Target {
     /// Nodes don't publish their mounts, but they reject a transaction that mixes mounted and stored keys. Halving a
     /// rejected transaction therefore finds the mounted keys.
     pub(super) async fn read(&self, changes: &[&Change]) -> Result<Vec<Slot>, Error> {
-        let request = |change: &Change| range_request(&one_key(&change.key));
+        let request = |change: &Change| range_request(&&change.key[..]);
         let mut slots = Vec::new();
         let mut parts = vec![changes];
         while let Some(part) = parts.pop().filter(|part| !part.is_empty()) {

@@ -11,10 +11,10 @@ use super::{
     keys::nonempty_key,
 };
 use crate::{
-    cli::{failure::Failure, output::Output, session::Session, table::Table},
+    cli::{etcd::one_key, failure::Failure, output::Output, session::Session, table::Table},
     key_client::{
         KeyClient,
-        requests::{one_key, range_request, revision_of},
+        requests::{range_request, revision_of},
         watch::{KeyWatch, Update},
     },
     model::KeyRange,

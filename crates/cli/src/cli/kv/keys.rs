@@ -4,7 +4,10 @@ use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use clap::Args;
 
-use crate::{cli::failure::Failure, key_client::requests::one_key, model::KeyRange};
+use crate::{
+    cli::{etcd::one_key, failure::Failure},
+    model::KeyRange,
+};
 
 /// Selects one key, or all keys with a prefix.
 #[derive(Args, Debug)]

@@ -20,13 +20,14 @@ use crate::{
     cli::{
         etcd::etcd_lease_id,
         failure::Failure,
-        lease::grant_lease,
         lock::{FENCING_TOKEN_VARIABLE, KEY_VARIABLE},
+        lookalikes,
         session::Session,
         values::{parse_duration, parse_lease_id},
     },
     key_client::{
         KeyClient,
+        candidate::grant_lease,
         requests::{compare_create_revision, key_only_request, operation},
     },
     model::limits::VALUE_MAX_BYTES,
@@ -68,6 +69,9 @@ pub struct PutArgs {
 impl PutArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let (key, value) = (nonempty_key(&self.key)?, self.value()?);
+        if let Some(argument) = self.value.as_ref().and_then(|it| it.to_str()) {
+            lookalikes::warn_of_file_name(&mut session.output, argument);
+        }
         let (client, compares) = (&session.client, self.conditions.compares(key)?);
         // A lock's key must stay attached to the holder's lease. Otherwise, the key could disappear too early, or
         // outlive a holder that crashes.

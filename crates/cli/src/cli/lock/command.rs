@@ -11,13 +11,13 @@ use tokio::{process::Child, time::sleep};
 
 use super::{
     FENCING_TOKEN_VARIABLE, KEY_VARIABLE,
-    candidate::Candidate,
     starter::Starter,
     watchdog::{CLOCK_POLL_INTERVAL, Watchdog},
 };
-use crate::cli::{failure::Failure, process, signals::Signals};
-
-const NOT_RENEWED: &str = "its lease could not be renewed in time";
+use crate::{
+    cli::{failure::Failure, process, signals::Signals},
+    key_client::candidate::{Candidate, NOT_RENEWED},
+};
 
 /// Runs the command until it exits or the lock is lost. Kills the command's process group before returning.
 pub(super) async fn run(

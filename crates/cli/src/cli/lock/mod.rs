@@ -3,7 +3,6 @@
 //! Both join the lock's wait queue (`candidate`), and run the command once they hold the lock (`command`). A separate
 //! process kills the command if `roster` itself is unable to (`watchdog`).
 
-mod candidate;
 mod command;
 mod starter;
 mod watchdog;
@@ -17,15 +16,14 @@ use roster_client::DEFAULT_TTL;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use self::candidate::Candidate;
 use super::{
     failure::Failure,
-    lease::grant_lease,
     process::{self, FORWARDED_SIGNALS},
     session::Session,
     signals::Signals,
     values::parse_duration,
 };
+use crate::key_client::candidate::{self, Candidate, grant_lease};
 
 /// The environment variable that contains the lock holder's key.
 pub(super) const KEY_VARIABLE: &str = "ROSTER_LOCK_KEY";
@@ -217,9 +215,7 @@ impl HolderArgs {
         subject: &str,
         wait: Option<Duration>,
     ) -> Result<Candidate, Failure> {
-        let host = rustix::system::uname();
-        let default_value = || format!("{}:{}", host.nodename().to_string_lossy(), std::process::id());
-        let value = self.value.clone().unwrap_or_else(default_value);
+        let value = self.value.clone().unwrap_or_else(candidate::default_value).into();
         let mut candidate = Candidate::join(&session.client, &self.name, value, lease_id, self.ttl()).await?;
         let Some(predecessor) = candidate.predecessor().await? else {
             // No other candidate is ahead in the queue, so `wait_for_turn` only waits for a read and possibly a lease
@@ -255,14 +251,7 @@ impl HolderArgs {
     }
 
     async fn release(&self, session: &mut Session, lease_id: i64, held_key: Option<String>, subject: &str) {
-        let release = async {
-            session.client.revoke_lease(lease_id).await?;
-            // Also delete the key, in case the command has detached it from the lease by overwriting it.
-            match held_key {
-                Some(key) => candidate::delete(&session.client, key).await,
-                None => Ok(()),
-            }
-        };
+        let release = candidate::leave(&session.client, lease_id, held_key);
         let error = match timeout(RELEASE_TIMEOUT, release).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),

@@ -42,7 +42,8 @@ use super::{
 ///
 /// If the cluster is unavailable, the command starts anyway, and the instance is registered later. It is also
 /// registered again if its lease is lost. If roster itself is killed with SIGKILL, the instance remains until its
-/// lease expires. If a newer process registers the same id, the command keeps running without a registration.
+/// lease expires. If a newer process registers the same id, the command keeps running without a registration. With the
+/// default id, it is registered again once that process is gone. A detected address follows the host.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -87,7 +88,7 @@ impl RunArgs {
         // Report a usage error before the child process starts.
         let record = self.instance.validated_record(session)?;
         self.check.health_check("", &self.instance)?;
-        self.instance.warn_of_wildcard_address(&mut session.output);
+        self.instance.print_warnings(&mut session.output);
         let _port_lock = if self.allow_open_port {
             None
         } else {

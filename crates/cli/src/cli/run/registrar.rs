@@ -7,7 +7,7 @@ use roster_api::{
     time::format_duration,
     v1::{self, instance::Status},
 };
-use roster_client::{DEFAULT_TTL, Registration};
+use roster_client::{DEFAULT_TTL, Registration, RegistrationState};
 use tokio::time::timeout;
 
 use super::{
@@ -36,6 +36,7 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Registrar<'a> {
     args: &'a RunArgs,
     session: &'a mut Session,
+    detected_address: Option<String>,
     /// The host and port that must accept connections before the status becomes UP.
     pending_port: Option<(String, u16)>,
     health_check: Option<HealthCheck>,
@@ -47,19 +48,26 @@ impl<'a> Registrar<'a> {
         Self {
             args,
             session,
+            detected_address: None,
             pending_port: None,
             health_check: None,
             registration: None,
         }
     }
 
-    /// Returns the initial record, and sets `pending_port` and `health_check`.
+    /// Directs the wait for the port and the health check at the record's address. Returns true if there is either.
+    fn aim_at(&mut self, record: &v1::Instance) -> Result<bool, Failure> {
+        self.detected_address = self.args.instance.address.is_none().then(|| record.address.clone());
+        self.pending_port = tcp_port(record).filter(|_| !self.args.no_wait);
+        self.health_check = self.args.check.health_check(&record.address, &self.args.instance)?;
+        Ok(self.pending_port.is_some() || self.health_check.is_some())
+    }
+
+    /// Returns the initial record.
     async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
         let mut instance = self.args.instance.build_record(self.session).await?;
         ensure_id(&mut instance);
-        self.pending_port = tcp_port(&instance).filter(|_| !self.args.no_wait);
-        self.health_check = self.args.check.health_check(&instance.address, &self.args.instance)?;
-        if self.pending_port.is_some() || self.health_check.is_some() {
+        if self.aim_at(&instance)? {
             instance.set_status(Status::Starting);
         }
         Ok(instance)
@@ -94,16 +102,37 @@ impl<'a> Registrar<'a> {
     /// Registers the instance if necessary, prints its state changes, and moves it out of STARTING once its port
     /// accepts connections or its check succeeds.
     pub(super) async fn keep_registered(&mut self) -> Infallible {
-        let registration = match self.registration.take() {
-            Some(registration) => registration,
-            None => self.register_in_background().await,
-        };
-        let registration = self.registration.insert(registration);
-        let mut reporter = RegistrationReporter::for_args(&self.args.instance);
-        if let Some(health_check) = &self.health_check {
-            return check::monitor(health_check, registration, reporter, self.session).await;
+        if self.registration.is_none() {
+            self.registration = Some(self.register_in_background().await);
         }
-        let key = format_key(registration.key());
+        let mut reporter = RegistrationReporter::for_args(&self.args.instance);
+        loop {
+            let moved = self.follow_until_moved(&mut reporter).await;
+            // The command may listen only on the old address.
+            let must_wait = self.aim_at(&moved).expect("the check was valid for the old address");
+            if let Some(registration) = self.registration.as_ref().filter(|_| must_wait) {
+                registration.update(|record| {
+                    if record.status() == Status::Up {
+                        record.set_status(Status::Starting);
+                    }
+                });
+            }
+        }
+    }
+
+    /// Returns the record once it has another address.
+    async fn follow_until_moved(&mut self, reporter: &mut RegistrationReporter) -> v1::Instance {
+        let registration = self.registration.as_mut().expect("the caller has started it");
+        let moved = |state: &RegistrationState| {
+            let (RegistrationState::Registered { response, .. }, Some(address)) = (state, &self.detected_address)
+            else {
+                return None;
+            };
+            response.instance.clone().filter(|record| record.address != *address)
+        };
+        if let Some(health_check) = &self.health_check {
+            return check::monitor(health_check, registration, reporter, self.session, moved).await;
+        }
         loop {
             tokio::select! {
                 Some(()) = OptionFuture::from(self.pending_port.as_ref().map(wait_until_open)) => {
@@ -111,7 +140,12 @@ impl<'a> Registrar<'a> {
                     let status = self.args.instance.status.unwrap_or(Status::Up);
                     registration.update(|instance| instance.set_status(status));
                 }
-                state = registration.changed() => reporter.report_with_status(&mut self.session.output, &key, &state),
+                state = registration.changed() => {
+                    reporter.report_with_status(&mut self.session.output, &format_key(registration.key()), &state);
+                    if let Some(record) = moved(&state) {
+                        return record;
+                    }
+                }
             }
         }
     }

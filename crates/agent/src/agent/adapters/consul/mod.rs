@@ -86,7 +86,10 @@ pub(super) async fn serve(
     let is_local =
         connection.peer.is_loopback() || connection.stream.local_addr()?.ip().to_canonical() == connection.peer;
     let (host, address) = if is_local {
-        (context.config.name.clone(), context.config.address.clone())
+        (
+            context.config.name.clone(),
+            context.config.identity.node().address.clone(),
+        )
     } else if context.config.shared_node {
         (context.config.name.clone(), connection.peer.to_string())
     } else {

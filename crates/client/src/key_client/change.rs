@@ -1,28 +1,22 @@
 //! Waits for one change to some keys. Unlike a [`super::watch::KeyWatch`], it neither reads first nor resumes.
 
-use futures_util::stream;
+use roster_api::etcd::{
+    errors::mark_definite_errors,
+    rpc::{WatchRequest, watch_client::WatchClient, watch_request::RequestUnion},
+};
 use tonic::{Request, metadata::MetadataValue};
 
-use super::KeyClient;
-use crate::{
-    model::KeyRange,
-    wire::{
-        etcd::{WatchCreateRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion},
-        etcd_errors::mark_definite_errors,
-    },
+use super::{
+    KeyClient,
+    requests::{KeySpan, watch_request},
 };
 
 impl KeyClient<'_> {
     /// Waits until a key in `ranges` has changed after `revision`, or that revision turns out to be compacted. Returns
     /// `None` if the watch fails.
-    pub async fn wait_for_change(self, ranges: &[KeyRange], revision: i64) -> Option<()> {
-        let create = |range: &KeyRange| WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-                key: range.start.clone(),
-                range_end: range.end.clone(),
-                start_revision: revision + 1,
-                ..Default::default()
-            })),
+    pub async fn wait_for_change(self, ranges: &[impl KeySpan], revision: i64) -> Option<()> {
+        let create = |range| WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(watch_request(range, revision + 1))),
         };
         let send = |channel, mut request: Request<Vec<WatchRequest>>| {
             request.metadata_mut().remove("grpc-timeout");
@@ -32,7 +26,7 @@ impl KeyClient<'_> {
                 .insert("hasleader", MetadataValue::from_static("true"));
             // The requests must end. Until they do, HTTP/2 keeps the stream open even if its responses are dropped. A
             // node goes on serving the watches after the last request.
-            let request = request.map(stream::iter);
+            let request = request.map(tokio_stream::iter);
             mark_definite_errors(async move { WatchClient::new(channel).watch(request).await })
         };
         let creates: Vec<_> = ranges.iter().map(create).collect();

@@ -1,9 +1,9 @@
 //! Reads a range of keys page by page.
 
-use roster_client::Error;
+use roster_api::etcd::rpc::{RangeRequest, RangeResponse};
 
 use super::{KeyClient, requests::revision_of};
-use crate::wire::etcd::{RangeRequest, RangeResponse};
+use crate::Error;
 
 /// The unread pages of a range.
 pub struct Pages<'a> {

@@ -2,27 +2,29 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::stream;
-use roster_api::error::Reason;
-use roster_client::{Client, Endpoint, Error, ErrorKind};
+use roster_api::{
+    error::Reason,
+    etcd::{
+        errors::mark_definite_errors,
+        rpc::{
+            Event, RangeRequest, RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+            kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
+        },
+    },
+};
 use tokio::{
     sync::{Notify, mpsc},
     time::sleep,
 };
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
     Extensions, Request, Response, Status, Streaming,
     metadata::{MetadataMap, MetadataValue},
     transport::Channel,
 };
 
-use crate::{
-    model::KeyRange,
-    wire::etcd::{
-        Event, RangeRequest, RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
-    },
-    wire::etcd_errors::mark_definite_errors,
-};
+use super::requests::{KeySpan, watch_request};
+use crate::{Client, Endpoint, Error, ErrorKind};
 
 /// The idle time after which a watch sends a progress request to learn the node's revision. Without these requests, an
 /// idle watch would have to resume from a revision that was compacted long ago.
@@ -60,13 +62,10 @@ pub struct KeyWatch {
 impl KeyWatch {
     /// Opens a watch that starts at `start_revision`. If `start_revision` is 0, the watch starts after the current
     /// revision.
-    pub async fn open(client: &Client, keys: &KeyRange, start_revision: i64, prev_kv: bool) -> Result<Self, Error> {
+    pub async fn open(client: &Client, keys: &impl KeySpan, start_revision: i64, prev_kv: bool) -> Result<Self, Error> {
         let request = WatchCreateRequest {
-            key: keys.start.clone(),
-            range_end: keys.end.clone(),
-            start_revision,
             prev_kv,
-            ..Default::default()
+            ..watch_request(keys, start_revision)
         };
         let (stream, endpoint) = Stream::open(client, &request).await?;
         Ok(Self {
@@ -186,17 +185,13 @@ impl Stream {
             create.start_revision = read.header.unwrap_or_default().revision.saturating_add(1);
         }
         let start_revision = create.start_revision;
-        let (requests, mut queue) = mpsc::channel(2);
+        let (requests, queue) = mpsc::channel(2);
         for request in [RequestUnion::CreateRequest(create), progress_request()] {
             requests.try_send(wrap(request)).expect("the queue has room for both");
         }
         // This makes the node end the stream when it loses the quorum.
         metadata.insert("hasleader", MetadataValue::from_static("true"));
-        let request = Request::from_parts(
-            metadata,
-            Extensions::new(),
-            stream::poll_fn(move |context| queue.poll_recv(context)),
-        );
+        let request = Request::from_parts(metadata, Extensions::new(), ReceiverStream::new(queue));
         // Remove the message size limit, because all events of a revision arrive in one message, no matter how many
         // there are.
         let mut stub = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -218,7 +213,7 @@ impl Stream {
                 () = wants_progress.notified() => {}
             }
             if let Err(error) = self.requests.try_send(wrap(progress_request())) {
-                tracing::debug!(target: "roster::agent::key_watch", %error, "cannot request the progress of a watch");
+                tracing::debug!(%error, "cannot request the progress of a watch");
             }
         }
     }

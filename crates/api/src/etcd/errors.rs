@@ -2,7 +2,7 @@
 
 use tonic::Status;
 
-use super::{ApiError, Reason, WriteOutcome};
+use crate::error::{ApiError, Reason, WriteOutcome};
 
 /// The prefix of etcd's server error messages.
 pub const PREFIX: &str = "etcdserver: ";

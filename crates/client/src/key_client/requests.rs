@@ -1,23 +1,51 @@
 //! Builds the parts of requests, and reads the revision of a response.
 
-use crate::{
-    model::KeyRange,
-    wire::etcd::{
-        Compare, PutRequest, RangeRequest, RangeResponse, RequestOp,
+use roster_api::etcd::{
+    prefix_range,
+    rpc::{
+        Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, WatchCreateRequest,
         compare::{CompareResult, CompareTarget},
         request_op,
     },
 };
 
-pub fn one_key(key: &[u8]) -> KeyRange {
-    KeyRange::new(key, &[])
+/// A single key, or a range of keys.
+pub trait KeySpan {
+    /// Returns the `key` and the `range_end` for a request.
+    fn bounds(&self) -> (Vec<u8>, Vec<u8>);
+}
+
+impl KeySpan for &[u8] {
+    fn bounds(&self) -> (Vec<u8>, Vec<u8>) {
+        (self.to_vec(), Vec::new())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Prefix(pub(crate) Vec<u8>);
+
+impl KeySpan for Prefix {
+    fn bounds(&self) -> (Vec<u8>, Vec<u8>) {
+        prefix_range(&self.0)
+    }
 }
 
 /// Builds a linearizable Range request for keys and their values.
-pub fn range_request(keys: &KeyRange) -> RangeRequest {
+pub fn range_request(keys: &impl KeySpan) -> RangeRequest {
+    let (key, range_end) = keys.bounds();
     RangeRequest {
-        key: keys.start.clone(),
-        range_end: keys.end.clone(),
+        key,
+        range_end,
+        ..Default::default()
+    }
+}
+
+pub(super) fn watch_request(keys: &impl KeySpan, start_revision: i64) -> WatchCreateRequest {
+    let (key, range_end) = keys.bounds();
+    WatchCreateRequest {
+        key,
+        range_end,
+        start_revision,
         ..Default::default()
     }
 }
@@ -26,7 +54,7 @@ pub fn range_request(keys: &KeyRange) -> RangeRequest {
 pub fn key_only_request(key: &[u8]) -> RangeRequest {
     RangeRequest {
         keys_only: true,
-        ..range_request(&one_key(key))
+        ..range_request(&key)
     }
 }
 
@@ -46,9 +74,9 @@ pub fn operation(request: request_op::Request) -> RequestOp {
 }
 
 /// Returns a comparison that holds if `key` last changed at `revision`, or is missing and `revision` is 0.
-pub fn compare_mod_revision(key: &str, mod_revision: i64) -> Compare {
+pub fn compare_mod_revision(key: &(impl AsRef<[u8]> + ?Sized), mod_revision: i64) -> Compare {
     Compare {
-        key: key.into(),
+        key: key.as_ref().into(),
         target: CompareTarget::Mod.into(),
         mod_revision,
         ..Default::default()

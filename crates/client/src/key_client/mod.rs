@@ -1,5 +1,5 @@
-//! The client for stored keys, which the agent and the command line share. It calls the nodes' etcd API, using the
-//! client library for failover. Stored keys have no other gRPC API.
+//! The client for stored keys, which [`crate::Keys`], the agent and the command line share. It calls the nodes' etcd
+//! API, because stored keys have no other gRPC API. It is not a part of this crate's stable interface.
 //!
 //! A write's method determines what happens if its response is lost:
 //!
@@ -7,25 +7,28 @@
 //! - `…_deduplicated` sends it again with the same request id, so that it is applied at most once.
 //! - `…_once` reports that the outcome is unknown.
 
+pub mod candidate;
 mod change;
 mod pages;
 pub mod requests;
 pub mod watch;
 
-use roster_api::error::WriteOutcome;
-use roster_client::{Client, Error};
+use roster_api::{
+    error::WriteOutcome,
+    etcd::{
+        errors::mark_definite_errors,
+        rpc::{
+            CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+            LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
+            TxnRequest, TxnResponse, kv_client::KvClient, lease_client::LeaseClient,
+        },
+    },
+};
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 pub use self::pages::Pages;
 use self::requests::key_only_request;
-use crate::wire::{
-    etcd::{
-        CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
-        LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, TxnRequest,
-        TxnResponse, kv_client::KvClient, lease_client::LeaseClient,
-    },
-    etcd_errors::mark_definite_errors,
-};
+use crate::{Client, Error};
 
 /// The size limit for decoding a response. It exceeds the size of any response that a node sends.
 const DECODE_MAX_BYTES: usize = 64 << 20;
@@ -52,7 +55,7 @@ impl<'a> KeyClient<'a> {
     }
 
     pub async fn txn_deduplicated(self, mut txn: TxnRequest) -> Result<TxnResponse, Error> {
-        txn.request_id = roster_client::request_id();
+        txn.request_id = crate::request_id();
         let send = |channel, request| mark_definite_errors(async move { kv_stub(channel).txn(request).await });
         self.client.call_deduplicated(txn, send).await
     }
