@@ -162,7 +162,7 @@ stage_kubernetes() { pytest_all tests/kubernetes; }
 define_stage runbooks - alone 2 "the runbooks, and a day of operations under load"
 stage_runbooks() { pytest_alone tests/manual && scripts/day-in-the-life; }
 
-define_stage stubs - alone 3 "the Python and Go examples with plain stubs, while nodes fail"
+define_stage stubs - alone 3 "the Python, Go and Java examples with plain stubs, while nodes fail"
 stage_stubs() { pytest_alone tests/stubs; }
 
 define_stage resilience - alone 7 "slow disks and links with their time limits, and repairs that must not happen"
