@@ -68,7 +68,6 @@ class _Follower:
         if not self.has_started:
             raise Error(f"the watch of {self.key} hasn't started: await it first")
         if self.is_suspended and not _uwsgi.forks_unsafely():
-            _uwsgi.require_threads()
             self._is_resuming = True
             _thread.submit(self._resume())
 
