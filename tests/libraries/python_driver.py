@@ -71,10 +71,10 @@ class Operations:
         await result_of(self.objects.pop(name).close())
 
 
-async def main():
+async def serve(new_operations):
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("roster").setLevel(logging.DEBUG)
-    operations = Operations({"sync": roster, "asyncio": roster.aio}[sys.argv[1]])
+    operations = new_operations({"sync": roster, "asyncio": roster.aio}[sys.argv[1]])
     while line := await asyncio.to_thread(sys.stdin.readline):
         request = json.loads(line)
         try:
@@ -85,4 +85,4 @@ async def main():
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(serve(Operations))

@@ -1,16 +1,10 @@
 """The Python library's driver for keys. Usage: python_keys_driver.py sync|asyncio. See keys_drivers.py."""
 
 import asyncio
-import inspect
-import json
-import logging
-import sys
+
+from python_driver import result_of, serve
 
 import roster
-
-
-async def result_of(value):
-    return await value if inspect.isawaitable(value) else value
 
 
 class Operations:
@@ -60,18 +54,5 @@ class Operations:
         return {"value": leader and leader.text, "token": leader and leader.token}
 
 
-async def main():
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    logging.getLogger("roster").setLevel(logging.DEBUG)
-    operations = Operations({"sync": roster, "asyncio": roster.aio}[sys.argv[1]])
-    while line := await asyncio.to_thread(sys.stdin.readline):
-        request = json.loads(line)
-        try:
-            response = await getattr(operations, request.pop("op"))(**request)
-        except (roster.Error, ValueError) as error:
-            response = {"error": str(error)}
-        print(json.dumps(response or {}), flush=True)
-
-
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(serve(Operations))

@@ -71,6 +71,9 @@ TIMED = {
 LONGEST_FILES = (
     "prove/alarms.py",
     "libraries/test_scenarios.py",
+    "libraries/test_survival.py",
+    "libraries/test_python_servers.py",
+    "libraries/test_keys.py",
     "kubernetes/test_lifecycle.py",
     "libraries/test_rolling.py",
     "programs/test_lock_holders.py",
