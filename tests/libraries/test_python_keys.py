@@ -125,11 +125,12 @@ def test_age_covers_an_outage_and_recovers(store):
 
 
 def test_collected_objects_disconnect(store):
+    others = set(_sessions)
     value = roster.watch("collected")
     assert roster.keys().get("collected") is None
     eventually(lambda: store.server.metric("roster_watches"), 1)
     del value
-    eventually(lambda: (store.server.metric("roster_watches"), client._clients), (0, {}))
+    eventually(lambda: (store.server.metric("roster_watches"), set(_sessions) - others), (0, set()))
 
 
 def test_value_outlives_its_event_loop(store):
