@@ -11,6 +11,7 @@ import roster
 from prove.logs import NO_QUORUM_LOGS
 from prove.ports import free_port
 from roster._keys import changes, client
+from roster._session import _sessions
 
 from .keys_support import Store
 from .programs import examples, get, wait_for_output
