@@ -12,6 +12,7 @@ import pytest
 from clients.keys.support import BUSY, run, start
 from programs.links import open_link
 from programs.lock_history import assert_mutual_exclusion
+from prove.images import roll_back, take_image
 from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file, restore
 
@@ -194,6 +195,29 @@ def test_new_cluster_resets_values_and_locks(start_driver, harness, tmp_path, is
     driver.put("key", value="new")
     wait_for_value(driver, "key", "new")
     eventually(lambda: driver.holds("lock"), False)
+
+
+@full
+def test_rolled_back_cluster_does_not_give_two_holders_one_lease(start_driver, harness):
+    cluster = harness.new_cluster("single", size=1).start()
+    take_image(cluster["n1"])
+
+    def start_holder():
+        # Both histories begin with a restart, so the node would assign the same ids.
+        driver = start_driver(cluster.start().endpoints)
+        driver.lock("lock", ttl_ms=LONG_TTL_MS)
+        return driver
+
+    cluster["n1"].kill()
+    first = start_holder()
+    first.pause()
+    roll_back(cluster["n1"])
+    second = start_holder()
+    first.resume()
+    with pytest.raises(DriverError, match="lost"):
+        first.put("key", value="first", fence="lock")
+    first.unlock("lock")
+    second.put("key", value="second", fence="lock")
 
 
 @full

@@ -1,6 +1,7 @@
 """The lease of a lock. Unlike that of an instance, it has no records, and is never replaced."""
 
 import asyncio
+import secrets
 from collections.abc import Callable
 
 from .. import _api as pb
@@ -28,7 +29,8 @@ class LockLease:
 
     @classmethod
     async def grant(cls, client: KeyClient, ttl_s: float, deadline: float) -> "LockLease":
-        request = pb.GrantLeaseRequest(request_id=request_id())
+        # A cluster that was rolled back or replaced would assign the same id, and so the same key, to another holder.
+        request = pb.GrantLeaseRequest(lease_id=_ETCD_BIT | max(1, secrets.randbits(62)), request_id=request_id())
         request.ttl.FromMilliseconds(round(ttl_s * 1000))
         sent_at = now()
         return cls(await client.call(GRANT_LEASE, request, deadline), sent_at)
