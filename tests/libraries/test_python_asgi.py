@@ -160,3 +160,12 @@ def test_missing_lifespan_is_reported(start_app):
     process = start_app(port, "--lifespan=off")
     eventually(lambda: get(port), str(process.pid))
     assert "turn the server's lifespan on" in process.output()
+
+
+def test_subclass_keeps_its_attributes_to_itself():
+    class Warming(roster.asgi.Registered):
+        pass
+
+    wrapper = Warming(Starlette(), "shop", port=8080)
+    state, wrapper.state = wrapper.state, "warming"
+    assert (wrapper.state, wrapper.app.state) == ("warming", state)

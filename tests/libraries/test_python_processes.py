@@ -241,3 +241,27 @@ def test_terminated_multiprocessing_child_cleans_up(programs, service):
         print(child.exitcode)
     """
     assert programs.run(code, service.name) == "cleanup\n-15\n"
+
+
+WAITS = {
+    "executor": "with concurrent.futures.ThreadPoolExecutor() as pool: job = pool.submit(work); ready(); job.result()",
+    "asyncio": "async def main():\n job = asyncio.get_running_loop().run_in_executor(None, work); ready(); await job\n"
+    "asyncio.run(main())",
+    "process": "child = multiprocessing.Process(target=lambda: multiprocessing.parent_process().join())\n"
+    "child.start(); ready(); child.join()",
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", WAITS)
+def test_wait_for_endless_workers_is_not_taken_for_cleanup(programs, service, kind):
+    prelude = """if True:
+        import asyncio, concurrent.futures, multiprocessing, sys, time, roster
+        roster._unwind._CLEANUP_TIMEOUT_S = 600
+        roster.register(sys.argv[1], id="a")
+        work, ready = lambda: time.sleep(600), lambda: print("ready")
+    """
+    process = programs.start("-c", f"{prelude}\n{WAITS[kind]}", service.name)
+    wait_for_output(process, "ready")
+    process.signal(signal.SIGTERM)
+    assert process.wait(TIMEOUT_S) == -signal.SIGTERM

@@ -23,7 +23,15 @@ _EXIT_CODE = 128 + signal.SIGTERM
 _CLEANUP_TIMEOUT_S = 30.0
 # Python waits for threads that aren't daemons, but a program may rely on the signal to end them.
 _THREADS_TIMEOUT_S = 3.0
-_RESEND_INTERVAL_S = 0.1
+_POLL_INTERVAL_S = 0.1
+# In these functions, the main thread runs no cleanup. It waits for workers, or serves on after swallowing the exit.
+_WAITS = {
+    ("asyncio.runners", "close"),
+    ("concurrent.futures._base", "__exit__"),
+    ("multiprocessing.util", "_exit_function"),
+    ("socketserver", "serve_forever"),
+    ("threading", "_shutdown"),
+}
 
 
 class Handler:
@@ -45,7 +53,7 @@ class Handler:
                 if self._has_run or signal.getsignal(signal.SIGTERM) is not self:
                     return
                 os.kill(os.getpid(), signal.SIGTERM)
-            time.sleep(_RESEND_INTERVAL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if self._has_run:
@@ -72,13 +80,27 @@ class Handler:
 
 def _enforce_timeouts() -> None:
     deadline = time.monotonic() + _CLEANUP_TIMEOUT_S
-    threading.main_thread().join(_CLEANUP_TIMEOUT_S)
-    time.sleep(max(0, min(_THREADS_TIMEOUT_S, deadline - time.monotonic())))
+    cleaned_at = time.monotonic()
+    while time.monotonic() < min(deadline, cleaned_at + _THREADS_TIMEOUT_S):
+        time.sleep(_POLL_INTERVAL_S)
+        if not _is_only_waiting():
+            cleaned_at = time.monotonic()
     running = [thread.name for thread in threading.enumerate() if not thread.daemon and thread.is_alive()]
-    if not running:
-        time.sleep(max(0, deadline - time.monotonic()))
     log.warning("ending the process after SIGTERM; still running: %s", ", ".join(running) or "atexit functions")
     _die()
+
+
+def _is_only_waiting() -> bool:
+    main = threading.main_thread()
+    if not main.is_alive() and any(not it.daemon and it.is_alive() for it in threading.enumerate()):
+        return True
+    top = sys._current_frames().get(main.ident or 0)
+    for frame, _ in traceback.walk_stack(top) if top else ():
+        if frame.f_code is _finish.__code__:
+            return False
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _WAITS:
+            return True
+    return False
 
 
 def _main_task(frames: list[FrameType]) -> asyncio.Task[Any] | None:

@@ -48,7 +48,8 @@ class Registered:
 
     def __setattr__(self, name: str, value: Any) -> None:
         app = getattr(self, "app", None)
-        takes_attributes = hasattr(app, "__dict__") and not inspect.ismethod(app)
+        # A subclass has attributes of its own.
+        takes_attributes = type(self) is Registered and hasattr(app, "__dict__") and not inspect.ismethod(app)
         if _is_own(self, name) or name.startswith("_") or name in vars(self) or not takes_attributes:
             super().__setattr__(name, value)
         else:
@@ -64,7 +65,8 @@ class Registered:
         if self._expects_lifespan:
             self._expects_lifespan = False
             if scope["type"] != "lifespan" and is_registration_enabled(self._options.get("enabled")):
-                log.warning("not registering %s: turn the server's lifespan on, and wrap the outer app", self._service)
+                advice = "turn the server's lifespan on, and wrap the outer app; in tests, set ROSTER_REGISTER=false"
+                log.warning("not registering %s: %s", self._service, advice)
         if scope["type"] != "lifespan":
             await self.app(scope, receive, send)
             return
