@@ -3,6 +3,7 @@ package roster
 import (
 	"context"
 	"fmt"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -54,6 +55,9 @@ func (c *Client) Discover(ctx context.Context, service string, options DiscoverO
 		var cache *cacheFile
 		if cache, start.cached, err = openCache(options.CacheFile, d.selector, c.logf); err != nil {
 			return nil, err
+		}
+		if info, err := os.Stat(cache.path); err == nil {
+			start.cachedAt = info.ModTime()
 		}
 		// The start waits for the first write, so that even a short-lived program leaves a cache file.
 		written := make(chan struct{}, 1)

@@ -7,6 +7,7 @@ package roster
 import (
 	"context"
 	"fmt"
+	"net"
 	"net/http"
 	"time"
 
@@ -79,7 +80,8 @@ func (r *Registration) nextAddress(ctx context.Context, current string, interval
 			continue
 		}
 		address, err := r.client.nodes.detectAddress(ctx)
-		if err == nil && address != current {
+		// While the network is down, only a node on this host has a route.
+		if err == nil && address != current && (current == "" || !net.ParseIP(address).IsLoopback()) {
 			return address
 		}
 		if current == "" {
@@ -192,6 +194,10 @@ func (r *Registration) outliveSuccessor(ctx context.Context, fenced error) (*lea
 		}
 		if Reason(err) != "INSTANCE_NOT_FOUND" {
 			return nil, err
+		}
+		// A drained process would serve nobody, and fence a successor that is only paused.
+		if r.current().Status == StatusDraining {
+			continue
 		}
 		step := returnStepMin + choose.Below(returnStepMax-returnStepMin)
 		l, err := r.register(ctx, details(fenced).incarnation+int64(step), "&expect=0")

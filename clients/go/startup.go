@@ -17,6 +17,7 @@ const (
 type startup struct {
 	*Discovery
 	cached    *snapshot
+	cachedAt  time.Time
 	rejection chan error
 	outage    chan struct{} // With a cached list, signals that the follower has failed on each node.
 
@@ -117,12 +118,19 @@ func (s *startup) findFallback(ctx context.Context, fallback chan<- *listing) {
 func (s *startup) staleList(ctx context.Context, n *node, deadline time.Time) *listing {
 	for {
 		list, err := s.selector.list(ctx, n, true, time.Until(deadline))
-		// A node that doesn't know its age may never have loaded the registry, or may be older than the cache.
-		if err == nil && (!list.currentAt.IsZero() || len(list.instances) > 0 && s.cached == nil) {
+		if err == nil && s.isUsable(list) {
 			return list
 		}
 		if s.cached != nil || !sleep(ctx, staleListInterval, nil) {
 			return nil
 		}
 	}
+}
+
+func (s *startup) isUsable(list *listing) bool {
+	// A node that doesn't know its age may never have loaded the registry, or may be older than the cache.
+	if list.currentAt.IsZero() {
+		return len(list.instances) > 0 && s.cached == nil
+	}
+	return s.cached == nil || now().Sub(list.currentAt) < time.Since(s.cachedAt)
 }

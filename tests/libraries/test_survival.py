@@ -9,6 +9,7 @@ from prove.ports import free_port
 
 from .drivers import DriverError
 from .moving_host import ENDPOINT, NEW, OLD, moving_host
+from .names import holds_for
 from .support import eventually
 
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
@@ -158,3 +159,42 @@ def test_registration_can_be_turned_off(start_driver, cluster, service):
     driver.drain("r")
     assert service.records() == {}
     driver.close("r")
+
+
+@pytest.mark.full
+def test_address_does_not_move_to_loopback(start_driver, harness):
+    with moving_host(harness) as network:
+        with network.host.entered():
+            driver = start_driver(f"{ENDPOINT},127.0.0.1:7400")
+        driver.register("r", service="web", port=1, id="a", ttl_ms=2000)
+        network.move_to(None)
+        network.wait_until_serving({})
+        network.move_to(NEW)
+        network.wait_until_serving({"a": NEW})
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("start_driver", ["asyncio", "go"], indirect=True)
+def test_drained_twin_does_not_return(start_driver, service):
+    first, second = start_twins(start_driver, service)
+    first.drain("r")
+    second.close("r")
+    holds_for(3, service.records, {})
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("start_driver", ["asyncio", "go"], indirect=True)
+def test_newer_cache_file_wins_over_a_stale_list(start_driver, cluster, service, tmp_path):
+    service.server = cluster["n3"]
+    service.add("old", 1)
+    assert list(service.records()) == ["old"]
+    cluster.proxy.isolate("n3", ["n1", "n2"])
+    service.avoid(cluster["n3"])
+    cluster.wait_ready(["n1", "n2"])
+    service.add("new", 2)
+    start_driver(service.server.client_address).discover("d", service=service.name, cache_file=tmp_path / "cache")
+    for server in cluster.others("n3"):
+        server.kill()
+    restarted = start_driver(cluster.endpoints)
+    restarted.discover("d", service=service.name, cache_file=tmp_path / "cache")
+    assert restarted.ids("d") == ["new", "old"]

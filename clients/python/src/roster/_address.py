@@ -4,6 +4,7 @@ import asyncio
 import errno
 import socket
 from contextlib import suppress
+from ipaddress import ip_address
 
 from ._errors import UnavailableError
 from ._nodes import Nodes
@@ -15,7 +16,8 @@ async def wait_for_new_address(nodes: Nodes, address: str, interval_s: float) ->
         await asyncio.sleep(interval_s)
         if not _is_local(address):
             with suppress(UnavailableError):
-                if (detected := await nodes.local_address()) != address:
+                # While the network is down, only a node on this host has a route.
+                if (detected := await nodes.local_address()) != address and not ip_address(detected).is_loopback:
                     return detected
 
 

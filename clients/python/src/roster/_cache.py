@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -50,6 +51,11 @@ class CacheFile:
             log.warning("ignoring the cache file %s: %s", self._path, error)
             return None
         return {record.key.id: from_record(record) for record in records}
+
+    def is_younger_than(self, age_s: float) -> bool:
+        with suppress(OSError):
+            return time.time() - self._path.stat().st_mtime < age_s
+        return False
 
     async def follow(self, view: View, written: asyncio.Event) -> None:
         """Writes the list now and after each change, on another thread so that a slow disk doesn't delay renewals."""

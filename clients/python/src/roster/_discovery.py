@@ -12,6 +12,7 @@ from . import _api as pb
 from . import _fork, _options
 from ._balancer import Balancer, Pick, Policy
 from ._cache import CacheFile
+from ._clock import now
 from ._config import load_config
 from ._datacenter import in_datacenter
 from ._errors import Error, RejectedError, UnavailableError
@@ -128,6 +129,8 @@ class Worker:
         if self.is_closed:
             raise Error(f"the discovery of {self.service} is closed")
         error = self._error or UnavailableError("no response")
+        if cached is not None and self._cache is not None and stale is not None and stale.current_at is not None:
+            stale = None if self._cache.is_younger_than(now() - stale.current_at) else stale
         if stale is not None and not isinstance(error, RejectedError):
             log.warning("using a stale list of %s: %s", self.service, error)
             self._show_stale(stale)

@@ -289,7 +289,7 @@ class Registration:
             self._error, self._sent_incarnation, self._is_fenced = fenced, None, True
             self._apply_changes_locally()
             try:
-                await _survivor.wait_until_vacant(self._session.nodes, self._record.key, interval_s)
+                await _survivor.wait_until_vacant(self._session.nodes, self._record, interval_s)
             finally:
                 self._is_fenced = False
             try:

@@ -29,12 +29,14 @@ def incarnation_after(fenced_by: int) -> int:
     return min(fenced_by + jitter.randrange(2, 1000), 2**63 - 1)
 
 
-async def wait_until_vacant(nodes: Nodes, key: pb.InstanceKey, interval_s: float) -> None:
+async def wait_until_vacant(nodes: Nodes, record: pb.Instance, interval_s: float) -> None:
+    """Never returns while `record` is drained: it would serve nobody, and fence a successor that is only paused."""
     while True:
         try:
-            await nodes.call(GET, pb.GetRequest(key=key), has_succeeded=True)
+            await nodes.call(GET, pb.GetRequest(key=record.key), has_succeeded=True)
         except RejectedError as error:
-            if error.reason == "INSTANCE_NOT_FOUND":
+            if error.reason != "INSTANCE_NOT_FOUND":
+                raise
+            if record.status != pb.Instance.DRAINING:
                 return
-            raise
         await asyncio.sleep(interval_s)
