@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import re
 import socket
 import threading
@@ -199,6 +200,8 @@ def test_stale_list_beats_the_cache_only_with_an_age(harness, tmp_path):
     start(cache_file=cache)
     service.add("b", 2)
     cluster["n2"].kill()
+    # A node's age is an upper bound, so a cache file from a moment ago could be the newer one.
+    os.utime(cache, (0, 0))
     assert start(cache_file=cache) == (["a", "b"], True)
     # A node that restarts without a quorum doesn't know its age.
     cluster["n1"].terminate()
