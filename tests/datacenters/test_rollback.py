@@ -1,13 +1,18 @@
 """Every copy of the registry reloads when its cluster's disks go back to a snapshot, although the cluster keeps its id
 and uses its revisions again."""
 
+import fcntl
+import os
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from clients.mounted import OUTAGE_LOGS
+from libraries.names import holds_for
 from libraries.support import eventually
+from prove.cluster import child_env
 from prove.images import roll_back, take_image
 from prove.logs import STALE_REMOTE_LOGS
 
@@ -16,6 +21,7 @@ from .agents import RunningAgent
 pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)
 
 RELOADED = ["kept", "new"]
+STREAM_TIMEOUT_S = 8
 
 
 def lose_instance(site, wait_until_seen):
@@ -88,3 +94,29 @@ def test_library_reloads(start_driver, sites, datacenter):
     restart_from_image(sites.west, 20)
     driver.resume()
     eventually(lambda: driver.ids("d"), RELOADED)
+
+
+@pytest.mark.full
+def test_watch_with_a_blocked_output_reloads(harness, sites):
+    site, output = sites.west, bytearray()
+    site.add("web/kept")
+    take_image(site.server)
+    command = [harness.binary, "watch", "web", "-o", "json", "--endpoints", site.server.client_address]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=child_env()) as watch:
+
+        def has_printed(text):
+            output.extend(watch.stdout.read() or b"")
+            return text in output
+
+        try:
+            fcntl.fcntl(watch.stdout, fcntl.F_SETPIPE_SZ, 4096)
+            os.set_blocking(watch.stdout.fileno(), False)
+            eventually(lambda: has_printed(b'"kept"'))
+            site.add("web/large", metadata={f"k{number}": "x" * 500 for number in range(12)})
+            holds_for(STREAM_TIMEOUT_S, watch.poll, None)
+            site.add("web/lost")
+            holds_for(1, watch.poll, None)
+            restart_from_image(site, 20)
+            eventually(lambda: has_printed(b'"new"'))
+        finally:
+            watch.kill()

@@ -24,6 +24,7 @@
 #![deny(missing_docs)]
 
 mod age;
+mod arrival;
 mod backup;
 mod balancer;
 mod channel;

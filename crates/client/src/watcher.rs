@@ -14,8 +14,8 @@ use roster_api::{
 use tonic::Streaming;
 
 use crate::{
-    Client, ClockInstant, Endpoint, Error, ErrorKind, View, age::AgeTracker, nodes::Node, retry::Backoff,
-    stream::next_message,
+    Client, ClockInstant, Endpoint, Error, ErrorKind, View, age::AgeTracker, arrival::ArrivalTime, nodes::Node,
+    retry::Backoff, stream::next_message,
 };
 
 /// The server's default interval between `PROGRESS` messages.
@@ -76,6 +76,7 @@ pub struct Watcher {
     view: View,
     /// The time at which the view reached its position.
     positioned_at: Option<ClockInstant>,
+    arrival: ArrivalTime,
     age_tracker: Option<AgeTracker>,
     /// The messages received so far for an update that spans several messages. They are applied together.
     buffer: Vec<v1::WatchResponse>,
@@ -99,6 +100,7 @@ impl Watcher {
         Self {
             node: client.nodes.current(),
             backoff: client.backoff(BACKOFF_MAX),
+            arrival: ArrivalTime::new(client.now()),
             client,
             request,
             keep_view: true,
@@ -223,7 +225,7 @@ impl Watcher {
                     // Don't advance the position while changes are buffered: a resumed watch would skip them.
                     if self.buffer.is_empty() && message.position.is_some() && message.position != self.view.position {
                         self.view.position.clone_from(&message.position);
-                        self.positioned_at = Some(self.client.now());
+                        self.positioned_at = Some(self.arrival.get());
                     }
                     return Ok(WatchEvent::Progress(message));
                 }
@@ -245,6 +247,7 @@ impl Watcher {
             Some(stream) => stream,
             None => {
                 let stream = self.open(timeout).await?;
+                self.arrival = ArrivalTime::new(self.client.now());
                 self.stream.insert(stream)
             }
         };
@@ -255,6 +258,7 @@ impl Watcher {
         if waiting_since.elapsed() > timeout {
             return Err(self.node.error(ErrorKind::Timeout(timeout)));
         }
+        self.arrival.on_read(self.client.now(), timeout);
         self.stable_at = self
             .stable_at
             .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));
@@ -326,7 +330,7 @@ impl Watcher {
         } else {
             self.view.position = position;
         }
-        self.positioned_at = Some(self.client.now());
+        self.positioned_at = Some(self.arrival.get());
         Ok(Some(step))
     }
 
