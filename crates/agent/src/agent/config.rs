@@ -9,27 +9,25 @@ use std::{
 };
 
 use roster_api::input::{
-    address::{Address, Scheme, is_wildcard, normalize_host},
+    address::{Address, Scheme, is_wildcard},
     text_file,
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use super::{
-    consul_model::{CheckKind, CheckSpec, Extras, Identity, Node, Registration, ServiceDefinition},
+    consul_model::{Identity, Node, Registration},
     import::Import,
     policy::Policy,
     protocol::Protocol,
+    service_settings::{ServiceSettings, parse_service_address},
 };
 use crate::{
     allowed_hosts::AllowedHosts,
-    health_check::{HealthCheck, ProbeSpec},
     model::{Namespace, NodeName, ServicePattern, Text},
     mount::{MountConfig, Mounts},
-    wire::{config_file, field::address_violation, text::parse_duration, v1},
+    wire::{config_file, text::parse_duration},
 };
 
-const CHECK_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The usual host names of a Consul agent. Nobody can register them in the public DNS, which DNS rebinding would need.
 const CONSUL_HOSTS: [&str; 2] = ["consul", "consul.service.consul"];
 /// The usual host names of a Eureka server, which aren't in the public DNS either.
@@ -153,24 +151,6 @@ pub struct Settings {
     pub mounts: Option<Vec<MountConfig>>,
     #[arg(skip)]
     pub services: Vec<ServiceSettings>,
-}
-
-/// A `[[services]]` table: a service that the agent registers and checks.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub struct ServiceSettings {
-    name: String,
-    id: Option<String>,
-    address: Option<String>,
-    port: Option<u16>,
-    weight: Option<u32>,
-    #[serde(default, deserialize_with = "config_file::list")]
-    tags: Vec<String>,
-    #[serde(default)]
-    metadata: BTreeMap<String, String>,
-    check: Option<String>,
-    #[serde(default, deserialize_with = "config_file::text")]
-    check_interval: Option<String>,
 }
 
 /// A validated configuration.
@@ -464,51 +444,6 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
 fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
     let text: String = config_file::text(deserializer)?;
     parse_listen_address(&text).map(Some).map_err(D::Error::custom)
-}
-
-/// Parses the address at which clients reach a local service.
-fn parse_service_address(text: &str) -> Result<String, &'static str> {
-    let host = normalize_host(text);
-    address_violation(host).map_or_else(|| Ok(host.to_owned()), Err)
-}
-
-impl ServiceSettings {
-    fn id(&self) -> String {
-        self.id.as_ref().unwrap_or(&self.name).clone()
-    }
-
-    fn into_registration(self, default_address: &str) -> Result<Registration, String> {
-        let id = self.id();
-        let address = parse_service_address(self.address.as_deref().unwrap_or(default_address));
-        let address = address.map_err(|reason| format!("address: {reason}"))?;
-        let mut checks = Vec::new();
-        if let Some(check) = self.check {
-            let ports = Vec::from_iter(self.port.map(|number| v1::Port {
-                number: number.into(),
-                ..Default::default()
-            }));
-            let interval = self.check_interval.as_deref().map(parse_duration).transpose()?;
-            let probe = check.parse::<ProbeSpec>()?.resolve(&address, &ports);
-            let probe = probe.ok_or("the check needs a port")?;
-            let check = HealthCheck::new(probe, interval.unwrap_or(CHECK_INTERVAL_DEFAULT), CHECK_TIMEOUT);
-            checks.push(CheckSpec::new(format!("service:{id}"), CheckKind::Probe(check)));
-        }
-        let definition = ServiceDefinition {
-            id,
-            name: self.name,
-            address,
-            port: self.port,
-            weight: self.weight,
-            tags: self.tags,
-            metadata: self.metadata,
-            extras: Extras::default(),
-        };
-        Ok(Registration {
-            definition,
-            checks,
-            has_default_address: false,
-        })
-    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 //! backend           the only way for the rows above to read and write; writes wait for the copy to catch up
 //! copy              a watched view of the registry, and of each remote datacenter that the nodes mirror
 //! limits            connections, memory and budgets
-//! config, policy, import, error, protocol, consul_model
+//! config, service_settings, policy, import, error, protocol, consul_model
 //! ```
 //!
 //! Adapters only translate between protocols. They store no instances, and don't depend on each other or on server
@@ -31,6 +31,7 @@ mod limits;
 mod local;
 mod policy;
 mod protocol;
+mod service_settings;
 mod shared;
 mod startup;
 
