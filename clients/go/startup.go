@@ -11,6 +11,8 @@ const (
 	// With a cached list, the start waits only long enough to get past one hung node.
 	cachedStartTimeout = 3 * time.Second
 	staleListInterval  = 250 * time.Millisecond
+	// The time that other nodes get to offer a newer stale list than the first.
+	newerListWait = 200 * time.Millisecond
 )
 
 // startup chooses the first list of a discovery: the follower's, or else a node's stale one, or else the cached one.
@@ -107,11 +109,27 @@ func (s *startup) findFallback(ctx context.Context, fallback chan<- *listing) {
 	for _, n := range nodes {
 		go func(n *node) { results <- s.staleList(ctx, n, deadline) }(n)
 	}
-	var list *listing
-	for i := 0; i < len(nodes) && list == nil; i++ {
-		list = <-results
+	fallback <- newestList(results, len(nodes), deadline)
+}
+
+// newestList chooses among the first list and those that soon follow it.
+func newestList(results <-chan *listing, count int, deadline time.Time) *listing {
+	var newest *listing
+	for ; count > 0 && newest == nil; count-- {
+		newest = <-results
 	}
-	fallback <- list
+	timeout := time.After(lesser(newerListWait, time.Until(deadline)/4))
+	for ; count > 0; count-- {
+		select {
+		case list := <-results:
+			if list != nil && list.currentAt.After(newest.currentAt) {
+				newest = list
+			}
+		case <-timeout:
+			return newest
+		}
+	}
+	return newest
 }
 
 // staleList keeps asking a node until ctx ends, but only once if there is a cached list.

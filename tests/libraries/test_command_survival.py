@@ -71,6 +71,19 @@ def test_run_follows_the_hosts_address(harness):
         network.wait_until_serving({f"{NEW}:8080": NEW, f"{NEW}:8081": NEW, "held": NEW, "fixed": OLD})
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("options", [[], ["--id", "a"]])
+def test_run_is_never_up_at_an_address_that_it_does_not_listen_on(harness, options):
+    with moving_host(harness) as network:
+        watch = network.start("watch", "web", namespace=network.registry)
+        server = [part.replace("''", repr(OLD)) for part in SERVER]
+        network.start("run", "web", "--port", 8080, *options, "--", *server, 8080)
+        wait_for_output(watch, "UP")
+        network.move_to(NEW)
+        wait_for_output(watch, NEW)
+        assert "STARTING" in next(line for line in watch.output().splitlines() if NEW in line)
+
+
 def consul(network, path, body=None):
     data, method = (json.dumps(body).encode(), "PUT") if body else (None, "GET")
     request = urllib.request.Request(f"http://127.0.0.1:8500/v1/{path}", data, method=method)

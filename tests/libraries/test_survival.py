@@ -174,7 +174,6 @@ def test_address_does_not_move_to_loopback(start_driver, harness):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("start_driver", ["asyncio", "go"], indirect=True)
 def test_drained_twin_does_not_return(start_driver, service):
     first, second = start_twins(start_driver, service)
     first.drain("r")
@@ -183,7 +182,6 @@ def test_drained_twin_does_not_return(start_driver, service):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("start_driver", ["asyncio", "go"], indirect=True)
 def test_newer_cache_file_wins_over_a_stale_list(start_driver, cluster, service, tmp_path):
     service.server = cluster["n3"]
     service.add("old", 1)
@@ -198,3 +196,20 @@ def test_newer_cache_file_wins_over_a_stale_list(start_driver, cluster, service,
     restarted = start_driver(cluster.endpoints)
     restarted.discover("d", service=service.name, cache_file=tmp_path / "cache")
     assert restarted.ids("d") == ["new", "old"]
+
+
+@pytest.mark.full
+@pytest.mark.timed
+def test_newest_stale_list_wins(start_driver, cluster, service):
+    service.server = cluster["n1"]
+    service.add("old", 1)
+    assert list(service.records()) == ["old"]
+    cluster.proxy.isolate("n1", ["n2", "n3"])
+    cluster.wait_ready(["n2", "n3"])
+    service.server = cluster["n3"]
+    service.add("new", 2)
+    holds_for(2, lambda: sorted(service.records()), ["new", "old"])
+    cluster["n2"].kill()
+    driver = start_driver(cluster.endpoints)
+    driver.discover("d", service=service.name)
+    assert driver.ids("d") == ["new", "old"]

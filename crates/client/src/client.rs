@@ -108,6 +108,7 @@ pub struct Client {
     pub(crate) namespace: String,
     pub(crate) datacenter: Option<String>,
     pub(crate) registers: bool,
+    pub(crate) starts_over_after_move: bool,
     pub(crate) detected_addresses: Arc<Mutex<BTreeSet<IpAddr>>>,
     call_token: Option<Token>,
 }
@@ -123,6 +124,7 @@ impl Client {
             namespace: String::new(),
             datacenter: None,
             registers: true,
+            starts_over_after_move: false,
             detected_addresses: Arc::default(),
             call_token: None,
         }
@@ -141,6 +143,14 @@ impl Client {
     #[must_use]
     pub fn without_registration(mut self) -> Self {
         self.registers = false;
+        self
+    }
+
+    /// Makes a registration that is UP go back to STARTING when its address changes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_starting_after_move(mut self, is_enabled: bool) -> Self {
+        self.starts_over_after_move = is_enabled;
         self
     }
 

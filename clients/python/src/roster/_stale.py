@@ -15,6 +15,8 @@ from ._nodes import Nodes
 from ._tasks import log, spawn
 
 _RETRY_DELAY_S = 0.5
+# The time that other nodes get to offer a newer list than the first.
+_NEWER_LIST_WAIT_S = 0.2
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,7 @@ class StaleList:
 
 
 async def read_stale(nodes: Nodes, selector: pb.Selector, timeout_s: float, has_cache: bool) -> StaleList | None:
-    """Returns the first usable list. Asks all nodes at once, because most of them may hang. With a cached list to
+    """Returns the newest usable list. Asks all nodes at once, because most of them may hang. With a cached list to
     fall back on, it asks each node only once."""
 
     async def ask(node: Node) -> StaleList | None:
@@ -46,9 +48,12 @@ async def read_stale(nodes: Nodes, selector: pb.Selector, timeout_s: float, has_
     try:
         while pending:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                if stale := task.result():
-                    return stale
+            if any(task.result() for task in done):
+                if pending:
+                    later, pending = await asyncio.wait(pending, timeout=min(_NEWER_LIST_WAIT_S, timeout_s / 4))
+                    done |= later
+                lists = (stale for task in done if (stale := task.result()))
+                return max(lists, key=lambda stale: -math.inf if stale.current_at is None else stale.current_at)
         return None
     finally:
         for task in pending:

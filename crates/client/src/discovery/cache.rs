@@ -46,6 +46,17 @@ impl Cache {
         .await
     }
 
+    /// Returns the time since the file was written, or the maximum if that is unknown.
+    pub(super) async fn age(&self) -> Duration {
+        let written_at = self
+            .on_blocking_thread(|cache| fs::metadata(&cache.path)?.modified())
+            .await;
+        written_at
+            .ok()
+            .and_then(|at| at.elapsed().ok())
+            .unwrap_or(Duration::MAX)
+    }
+
     pub(super) async fn save(&self, instances: Instances) -> Result<(), DiscoveryError> {
         self.on_blocking_thread(move |cache| replace_file(&cache.path, &cache.encode(&instances)))
             .await

@@ -96,6 +96,10 @@ impl Listed {
         Some(best)
     }
 
+    pub(super) fn is_younger_than(&self, age: Duration) -> bool {
+        self.origin.current_at.is_some_and(|at| at.elapsed() < age)
+    }
+
     /// A node that has never reached a quorum may have no data at all.
     fn is_informative(&self) -> bool {
         self.origin.current_at.is_some() || !self.view.is_empty()

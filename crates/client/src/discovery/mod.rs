@@ -108,7 +108,11 @@ impl Discovery {
                 Some(listed)
             }
             Err(NotCurrent { error, stale }) => {
-                if let Some(stale) = stale.filter(|it| it.origin.current_at.is_some() || cached.is_none()) {
+                let cache_age = match &cache {
+                    Some(cache) if cached.is_some() => Some(cache.age().await),
+                    _ => None,
+                };
+                if let Some(stale) = stale.filter(|it| cache_age.is_none_or(|age| it.is_younger_than(age))) {
                     tracing::warn!(%error, "cluster is unavailable, using a node's stale instances");
                     show(&stale);
                 } else if let Some(cached) = cached.filter(|_| !error.is_permanent()) {

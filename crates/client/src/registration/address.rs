@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, future::pending, net::IpAddr, time::Duration};
 
-use roster_api::v1;
+use roster_api::v1::{self, instance::Status};
 use tokio::{sync::watch, time::sleep};
 
 use crate::{ADDRESS_CHECK_INTERVAL, Client};
@@ -16,6 +16,13 @@ pub(crate) fn default_id(address: impl Display, port: i32) -> String {
 pub(super) fn has_default_id(record: &v1::Instance) -> bool {
     let key_and_port = record.key.as_ref().zip(record.ports.first());
     key_and_port.is_some_and(|(key, port)| key.id == default_id(&record.address, port.number))
+}
+
+pub(super) fn replace(client: &Client, record: &mut v1::Instance, address: IpAddr) {
+    record.address = address.to_string();
+    if client.starts_over_after_move && record.status() == Status::Up {
+        record.set_status(Status::Starting);
+    }
 }
 
 /// Replaces the record's address whenever the host loses it. If the id has to change too, returns both instead.
@@ -37,7 +44,7 @@ pub(super) async fn follow(client: &Client, record: &watch::Sender<v1::Instance>
         if has_default_id(&current) {
             return (new, default_id(new, current.ports[0].number));
         }
-        record.send_modify(|record| record.address = new.to_string());
+        record.send_modify(|record| replace(client, record, new));
     }
     pending().await
 }

@@ -14,7 +14,7 @@ use std::{
 use roster_api::{
     error::{ApiError, Reason, WriteOutcome},
     time::{duration_from_proto, duration_to_proto},
-    v1::{self, register_request::Hold},
+    v1::{self, instance::Status, register_request::Hold},
 };
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -123,7 +123,8 @@ impl RegistrationTask {
         };
         self.key.set(key.clone());
         self.record_writer.send_modify(|record| {
-            (record.key, record.address) = (Some(key), address.to_string());
+            record.key = Some(key);
+            address::replace(&self.client, record, address);
             if self.chooses_incarnation {
                 record.incarnation = new_incarnation().max(record.incarnation.saturating_add(1));
             }
@@ -185,7 +186,12 @@ impl RegistrationTask {
         loop {
             let key = Some(self.key.get().clone());
             match self.client.get(v1::GetRequest { key, read: None }).await {
-                Err(error) if error.reason() == Some(Reason::InstanceNotFound) => return Ok(()),
+                Err(error) if error.reason() == Some(Reason::InstanceNotFound) => {
+                    // A drained process would serve nobody, and fence a successor that is only paused.
+                    if self.record.borrow().status() != Status::Draining {
+                        return Ok(());
+                    }
+                }
                 Err(error) if self.is_final(&error) => return Err(error),
                 Ok(_) | Err(_) => {}
             }

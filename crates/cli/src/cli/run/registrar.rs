@@ -7,7 +7,7 @@ use roster_api::{
     time::format_duration,
     v1::{self, instance::Status},
 };
-use roster_client::{DEFAULT_TTL, Registration, RegistrationState};
+use roster_client::{Client, DEFAULT_TTL, Registration, RegistrationState};
 use tokio::time::timeout;
 
 use super::{
@@ -55,19 +55,29 @@ impl<'a> Registrar<'a> {
         }
     }
 
-    /// Directs the wait for the port and the health check at the record's address. Returns true if there is either.
-    fn aim_at(&mut self, record: &v1::Instance) -> Result<bool, Failure> {
+    /// Directs the wait for the port and the health check at the record's address.
+    fn aim_at(&mut self, record: &v1::Instance) -> Result<(), Failure> {
         self.detected_address = self.args.instance.address.is_none().then(|| record.address.clone());
         self.pending_port = tcp_port(record).filter(|_| !self.args.no_wait);
         self.health_check = self.args.check.health_check(&record.address, &self.args.instance)?;
-        Ok(self.pending_port.is_some() || self.health_check.is_some())
+        Ok(())
+    }
+
+    fn must_wait(&self) -> bool {
+        self.pending_port.is_some() || self.health_check.is_some()
+    }
+
+    /// After a change of address, the command may listen only on the old one.
+    fn client(&self) -> Client {
+        self.session.client.clone().with_starting_after_move(self.must_wait())
     }
 
     /// Returns the initial record.
     async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
         let mut instance = self.args.instance.build_record(self.session).await?;
         ensure_id(&mut instance);
-        if self.aim_at(&instance)? {
+        self.aim_at(&instance)?;
+        if self.must_wait() {
             instance.set_status(Status::Starting);
         }
         Ok(instance)
@@ -76,8 +86,7 @@ impl<'a> Registrar<'a> {
     /// Registers the instance, and waits for the response.
     pub(super) async fn register(&mut self) -> Result<(), Failure> {
         let instance = self.prepare_record().await?;
-        let (registration, _) =
-            Registration::start(self.session.client.clone(), instance, self.args.instance.ttl).await?;
+        let (registration, _) = Registration::start(self.client(), instance, self.args.instance.ttl).await?;
         self.registration = Some(registration);
         Ok(())
     }
@@ -88,7 +97,7 @@ impl<'a> Registrar<'a> {
         let mut is_first_error = true;
         loop {
             match self.prepare_record().await {
-                Ok(record) => return Registration::spawn(self.session.client.clone(), record, self.args.instance.ttl),
+                Ok(record) => return Registration::spawn(self.client(), record, self.args.instance.ttl),
                 Err(error) if std::mem::take(&mut is_first_error) => {
                     let note = format!("not registered yet, trying again: {error}");
                     self.session.output.print_note(&note);
@@ -108,15 +117,7 @@ impl<'a> Registrar<'a> {
         let mut reporter = RegistrationReporter::for_args(&self.args.instance);
         loop {
             let moved = self.follow_until_moved(&mut reporter).await;
-            // The command may listen only on the old address.
-            let must_wait = self.aim_at(&moved).expect("the check was valid for the old address");
-            if let Some(registration) = self.registration.as_ref().filter(|_| must_wait) {
-                registration.update(|record| {
-                    if record.status() == Status::Up {
-                        record.set_status(Status::Starting);
-                    }
-                });
-            }
+            self.aim_at(&moved).expect("the check was valid for the old address");
         }
     }
 
@@ -137,8 +138,6 @@ impl<'a> Registrar<'a> {
             tokio::select! {
                 Some(()) = OptionFuture::from(self.pending_port.as_ref().map(wait_until_open)) => {
                     self.pending_port = None;
-                    let status = self.args.instance.status.unwrap_or(Status::Up);
-                    registration.update(|instance| instance.set_status(status));
                 }
                 state = registration.changed() => {
                     reporter.report_with_status(&mut self.session.output, &format_key(registration.key()), &state);
@@ -147,6 +146,13 @@ impl<'a> Registrar<'a> {
                     }
                 }
             }
+            // The record also starts over if the address leaves and returns between two registrations.
+            registration.update(|record| {
+                let is_aimed = self.detected_address.as_ref().is_none_or(|it| *it == record.address);
+                if is_aimed && self.pending_port.is_none() && record.status() == Status::Starting {
+                    record.set_status(self.args.instance.status.unwrap_or(Status::Up));
+                }
+            });
         }
     }
 
