@@ -34,7 +34,7 @@ const AGENT_ORDER: Order = &[
     &["consul_model", "protocol"],
     &["error"],
     &["import"],
-    &["policy"],
+    &["policy", "service_settings"],
     &["config"],
     &["limits"],
     &["copy"],
