@@ -163,6 +163,7 @@ pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
 }
 
 /// Runs a program until it exits or times out, capturing its output in files in `dir`.
+/// Time in which it waits for a core doesn't count, because it may run at the lowest priority beside other tests.
 ///
 /// # Errors
 /// The program can't be started, or this process was interrupted.
@@ -181,7 +182,8 @@ pub fn run_with_timeout(command: &mut Command, dir: &Path, timeout: Duration) ->
         if let Some(status) = child.try_wait()? {
             break Some(status);
         }
-        if is_interrupted() || started_at.elapsed() > timeout {
+        let overrun = started_at.elapsed().checked_sub(timeout);
+        if is_interrupted() || overrun.is_some_and(|it| it > longest_wait_for_core(&child)) {
             stop(&mut child)?;
             break None;
         }
@@ -196,6 +198,16 @@ pub fn run_with_timeout(command: &mut Command, dir: &Path, timeout: Duration) ->
         stderr: read(&errors)?,
         status,
     })
+}
+
+/// Returns the longest time that one of a child's threads has spent in the kernel's run queue.
+fn longest_wait_for_core(child: &Child) -> Duration {
+    let threads = fs::read_dir(format!("/proc/{}/task", child.id())).into_iter().flatten();
+    let waits_ns = threads.filter_map(|thread| {
+        let statistics = fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;
+        statistics.split(' ').nth(1)?.parse::<u64>().ok()
+    });
+    Duration::from_nanos(waits_ns.max().unwrap_or(0))
 }
 
 /// Sends SIGTERM to a child's process group, followed by SIGKILL if the child doesn't exit in time.
@@ -231,6 +243,17 @@ mod tests {
         let output = run_with_timeout(&mut shell, &dir, Duration::from_millis(300)).unwrap();
         assert_eq!((output.stdout.as_str(), output.status), ("begun\n", None));
         assert!(output.describe_exit(3).starts_with("a timeout\nbegun"));
+    }
+
+    #[test]
+    fn waiting_for_a_core_extends_the_timeout() {
+        let scratch = ScratchSpace::new().unwrap();
+        let mut shell = command(Path::new("/bin/sh"), Signal::KILL);
+        // The shell shares one core with three others, until it has waited for longer than its timeout.
+        let script = "taskset -pc $(cut -d' ' -f39 /proc/$$/stat) $$; for n in 1 2 3; do yes >/dev/null & done; \
+                      while read run wait rest </proc/$$/schedstat && [ $wait -lt 1200000000 ]; do :; done; kill 0";
+        let output = run_with_timeout(shell.args(["-c", script]), &scratch.dirs().disk, Duration::from_secs(1));
+        assert!(output.unwrap().status.is_some());
     }
 
     #[test]
