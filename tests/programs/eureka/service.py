@@ -8,7 +8,7 @@ import threading
 from py_eureka_client import eureka_client
 
 servers, instance_id, port, duration_s = sys.argv[1:]
-stop = threading.Event()
+stop, heartbeats_ended = threading.Event(), threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stop.set())
 client = eureka_client.init(
     eureka_server=servers,
@@ -21,7 +21,17 @@ client = eureka_client.init(
     renewal_interval_in_secs=1,
     duration_in_secs=int(duration_s),
 )
+
+
+async def end_heartbeats():
+    heartbeats_ended.set()
+    threading.Event().wait()
+
+
 while not stop.wait(0.2):
     instances = client.applications.get_application("orders").up_instances
     print("sees", json.dumps(sorted(it.instanceId for it in instances)), flush=True)
+# The library's `stop` leaves its heartbeat thread running, and can deadlock with it.
+client.send_heartbeat = end_heartbeats
+heartbeats_ended.wait()
 eureka_client.stop()
