@@ -68,6 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".roster.internal.v1.Command.request_id")
         .bytes(".roster.internal.v1.RequestItem.request_id")
         .bytes(".roster.internal.v1.KeyItem.value")
+        .bytes(".roster.internal.v1.KeyVersionItem.value")
         .bytes(".roster.internal.v1.Registered.instance")
         .bytes(".roster.internal.v1.Updated.instance")
         // Box the instance fields. Otherwise, every snapshot item would be as large as an instance and expensive to

@@ -29,6 +29,7 @@ mod error;
 mod events;
 mod gateway;
 mod grpc;
+mod history;
 mod json;
 mod json_body;
 mod keys;

@@ -12,7 +12,7 @@ use super::{
     call::{Action, Call},
     drains,
     error::{Error, Result},
-    events, keys,
+    events, history, keys,
     media_types::accepts,
     params::{self, *},
     prometheus, reads, writes,
@@ -62,7 +62,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 30] = [
+pub(super) static ROUTES: [Route; 34] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -100,6 +100,14 @@ pub(super) static ROUTES: [Route; 30] = [
         action!("Registry/ListNamespaces", reads::list_namespaces, [READ, PAGE])),
     route(Method::GET, "/v1/changes", "listChanges", "List the recent changes of a service or an instance",
         action!("Registry/ExplainInstance", reads::changes, [&[NAMESPACE, CHANGED_SERVICE, CHANGED_ID, LIMIT]])),
+    route(Method::GET, "/v1/history/{service}", "explainService", "List a service's removals of the last 72 hours",
+        action!("History/ExplainService", history::explain_service, [&[NAMESPACE], READ])),
+    route(Method::GET, "/v1/watchers/{service}", "listWatchers", "List the watchers of a service",
+        action!("History/ListWatchers", history::list_watchers, [&[NAMESPACE]])),
+    route(Method::GET, "/v1/lost", "listLostServices", "List the services whose last instance has expired",
+        action!("History/ListLostServices", history::list_lost, [NAMESPACES, READ, PAGE])),
+    route(Method::DELETE, "/v1/lost/{service}", "dismissLostService", "Stop reporting a service as lost",
+        action!("History/DismissLostService", history::dismiss, [&[NAMESPACE]])),
     route(Method::GET, "/v1/leases", "listLeases", "List the leases",
         action!("Leases/ListLeases", reads::list_leases, [&[LATE], READ, PAGE])),
     route(Method::POST, "/v1/leases", "grantLease", "Grant a lease that instances can share",

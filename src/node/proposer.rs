@@ -383,9 +383,12 @@ impl Proposer {
         if self.last_failure.is_some_and(|at| at.elapsed() < QUORUM_RETRY_INTERVAL) {
             return false;
         }
-        let (now, deadline) = (self.clock.now(), self.raft.next_expiry());
-        let is_due = |lead: &LeaderState| lead.ticks.is_due(now, lead.clock.reading(), deadline, in_flight > 0);
-        self.lead.as_ref().is_some_and(is_due)
+        let Some(lead) = &self.lead else { return false };
+        let reading = lead.clock.reading();
+        // A pending deadline causes regular ticks, which the history doesn't need.
+        let overdue_history = || self.raft.next_history_tick().filter(|time| *time < reading);
+        let deadline = self.raft.next_expiry().or_else(overdue_history);
+        lead.ticks.is_due(self.clock.now(), reading, deadline, in_flight > 0)
     }
 
     fn time_to_next_expiry(&self) -> Option<Duration> {

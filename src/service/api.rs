@@ -39,8 +39,8 @@ use super::{
     shared::stream_body::wait_for_first_frame,
     status,
     v1::{
-        auth::AuthService, cluster::ClusterService, datacenters::DatacentersService, leases::LeasesService,
-        registry::RegistryService,
+        auth::AuthService, cluster::ClusterService, datacenters::DatacentersService, history::HistoryService,
+        leases::LeasesService, registry::RegistryService,
     },
     xds::{Failover, XdsService},
 };
@@ -53,7 +53,7 @@ use crate::{
         etcd::kv_server::KvServer,
         server_stubs::{
             auth_server::AuthServer, cluster_server::ClusterServer, datacenters_server::DatacentersServer,
-            leases_server::LeasesServer, registry_server::RegistryServer,
+            history_server::HistoryServer, leases_server::LeasesServer, registry_server::RegistryServer,
         },
         xds::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer as XdsServer,
     },
@@ -63,6 +63,7 @@ const REGISTRY_SERVICE: &str = RegistryServer::<RegistryService>::NAME;
 const LEASES_SERVICE: &str = LeasesServer::<LeasesService>::NAME;
 const CLUSTER_SERVICE: &str = ClusterServer::<ClusterService>::NAME;
 const DATACENTERS_SERVICE: &str = DatacentersServer::<DatacentersService>::NAME;
+const HISTORY_SERVICE: &str = HistoryServer::<HistoryService>::NAME;
 const AUTH_SERVICE: &str = AuthServer::<AuthService>::NAME;
 const XDS_SERVICE: &str = XdsServer::<XdsService>::NAME;
 
@@ -100,6 +101,7 @@ struct Services {
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
     datacenters: DatacentersServer<DatacentersService>,
+    history: HistoryServer<HistoryService>,
     auth: AuthServer<AuthService>,
     xds: XdsServer<XdsService>,
     etcd_kv: KvServer<EtcdApi>,
@@ -116,6 +118,7 @@ impl Services {
             LEASES_SERVICE => self.leases.clone().call(request),
             CLUSTER_SERVICE => self.cluster.clone().call(request),
             DATACENTERS_SERVICE => self.datacenters.clone().call(request),
+            HISTORY_SERVICE => self.history.clone().call(request),
             AUTH_SERVICE => self.auth.clone().call(request),
             XDS_SERVICE => self.xds.clone().call(request),
             ETCD_KV_SERVICE => self.etcd_kv.clone().call(request),
@@ -181,6 +184,7 @@ impl Api {
             xds: XdsServer::new(XdsService { failover }).max_decoding_message_size(MESSAGE_MAX_BYTES),
             etcd_kv,
             etcd_others,
+            history: HistoryServer::new(HistoryService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             datacenters: DatacentersServer::new(DatacentersService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             cluster: ClusterServer::new(ClusterService::new())

@@ -19,6 +19,7 @@ use super::{
         leases::LeasesService,
         members::{MembershipRequest, api_error, list_locally},
         registry::RegistryService,
+        watchers::local_watchers,
     },
 };
 use crate::{
@@ -92,6 +93,9 @@ pub(super) async fn serve_forwarded(node: &Node, request: ClusterRequest) -> Res
         ClusterCall::CheckIn(_) => node.request_check_in(),
         ClusterCall::CountWatchers(request) => {
             response.watcher_count = Some(count_locally(Limits::of_process(), node, request).await?);
+        }
+        ClusterCall::ListWatchers(request) => {
+            response.watchers = Some(local_watchers(Limits::of_process(), node, &request).await?);
         }
         ClusterCall::StateHashAt(index) => {
             let result = node.state_hash(Some(LogIndex(index)), deadline).await;

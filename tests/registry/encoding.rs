@@ -157,6 +157,7 @@ fn settings_change() -> impl Strategy<Value = SettingsChange> {
             max_total_key_bytes,
             namespace_quotas,
             expiry_guards,
+            versioned_keys: None,
         }
     })
 }
@@ -328,6 +329,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         settings().prop_map(|settings| Outcome::SettingsChanged(settings.into())),
         any::<bool>().prop_map(|changed| Outcome::AccessChanged { changed }),
         any::<bool>().prop_map(|changed| Outcome::DrainChanged { changed }),
+        any::<bool>().prop_map(|changed| Outcome::Dismissed { changed }),
         any::<(bool, Vec<u32>, Vec<bool>)>().prop_map(|(succeeded, deleted, nested)| Outcome::Txn {
             succeeded,
             deleted,

@@ -123,6 +123,7 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
                 Ok(Outcome::Granted(_)
                     | Outcome::Revoked { removed: 0, .. }
                     | Outcome::FormatSet { .. }
+                    | Outcome::Dismissed { .. }
                     | Outcome::Txn { .. }
                     | Outcome::SettingsChanged(_))
             );
@@ -242,6 +243,7 @@ proptest! {
             check_revisions(before, entry, &applied);
             replay_changes(&mut watched, &applied.changes);
             prop_assert_eq!(&normalize_rejections(applied), &naive.apply(entry));
+            prop_assert_eq!(naive.history_difference(registry.state()), None);
             prop_assert_eq!(&watched, &view_of(registry.state()));
             prop_assert_eq!(watched.values().cloned().collect::<Vec<_>>(), naive.records());
             prop_assert_eq!(registry.state().keys().iter().cloned().collect::<Vec<_>>(), naive.stored_keys());

@@ -1036,6 +1036,11 @@ pub struct Settings {
     /// Up to 1,000 expiry guards. A request to change the settings only affects the namespaces and services that it lists.
     #[prost(message, repeated, tag = "9")]
     pub expiry_guards: ::prost::alloc::vec::Vec<ExpiryGuard>,
+    /// Keys without a lease under these prefixes keep their last 20 versions. A change replaces the whole list, and erases
+    /// the versions of all other keys. If it has never been set, it is unset in responses, and the one prefix is "config/".
+    /// Needs log format 3.
+    #[prost(message, optional, tag = "10")]
+    pub versioned_keys: ::core::option::Option<KeyPrefixes>,
 }
 impl ::prost::Name for Settings {
     const NAME: &'static str = "Settings";
@@ -1045,6 +1050,23 @@ impl ::prost::Name for Settings {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.Settings".into()
+    }
+}
+/// A set of prefixes of stored keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyPrefixes {
+    /// Up to 32 prefixes of up to 256 bytes. The empty prefix covers all keys.
+    #[prost(string, repeated, tag = "1")]
+    pub prefixes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for KeyPrefixes {
+    const NAME: &'static str = "KeyPrefixes";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.KeyPrefixes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.KeyPrefixes".into()
     }
 }
 /// A limit for one namespace. Registrations beyond it fail with TOO_MANY_INSTANCES.
@@ -1807,6 +1829,470 @@ impl ::prost::Name for CountWatchersResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.CountWatchersResponse".into()
+    }
+}
+/// The caller that made a change. It is missing if the node that received a write didn't know yet that the service was
+/// lost, or that the key keeps versions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Author {
+    /// The name of the call's token. Empty if it had none.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// The name in the call's metadata `roster-on-behalf-of`, in which an agent names the token of its own caller. The
+    /// cluster doesn't verify it.
+    #[prost(string, tag = "2")]
+    pub on_behalf_of: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Author {
+    const NAME: &'static str = "Author";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Author".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Author".into()
+    }
+}
+/// An event in the history of a service.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServiceEvent {
+    /// The kind of the event.
+    #[prost(enumeration = "service_event::Kind", tag = "1")]
+    pub kind: i32,
+    /// The revision of the event.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The time of the event.
+    #[prost(message, optional, tag = "3")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The author. Unset for an expiry, and for a caller without a token.
+    #[prost(message, optional, tag = "4")]
+    pub author: ::core::option::Option<Author>,
+    /// The id of the instance.
+    #[prost(string, tag = "5")]
+    pub id: ::prost::alloc::string::String,
+    /// The address of the instance's first port.
+    #[prost(string, tag = "6")]
+    pub address: ::prost::alloc::string::String,
+    /// The instance's first port, or 0 if it had none.
+    #[prost(int32, tag = "7")]
+    pub port: i32,
+    /// The time at which the instance was registered.
+    #[prost(message, optional, tag = "8")]
+    pub registered_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// True if this removal left the service without instances.
+    #[prost(bool, tag = "9")]
+    pub was_last: bool,
+}
+/// Nested message and enum types in `ServiceEvent`.
+pub mod service_event {
+    /// The kinds of events.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        /// Never sent.
+        Unspecified = 0,
+        /// The instance was deregistered.
+        Deregistered = 1,
+        /// The lease of the instance expired.
+        Expired = 2,
+        /// The lease of the instance was revoked.
+        Revoked = 3,
+        /// The instance registered while the service was lost.
+        Returned = 4,
+        /// An operator dismissed the lost service. The instance is the one that expired last.
+        Dismissed = 5,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Deregistered => "DEREGISTERED",
+                Self::Expired => "EXPIRED",
+                Self::Revoked => "REVOKED",
+                Self::Returned => "RETURNED",
+                Self::Dismissed => "DISMISSED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "DEREGISTERED" => Some(Self::Deregistered),
+                "EXPIRED" => Some(Self::Expired),
+                "REVOKED" => Some(Self::Revoked),
+                "RETURNED" => Some(Self::Returned),
+                "DISMISSED" => Some(Self::Dismissed),
+                _ => None,
+            }
+        }
+    }
+}
+impl ::prost::Name for ServiceEvent {
+    const NAME: &'static str = "ServiceEvent";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ServiceEvent".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ServiceEvent".into()
+    }
+}
+/// A request for the history of a service.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainServiceRequest {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The service. Required.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "3")]
+    pub read: ::core::option::Option<ReadOptions>,
+}
+impl ::prost::Name for ExplainServiceRequest {
+    const NAME: &'static str = "ExplainServiceRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ExplainServiceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ExplainServiceRequest".into()
+    }
+}
+/// The response to an ExplainServiceRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainServiceResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// Up to 100 events of the last 72 h, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub events: ::prost::alloc::vec::Vec<ServiceEvent>,
+    /// True if the service is lost. The first event is then the expiry of its last instance.
+    #[prost(bool, tag = "3")]
+    pub lost: bool,
+}
+impl ::prost::Name for ExplainServiceResponse {
+    const NAME: &'static str = "ExplainServiceResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ExplainServiceResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ExplainServiceResponse".into()
+    }
+}
+/// A request for a page of lost services.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLostServicesRequest {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// If true, lists the lost services of all namespaces, and `namespace` must be empty.
+    #[prost(bool, tag = "2")]
+    pub all_namespaces: bool,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "3")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// The maximum number of services on the page, as in ListRequest.
+    #[prost(int32, tag = "4")]
+    pub page_size: i32,
+    /// The `next_page_token` of the previous page. Each page is a read of its own.
+    #[prost(string, tag = "5")]
+    pub page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListLostServicesRequest {
+    const NAME: &'static str = "ListLostServicesRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListLostServicesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListLostServicesRequest".into()
+    }
+}
+/// A service whose last instance has expired.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostService {
+    /// The namespace.
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The name of the service.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// The expiry of the last instance.
+    #[prost(message, optional, tag = "3")]
+    pub expiry: ::core::option::Option<ServiceEvent>,
+}
+impl ::prost::Name for LostService {
+    const NAME: &'static str = "LostService";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.LostService".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.LostService".into()
+    }
+}
+/// The response to a ListLostServicesRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLostServicesResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The services, ordered by namespace and name.
+    #[prost(message, repeated, tag = "2")]
+    pub services: ::prost::alloc::vec::Vec<LostService>,
+    /// The token for the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListLostServicesResponse {
+    const NAME: &'static str = "ListLostServicesResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListLostServicesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListLostServicesResponse".into()
+    }
+}
+/// A request to stop reporting a service as lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DismissLostServiceRequest {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The service. Required.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "3")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DismissLostServiceRequest {
+    const NAME: &'static str = "DismissLostServiceRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DismissLostServiceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DismissLostServiceRequest".into()
+    }
+}
+/// The response to a DismissLostServiceRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DismissLostServiceResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if the service wasn't lost.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+impl ::prost::Name for DismissLostServiceResponse {
+    const NAME: &'static str = "DismissLostServiceResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DismissLostServiceResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DismissLostServiceResponse".into()
+    }
+}
+/// A request for the watchers of a service.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWatchersRequest {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The service. Required. It needs no instances.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListWatchersRequest {
+    const NAME: &'static str = "ListWatchersRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListWatchersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListWatchersRequest".into()
+    }
+}
+/// The open watches on one node that have the same token, address and kind of selector.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServiceWatcher {
+    /// The name of the token. Empty if the watches have none.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// The IP address from which the watches were opened, or "admin.sock".
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// True if the watches name the service. False if they cover it with a prefix or with all services, as an agent does.
+    #[prost(bool, tag = "3")]
+    pub by_name: bool,
+    /// The number of watches.
+    #[prost(int32, tag = "4")]
+    pub watches: i32,
+}
+impl ::prost::Name for ServiceWatcher {
+    const NAME: &'static str = "ServiceWatcher";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ServiceWatcher".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ServiceWatcher".into()
+    }
+}
+/// The watchers of a service on one node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeWatchers {
+    /// The name of the node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Up to 200 watchers. Those that name the service come first.
+    #[prost(message, repeated, tag = "2")]
+    pub watchers: ::prost::alloc::vec::Vec<ServiceWatcher>,
+    /// The number of further watchers.
+    #[prost(int32, tag = "3")]
+    pub omitted: i32,
+    /// The reason why the node couldn't be queried. Empty on success.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for NodeWatchers {
+    const NAME: &'static str = "NodeWatchers";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.NodeWatchers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.NodeWatchers".into()
+    }
+}
+/// The response to a ListWatchersRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWatchersResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The watchers on each member, ordered by member id.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeWatchers>,
+}
+impl ::prost::Name for ListWatchersResponse {
+    const NAME: &'static str = "ListWatchersResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListWatchersResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListWatchersResponse".into()
+    }
+}
+/// A request for a page of the versions of a stored key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeyVersionsRequest {
+    /// The key. Required.
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "2")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// If not 0, leaves out the versions after this revision.
+    #[prost(int64, tag = "3")]
+    pub max_revision: i64,
+}
+impl ::prost::Name for ListKeyVersionsRequest {
+    const NAME: &'static str = "ListKeyVersionsRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListKeyVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListKeyVersionsRequest".into()
+    }
+}
+/// A value that a key has had, or its deletion.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyVersion {
+    /// The revision of the write.
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The time of the write. Unset if the write itself wasn't recorded, for example because it preceded the setting.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The author. Unset for a caller without a token, and if `time` is unset.
+    #[prost(message, optional, tag = "3")]
+    pub author: ::core::option::Option<Author>,
+    /// True if the write deleted the key.
+    #[prost(bool, tag = "4")]
+    pub deleted: bool,
+    /// The value.
+    #[prost(bytes = "vec", tag = "5")]
+    pub value: ::prost::alloc::vec::Vec<u8>,
+    /// The number of puts since the key was created, as in etcd. 0 for a deletion.
+    #[prost(int64, tag = "6")]
+    pub version: i64,
+}
+impl ::prost::Name for KeyVersion {
+    const NAME: &'static str = "KeyVersion";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.KeyVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.KeyVersion".into()
+    }
+}
+/// The response to a ListKeyVersionsRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeyVersionsResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// Up to 20 versions, newest first. They include the current value, unless that has a lease.
+    #[prost(message, repeated, tag = "2")]
+    pub versions: ::prost::alloc::vec::Vec<KeyVersion>,
+    /// True if older versions didn't fit. Ask again with a `max_revision` below the last one.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// True if the key has one of the prefixes in Settings.versioned_keys. Otherwise, it has no versions.
+    #[prost(bool, tag = "4")]
+    pub versioned: bool,
+    /// The key's current `mod_revision`, for a compare-and-swap. 0 if the key doesn't exist.
+    #[prost(int64, tag = "5")]
+    pub mod_revision: i64,
+    /// True if the key has a lease now, so that its changes aren't recorded.
+    #[prost(bool, tag = "6")]
+    pub has_lease: bool,
+}
+impl ::prost::Name for ListKeyVersionsResponse {
+    const NAME: &'static str = "ListKeyVersionsResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListKeyVersionsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListKeyVersionsResponse".into()
     }
 }
 /// A lease keeps instances registered. The instances are removed when the lease expires or is revoked.
@@ -4621,6 +5107,226 @@ pub mod datacenters_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Datacenters", "ListDatacenters"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated client implementations.
+pub mod history_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Says what broke and who changed it. All calls except ListWatchers fail with FORMAT_NOT_ACTIVE before log format 3.
+    #[derive(Debug, Clone)]
+    pub struct HistoryClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl HistoryClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> HistoryClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> HistoryClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            HistoryClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the recent removals of a service's instances.
+        pub async fn explain_service(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainServiceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainServiceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/ExplainService",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "ExplainService"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the services whose last instance has expired. A service is lost until an instance registers, an operator
+        /// dismisses it, or 72 h have passed. Results are paginated.
+        pub async fn list_lost_services(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLostServicesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLostServicesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/ListLostServices",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "ListLostServices"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stops reporting a service as lost, and keeps its history. Needs write access to the service.
+        pub async fn dismiss_lost_service(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DismissLostServiceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DismissLostServiceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/DismissLostService",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "DismissLostService"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the watchers of a service on each member that the node can reach within 500 ms. Works without a quorum.
+        pub async fn list_watchers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListWatchersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWatchersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/ListWatchers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "ListWatchers"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the last versions of a stored key. Compaction doesn't affect them.
+        pub async fn list_key_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeyVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyVersionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/ListKeyVersions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "ListKeyVersions"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -28,6 +28,9 @@ pub const CLUSTER_ID_KEY: &str = "roster-cluster-id";
 /// it, a node sends a reset if the cluster's disks have since been rolled back to before that position.
 pub const POSITION_AGE_KEY: &str = "roster-position-age-ms";
 
+/// The gRPC metadata key in which an agent names the token of its own caller. See [`v1::Author`].
+pub const ON_BEHALF_OF_KEY: &str = "roster-on-behalf-of";
+
 /// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. If so, a
 /// lease id refers to the same lease in both clusters.
 #[must_use]

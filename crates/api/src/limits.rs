@@ -118,6 +118,12 @@ pub const TOTAL_KEY_BYTES_MAX_RANGE: RangeInclusive<i64> = (1 << 20)..=(4 << 30)
 /// The maximum number of namespace quotas. The same limit applies separately to expiry guards. Even with both at the
 /// maximum, the settings fit into one snapshot item.
 pub const SETTING_SCOPES_MAX: usize = 1_000;
+/// The prefix of the keys that keep their versions, until the setting `versioned_keys` is set.
+pub const VERSIONED_PREFIX_DEFAULT: &str = "config/";
+/// The maximum number of prefixes in the setting `versioned_keys`.
+pub const VERSIONED_PREFIXES_MAX: usize = 32;
+/// The maximum length of such a prefix.
+pub const VERSIONED_PREFIX_MAX_BYTES: usize = 256;
 /// The default time for which an expiry guard keeps a lease alive past its deadline.
 pub const KEEP_FOR_DEFAULT_MS: u64 = 15 * 60 * 1_000;
 

@@ -6,7 +6,8 @@ use roster_api::{
     error::Reason,
     v1::{
         self, auth_client::AuthClient, cluster_client::ClusterClient, datacenters_client::DatacentersClient,
-        leases_client::LeasesClient, registry_client::RegistryClient, renew_result::Outcome,
+        history_client::HistoryClient, leases_client::LeasesClient, registry_client::RegistryClient,
+        renew_result::Outcome,
     },
 };
 use tokio::time::Instant;
@@ -91,6 +92,19 @@ unary_methods! {
     fn list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = read_rpc(RegistryClient::list_namespaces);
     /// Reads the recent changes of an instance from one node's history. Use [`Client::for_node`] to choose the node.
     fn explain_instance(ExplainInstanceRequest) -> ExplainInstanceResponse = read_rpc(RegistryClient::explain_instance);
+    /// Reads the recent removals of a service's instances.
+    fn explain_service(ExplainServiceRequest) -> ExplainServiceResponse = read_rpc(HistoryClient::explain_service);
+    /// Reads one page of the services whose last instance has expired.
+    fn list_lost_services(ListLostServicesRequest) -> ListLostServicesResponse =
+        read_rpc(HistoryClient::list_lost_services);
+    /// Stops reporting a service as lost.
+    fn dismiss_lost_service(DismissLostServiceRequest) -> DismissLostServiceResponse =
+        write_rpc(HistoryClient::dismiss_lost_service);
+    /// Reads the watchers of a service on each node.
+    fn list_watchers(ListWatchersRequest) -> ListWatchersResponse = read_rpc(HistoryClient::list_watchers);
+    /// Reads one page of the versions of a key.
+    fn list_key_versions(ListKeyVersionsRequest) -> ListKeyVersionsResponse =
+        read_rpc(HistoryClient::list_key_versions);
     /// Reads one page of leases.
     fn list_leases(ListLeasesRequest) -> ListLeasesResponse = read_rpc(LeasesClient::list_leases);
     /// Reads a lease and one page of its instance keys. Fails with `LEASE_NOT_FOUND` if the lease doesn't exist.
@@ -148,6 +162,8 @@ paginated_methods! {
     fn list_all_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = list_namespaces.namespaces;
     /// Reads all drains. See [`Client::list_all`].
     fn list_all_drains(ListDrainsRequest) -> ListDrainsResponse = list_drains.drains;
+    /// Reads all lost services. Each page has a revision of its own.
+    fn list_all_lost_services(ListLostServicesRequest) -> ListLostServicesResponse = list_lost_services.services;
     /// Reads all leases. See [`Client::list_all`].
     fn list_all_leases(ListLeasesRequest) -> ListLeasesResponse = list_leases.leases;
     /// Reads a lease and all its instance keys. See [`Client::list_all`].

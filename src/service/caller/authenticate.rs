@@ -85,6 +85,7 @@ impl Caller {
             method: head.uri.clone(),
             is_etcd_client: credential.is_some_and(|it| it.is_from_etcd_client),
             has_credential: head.headers.contains_key(AUTHORIZATION),
+            on_behalf_of: head.headers.get(&super::author::ON_BEHALF_OF).cloned(),
             record: Mutex::default(),
         }));
         if let Some(user) = caller.user() {

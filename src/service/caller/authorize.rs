@@ -374,7 +374,7 @@ impl Caller {
         self.check_not_revoked()?;
         match (missing.first(), command) {
             (None, _) | (_, Command::GrantLease { .. } | Command::GrantOwnedLease { .. }) => {
-                Ok(node.write(write, guard, deadline).await?)
+                Ok(node.write(self.add_author(write)?, guard, deadline).await?)
             }
             (Some(_), Command::RevokeLease { .. }) => {
                 let (existed, removed) = (false, 0);
@@ -404,6 +404,9 @@ impl Caller {
             }
             Command::Update(update) => write(&update.key).map(|()| None),
             Command::Drain(key) | Command::Undrain(key) => write(key).map(|()| None),
+            Command::Dismiss((namespace, service)) => {
+                self.authorize_service(Role::Write, namespace, service).map(|_| None)
+            }
             Command::Deregister(deregister) => write(&deregister.key).map(|()| None),
             Command::BatchDeregister(batch) => batch.iter().try_for_each(|it| write(&it.key)).map(|()| None),
             Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => Ok(*lease_id),

@@ -24,12 +24,14 @@ impl Caller {
         if self.has_format(format, deadline).await? {
             return Ok(());
         }
-        let message = format!(
-            "{feature} needs log format {format}, which becomes active a minute after all nodes have been upgraded, \
-             unless the format-max setting is lower"
-        );
-        Err(self
-            .deny_without_audit(ApiError::new(Reason::FormatNotActive, message))
-            .into())
+        Err(self.deny_without_audit(format_not_active(format, feature)).into())
     }
+}
+
+pub(in crate::service) fn format_not_active(format: u32, feature: &str) -> ApiError {
+    let message = format!(
+        "{feature} needs log format {format}, which becomes active a minute after all nodes have been upgraded, \
+         unless the format-max setting is lower"
+    );
+    ApiError::new(Reason::FormatNotActive, message)
 }

@@ -8,15 +8,17 @@
 //! | `authenticate` | looking up a call's token, and detecting revoked tokens |
 //! | `authorize` | the checks for services, keys, leases and writes |
 //! | `audit` | the audit log |
+//! | `author` | the author of a write, for the history |
 
 mod audit;
 mod authenticate;
+mod author;
 mod authorize;
 mod format_gate;
 
 use std::sync::Arc;
 
-use http::Uri;
+use http::{HeaderValue, Uri};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
@@ -31,7 +33,7 @@ use crate::{
     wire::{ApiError, Reason, WriteOutcome},
 };
 
-pub(super) use self::authorize::CallError;
+pub(super) use self::{authorize::CallError, format_gate::format_not_active};
 
 /// The identity and connection of the client that made an RPC. Each RPC has its own `Caller`, whose clones share the
 /// same state.
@@ -48,6 +50,7 @@ struct Inner {
     is_etcd_client: bool,
     /// True if the call has an `Authorization` header, even if that header contains no Roster token.
     has_credential: bool,
+    on_behalf_of: Option<HeaderValue>,
     record: Mutex<AuditState>,
 }
 
@@ -94,6 +97,7 @@ impl Caller {
             method: Uri::default(),
             is_etcd_client: false,
             has_credential: false,
+            on_behalf_of: None,
             record: Mutex::default(),
         }))
     }

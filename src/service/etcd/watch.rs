@@ -248,6 +248,7 @@ impl WatchSession {
         let share = self.call.caller.reserve_watch().map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());
         let instance_watch = node.watch_from_now(selector).map_err(|error| error.to_string())?;
+        instance_watch.set_owner(self.call.caller.watch_owner());
         if is_chosen {
             return Ok((requested_id, instance_watch, share));
         }

@@ -7,7 +7,6 @@ use super::members;
 use crate::{
     model::{Member, Revision, Role},
     node::Node,
-    peer::PeerError,
     registry::{DrainScope, DrainSummary},
     service::{
         call::{RpcResult, stale_header},
@@ -84,13 +83,8 @@ async fn count_on_member(
         let result = count_locally(limits, node, request).await;
         result.map_err(|status| status.message().to_owned())
     } else {
-        match members::query(node, member.node_id, ClusterCall::CountWatchers(request)).await {
-            Ok(response) => response
-                .watcher_count
-                .ok_or_else(|| "returned no watcher count".to_owned()),
-            Err(PeerError::Remote(status)) => Err(format!("returned an error: {}", status.message())),
-            Err(_) => Err(format!("cannot be reached from {}", node.name())),
-        }
+        let response = members::query_or_explain(node, member.node_id, ClusterCall::CountWatchers(request)).await;
+        response.and_then(|it| it.watcher_count.ok_or_else(|| "returned no watcher count".to_owned()))
     };
     v1::WatcherCount {
         node: member.name.to_string(),

@@ -53,6 +53,7 @@ impl MembershipRequest {
             | ClusterCall::CheckIn(_)
             | ClusterCall::AuthStatus(_)
             | ClusterCall::StateHashAt(_)
+            | ClusterCall::ListWatchers(_)
             | ClusterCall::CountWatchers(_) => {
                 return Err(FieldErrors::single(
                     &Path::Root.field("request"),
@@ -226,4 +227,12 @@ pub(in crate::service) fn api_error(error: &MembershipError) -> ApiError {
         _ => WriteOutcome::NotApplied,
     });
     api_error
+}
+
+/// Like [`query`], with an error that can follow the member's name in a response.
+pub(super) async fn query_or_explain(node: &Node, id: NodeId, call: ClusterCall) -> Result<ClusterResponse, String> {
+    query(node, id, call).await.map_err(|error| match error {
+        PeerError::Remote(status) => format!("returned an error: {}", status.message()),
+        _ => format!("cannot be reached from {}", node.name()),
+    })
 }

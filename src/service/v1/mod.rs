@@ -2,11 +2,12 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `registry`, `leases`, `cluster`, `datacenters`, `auth` | the services |
+//! | `registry`, `leases`, `cluster`, `datacenters`, `history`, `auth` | the services |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_feed`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
 //! | `explain` | the recent changes of an instance |
+//! | `watchers` | the callers that watch a service, for `history` |
 
 pub(super) mod auth;
 mod backup;
@@ -14,6 +15,7 @@ pub(super) mod cluster;
 pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
+pub(super) mod history;
 mod ignored_field;
 mod keep_alive;
 pub(super) mod leases;
@@ -23,3 +25,4 @@ mod watch;
 mod watch_feed;
 mod watch_many;
 mod watch_services;
+pub(super) mod watchers;

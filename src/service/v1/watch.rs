@@ -24,10 +24,7 @@ use crate::{
     service::{
         call::{deadline, encode, position_age},
         caller::Caller,
-        limits::{
-            Limits,
-            shares::{Holder, Share},
-        },
+        limits::shares::Share,
         shared::{
             paging::{collect_instance_page, fill},
             sources::Wanted,
@@ -39,7 +36,7 @@ use crate::{
         },
         status::{read_error, with_quota},
     },
-    watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, WatchChange},
+    watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, WatchChange, WatchOwner},
     wire::{
         ApiError, Path, Reason,
         instance::{encoded_put, encoded_put_at, encoded_removal},
@@ -83,7 +80,7 @@ pub(super) async fn serve_watch(
     request.position_age = position_age;
     let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
     let stop = node.stopping();
-    let watch = RunningWatch::open(caller.limits(), node, caller.holder(), 0, request, datacenter, deadline).await;
+    let watch = RunningWatch::open(caller, node, 0, request, datacenter, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
     Ok(spawn_stream(caller.clone(), 1, |tx| async move {
         let error = tokio::select! {
@@ -100,6 +97,7 @@ pub(super) struct RunningWatch {
     watch_id: i64,
     feed: Feed,
     wanted: Option<Wanted>,
+    owner: WatchOwner,
     _limits: (Share, Share),
     progress_interval: Duration,
     max_age: Option<Duration>,
@@ -110,14 +108,14 @@ pub(super) struct RunningWatch {
 impl RunningWatch {
     /// Opens a watch. Fails if the node's state is older than `max_age` and can't be refreshed.
     pub(super) async fn open(
-        limits: &Limits,
+        caller: &Caller,
         node: Node,
-        holder: Option<Holder>,
         watch_id: i64,
         request: request::Watch,
         datacenter: Option<Datacenter>,
         deadline: Instant,
     ) -> Result<Self> {
+        let (limits, holder) = (caller.limits(), caller.holder());
         let memory = limits
             .streams
             .reserve_memory(request.selector.estimated_bytes(), holder)?;
@@ -130,7 +128,7 @@ impl RunningWatch {
             Some(wanted) => wanted.choose(&node, request.max_age).await?,
             None => Source::Local,
         };
-        Ok(Self {
+        let watch = Self {
             feed: Feed::open(
                 &node,
                 source,
@@ -149,7 +147,21 @@ impl RunningWatch {
             max_age: request.max_age,
             opened_at: Instant::now(),
             sent_at: Instant::now(),
-        })
+            owner: caller.watch_owner(),
+        };
+        watch.name_owner();
+        Ok(watch)
+    }
+
+    /// A watch of another datacenter doesn't depend on the local service, unless it has failed over from it.
+    fn name_owner(&self) {
+        if self.feed.source.mirror().is_none() || self.wants_any() {
+            self.feed.watch.set_owner(self.owner.clone());
+        }
+    }
+
+    fn wants_any(&self) -> bool {
+        self.wanted.as_ref().is_some_and(|it| it.datacenter == Datacenter::Any)
     }
 
     /// Sends messages until the watch fails. Dropping the future cancels the watch.
@@ -202,6 +214,7 @@ impl RunningWatch {
             };
             // A drain waits for the old watch until the client has been sent other instances.
             let old = mem::replace(&mut self.feed, feed);
+            self.name_owner();
             let reset = if old.reads(&self.node, &self.feed.source) {
                 ResetReason::Lagged
             } else {
@@ -216,8 +229,7 @@ impl RunningWatch {
     /// Returns the time until the next check. Fails if the watch reads the local state, and that exceeds `max_age`.
     /// A watch of `any` also depends on the local state while it reads a mirror.
     fn check_local_age(&self) -> Result<Duration> {
-        let is_any = self.wanted.as_ref().is_some_and(|it| it.datacenter == Datacenter::Any);
-        if is_any && self.opened_at.elapsed() >= ANY_MAX_AGE {
+        if self.wants_any() && self.opened_at.elapsed() >= ANY_MAX_AGE {
             check_age(&self.node, self.max_age.max(Some(ANY_MAX_AGE)))?;
         }
         let remaining = check_age(&self.node, self.max_age.filter(|_| self.feed.source.mirror().is_none()))?;

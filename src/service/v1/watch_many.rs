@@ -140,21 +140,13 @@ impl WatchManyStream {
             let error = ApiError::new(Reason::TooManyWatches, message);
             return Err(with_quota(error, "stream", format!("{WATCHES_PER_STREAM_MAX} watches")).into());
         }
-        let (tx, holder) = (self.tx.clone(), self.caller.holder());
+        let (tx, caller) = (self.tx.clone(), self.caller.clone());
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {
             let run = for_client(tx.connection.client_key(), async {
                 let deadline = Instant::now() + CALL_TIMEOUT;
-                let open = RunningWatch::open(
-                    tx.connection.limits,
-                    node,
-                    holder,
-                    watch_id,
-                    request,
-                    datacenter,
-                    deadline,
-                );
+                let open = RunningWatch::open(&caller, node, watch_id, request, datacenter, deadline);
                 match Box::pin(open).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,

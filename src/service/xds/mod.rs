@@ -129,10 +129,10 @@ async fn serve(
                 check_at = session.remote_selector().map(|_| Instant::now());
                 // Open the new watches before draining the old ones, so that no change is missed.
                 if check_at.is_some() && reassess(node, &mut session) {
-                    watches = open_watches(node, &session)?;
+                    watches = open_watches(caller, node, &session)?;
                     ChangedServices::All
                 } else {
-                    let mut old = std::mem::replace(&mut watches, open_watches(node, &session)?);
+                    let mut old = std::mem::replace(&mut watches, open_watches(caller, node, &session)?);
                     changed_services(take_deliveries(&mut old))
                 }
             }
@@ -148,7 +148,7 @@ async fn serve(
                 if !is_changed {
                     continue;
                 }
-                watches = open_watches(node, &session)?;
+                watches = open_watches(caller, node, &session)?;
                 ChangedServices::All
             }
         };
@@ -224,8 +224,11 @@ fn reassess(node: &Node, session: &mut Session) -> bool {
     !previous.is_same(&session.remotes)
 }
 
-fn open_watches(node: &Node, session: &Session) -> Result<Vec<Watch>, Status> {
+fn open_watches(caller: &Caller, node: &Node, session: &Session) -> Result<Vec<Watch>, Status> {
     let local = session.selector().map(|selector| node.watch_from_now(selector));
+    if let Some(Ok(watch)) = &local {
+        watch.set_owner(caller.watch_owner());
+    }
     let selector = session.remote_selector();
     let remote = session.remotes.mirrors().filter_map(|mirror| {
         Some(

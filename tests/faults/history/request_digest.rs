@@ -47,6 +47,7 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::Compact(_)
         | Command::Drain(_)
         | Command::Undrain(_)
+        | Command::Dismiss(_)
         | Command::ChangeSettings(_) => 0,
     }
 }

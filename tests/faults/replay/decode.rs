@@ -36,8 +36,7 @@ pub fn decode_entry(entry: &history::Entry) -> Result<Entry, String> {
     let requests = requests.map(|(request, id)| {
         let with_id = |command: Command| registry::Request {
             id: id.map(|id| command.scoped_id(id)),
-            checksum: 0,
-            command,
+            ..command.into()
         };
         request_to_command(request).map(with_id)
     });
@@ -227,6 +226,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::ChangeAccess(_)
         | Command::GrantOwnedLease { .. }
         | Command::Drain(_)
+        | Command::Dismiss(_)
         | Command::Undrain(_) => {
             return None;
         }

@@ -185,6 +185,11 @@ impl Replayer<'_> {
             );
             self.replay.add_violation("I1", description);
             self.naive = None;
+        } else if !(applied.changes.is_empty() && applied.key_changes.is_empty())
+            && let Some(difference) = naive.history_difference(state)
+        {
+            self.replay.add_violation("I1", format!("entry {index}: {difference}"));
+            self.naive = None;
         }
     }
 
@@ -378,6 +383,7 @@ impl Replayer<'_> {
                 | Outcome::SettingsChanged(_)
                 | Outcome::AccessChanged { .. }
                 | Outcome::DrainChanged { .. }
+                | Outcome::Dismissed { .. }
                 | Outcome::Compacted { .. }
                 | Outcome::Txn { .. },
             ) => {}

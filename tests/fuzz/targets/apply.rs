@@ -233,7 +233,7 @@ fn generate_request(input: &mut FuzzInput<'_>) -> Request {
     Request {
         id,
         checksum: u32::from(input.next_below(2)),
-        command: generate_command(input),
+        ..generate_command(input).into()
     }
 }
 

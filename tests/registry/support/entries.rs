@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::{prelude::*, sample::select};
 use roster::{
     model::{
-        Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime, LockHolder,
-        RequestId, Revision, Status, Ttl,
+        Author, Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime,
+        LockHolder, RequestId, Revision, Status, Ttl,
     },
     registry::{
         BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Format, KeyWrite, PutKey,
@@ -233,9 +233,20 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         2 => any_scoped_settings().prop_map(Command::ChangeSettings),
         3 => any_key().prop_map(Command::Drain),
         1 => any_key().prop_map(Command::Undrain),
-        1 => format,
+        2 => any_key().prop_map(|key| Command::Dismiss(key.service_key())),
+        2 => any_versioned_keys(),
+        4 => format,
         1 => (0..9_u64).prop_map(|number| Command::Compact(Revision(number))),
     ]
+}
+
+fn any_versioned_keys() -> impl Strategy<Value = Command> {
+    prop::collection::btree_set("[a-c]?", 0..3).prop_map(|prefixes| {
+        Command::ChangeSettings(SettingsChange {
+            versioned_keys: Some(prefixes.into_iter().map(Into::into).collect()),
+            ..SettingsChange::default()
+        })
+    })
 }
 
 fn any_settings_command() -> impl Strategy<Value = Command> {
@@ -276,7 +287,14 @@ fn any_scoped_settings() -> impl Strategy<Value = SettingsChange> {
 /// Generates a request. Ids come from a small pool to exercise deduplication.
 fn any_request() -> impl Strategy<Value = Request> {
     let id = prop::option::of((0_u8..4).prop_map(|number| RequestId([number; 16])));
-    (id, 0_u32..3, any_command()).prop_map(|(id, checksum, command)| Request { id, checksum, command })
+    let name = || prop::option::of(select(vec!["ops", "team"]).prop_map(|name| name.parse().unwrap()));
+    let author = (name(), name()).prop_map(|(token, on_behalf_of)| Author { token, on_behalf_of });
+    (id, 0_u32..3, any_command(), author).prop_map(|(id, checksum, command, author)| Request {
+        id,
+        checksum,
+        command,
+        author,
+    })
 }
 
 /// Generates fewer than `max_len` entries. Their timestamps, which drive lease expiry, usually advance, sometimes go

@@ -1,6 +1,9 @@
 //! A reference model of the state machine. It uses sorted maps and full scans instead of indexes, so it is slow but
 //! easy to verify.
 
+#[path = "naive_history.rs"]
+mod history;
+
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, OnceLock},
@@ -8,8 +11,8 @@ use std::{
 
 use roster::{
     model::{
-        Incarnation, Instance, InstanceKey, InstanceSpec, KeyAttributes, LeaseId, LeaseInfo, LeaseMode, LeaseTime,
-        Marks, Namespace, Revision, StoredKey, Ttl,
+        Author, Incarnation, Instance, InstanceKey, InstanceSpec, KeyAttributes, LeaseId, LeaseInfo, LeaseMode,
+        LeaseTime, Marks, Namespace, Revision, StoredKey, Ttl,
         limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
     },
     registry::{
@@ -63,6 +66,7 @@ pub struct NaiveModel {
     wall_ms: u64,
     changes: Vec<Change>,
     key_changes: Vec<KeyChange>,
+    history: history::NaiveHistory,
 }
 
 fn invalid_field(path: &str) -> Rejection {
@@ -143,6 +147,7 @@ impl NaiveModel {
             wall_ms: 0,
             changes: Vec::new(),
             key_changes: Vec::new(),
+            history: history::NaiveHistory::default(),
         }
     }
 
@@ -174,6 +179,7 @@ impl NaiveModel {
     pub fn apply(&mut self, entry: &Entry) -> ApplyResult {
         self.clock = self.clock.max(entry.stamp);
         self.wall_ms = entry.wall_ms;
+        self.start_history_entry();
         let renewals = entry.renewals.iter().map(|id| self.renew(*id)).collect();
         let clock = self.clock.0;
         self.dedup_table.retain(|(at, ..)| at.0 + DEDUP_RETENTION_NS >= clock);
@@ -194,6 +200,7 @@ impl NaiveModel {
             }
             (ended, removals) = (ended + 1, removals + more);
         }
+        self.record_history(Author::NONE);
         let replies = entry
             .requests
             .iter()
@@ -423,7 +430,7 @@ impl NaiveModel {
 
     fn run_deduplicated(&mut self, request: &Request) -> CommandReply {
         let Some(id) = request.id else {
-            return self.run(&request.command);
+            return self.run(request);
         };
         let first = self.dedup_table.iter().find(|(_, first, _)| first.id == Some(id));
         if let Some((_, first, reply)) = first {
@@ -449,12 +456,12 @@ impl NaiveModel {
                 }
             };
         }
-        let reply = self.run(&request.command);
+        let reply = self.run(request);
         self.dedup_table.push((self.clock, request.clone(), reply.clone()));
         reply
     }
 
-    fn run(&mut self, command: &Command) -> CommandReply {
+    fn run(&mut self, Request { command, author, .. }: &Request) -> CommandReply {
         let before = self.revision;
         let result = match command {
             Command::Register(command) => self.register(command),
@@ -483,7 +490,9 @@ impl NaiveModel {
             }
             Command::Drain(key) => self.set_drained(key, true),
             Command::Undrain(key) => self.set_drained(key, false),
+            Command::Dismiss(service) => Ok(self.dismiss(service, author)),
         };
+        self.record_history(author);
         assert!(self.revision <= before.next());
         let alive: BTreeSet<LeaseId> = self.records.values().filter_map(|record| record.lease_id()).collect();
         self.leases.retain(|id, lease| !lease.own || alive.contains(id));
@@ -543,6 +552,7 @@ impl NaiveModel {
         let changes_guards = settings.expiry_guards != self.settings.expiry_guards;
         if settings != self.settings {
             self.settings = settings.clone();
+            self.forget_unversioned_keys();
             self.revision = self.revision.next();
         }
         for id in Vec::from_iter(self.leases.keys().copied().filter(|_| changes_guards)) {

@@ -148,6 +148,7 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         max_total_key_bytes,
         namespace_quotas: _,
         expiry_guards: _,
+        versioned_keys: _,
     } = settings;
     [
         ("instances", max_instances),

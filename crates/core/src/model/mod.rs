@@ -3,6 +3,7 @@
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
 
+mod author;
 pub mod datacenter;
 mod deprecated;
 mod id;
@@ -16,6 +17,8 @@ mod stored_key;
 mod text;
 mod token;
 
+#[doc(hidden)]
+pub use author::Author;
 pub use deprecated::*;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
 pub use instance::{Instance, InstanceSpec, Marks, Port, Status};

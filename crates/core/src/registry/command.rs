@@ -7,8 +7,8 @@ use std::{
 
 use super::{AccessChange, Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
 use crate::model::{
-    Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime, RequestId,
-    Revision, Status, Ttl,
+    Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime,
+    RequestId, Revision, ServiceKey, Status, Ttl,
 };
 
 /// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
@@ -34,6 +34,8 @@ pub struct Request {
     /// command.
     pub checksum: u32,
     pub command: Command,
+    #[doc(hidden)]
+    pub author: Author,
 }
 
 impl Command {
@@ -50,6 +52,7 @@ impl Command {
             | Self::Deregister(Deregister { key, .. })
             | Self::Drain(key)
             | Self::Undrain(key) => of_service(key),
+            Self::Dismiss((namespace, service)) => id.scoped_to(&["service", namespace.as_str(), service.as_str()]),
             Self::BatchRegister(batch) => of_batch(batch.instances.first().map(|spec| &spec.key)),
             Self::BatchDeregister(batch) => of_batch(batch.first().map(|it| &it.key)),
             Self::GrantOwnedLease { owner, .. } => id.scoped_to(&["owner", &owner.0.to_string()]),
@@ -72,6 +75,7 @@ impl From<Command> for Request {
             id: None,
             checksum: 0,
             command,
+            author: Author::default(),
         }
     }
 }
@@ -119,6 +123,9 @@ pub enum Command {
     Undrain(InstanceKey),
     /// Hides the revisions before this one from etcd's API. Creates no revision.
     Compact(Revision),
+    /// Stops reporting a service as lost. It isn't an error if the service isn't lost.
+    #[doc(hidden)]
+    Dismiss(ServiceKey),
 }
 
 impl Command {
@@ -136,6 +143,7 @@ impl Command {
             | Self::ChangeAccess(_)
             | Self::Drain(_)
             | Self::Undrain(_)
+            | Self::Dismiss(_)
             | Self::Compact(_)
             | Self::SetFormat(_)
             | Self::ChangeSettings(_) => false,
@@ -267,6 +275,10 @@ pub enum Outcome {
     },
     Compacted {
         /// False if the revision was already compacted.
+        changed: bool,
+    },
+    #[doc(hidden)]
+    Dismissed {
         changed: bool,
     },
     AccessChanged {

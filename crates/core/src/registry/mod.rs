@@ -1,8 +1,9 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
-//! The state is in memory: instances, stored keys, leases, tombstones, drains, outcomes of recent requests, counts by
-//! service and namespace, the revision and lease time. *Lease time* is the replicated clock that determines when leases
-//! expire. Each entry advances it to the entry's timestamp, which comes from the leader's lease clock.
+//! The state is in memory: instances, stored keys, leases, tombstones, drains, the history of services and keys,
+//! outcomes of recent requests, counts by service and namespace, the revision and lease time. *Lease time* is the
+//! replicated clock that determines when leases expire. Each entry advances it to the entry's timestamp, which comes
+//! from the leader's lease clock.
 //!
 //! Invariants:
 //!
@@ -34,6 +35,7 @@ pub mod fixture;
 mod growth;
 #[cfg(any(test, feature = "test-support"))]
 pub mod invariants;
+mod key_versions;
 mod keys;
 mod lease_map;
 mod leases;
@@ -43,6 +45,7 @@ mod query;
 mod rejection;
 mod requests;
 mod required_format;
+mod service_history;
 mod settings;
 mod snapshot;
 mod sort_key;
@@ -58,10 +61,14 @@ pub use apply::Registry;
 pub use command::*;
 pub use deprecated::*;
 pub use drains::{DrainScope, DrainSummary};
+#[doc(hidden)]
+pub use key_versions::{KeyVersion, KeyVersions};
 pub use keys::{KeyChange, Keys};
 pub use limits::{EXAMINED_KEYS_MAX, REMOVALS_PER_ENTRY};
 pub use rejection::{InvalidFieldReason, Rejection};
 pub use requests::{CachedOutcome, DedupEntry};
+#[doc(hidden)]
+pub use service_history::{ServiceEvent, ServiceEventKind, ServiceHistory};
 pub use settings::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
@@ -84,5 +91,16 @@ mod tests {
         assert_eq!(expiry_guard::EXAMINED_INSTANCES_SOFT_LIMIT, 50_000);
         assert_eq!(crate::model::limits::SETTING_SCOPES_MAX, 1_000);
         assert_eq!(crate::model::limits::KEEP_FOR_DEFAULT_MS, 900_000);
+    }
+
+    #[test]
+    fn limits_of_format_3_are_unchanged() {
+        assert_eq!(service_history::EVENT_RETENTION.as_secs(), 72 * 3_600);
+        assert_eq!(service_history::EVENTS_PER_SERVICE_MAX, 100);
+        assert_eq!(service_history::EVENTS_MAX, 20_000);
+        assert_eq!(service_history::EVENTS_AFTER_EVICTION, 15_000);
+        assert_eq!(key_versions::VERSIONS_PER_KEY_MAX, 20);
+        assert_eq!(key_versions::ALL_VERSIONS_MAX_BYTES, 64 << 20);
+        assert_eq!(key_versions::VERSION_OVERHEAD_BYTES, 512);
     }
 }

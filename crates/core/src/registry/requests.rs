@@ -249,7 +249,7 @@ mod tests {
         Request {
             id: Some(RequestId::from_text(id)),
             checksum: 7,
-            command,
+            ..command.into()
         }
     }
 

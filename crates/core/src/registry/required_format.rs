@@ -24,12 +24,18 @@ impl Command {
             Self::Txn(txn) => second_format_feature(txn),
             Self::Compact(_) => Some("compaction on all nodes"),
             Self::ChangeAccess(change) => return third_format_feature(change).map(|feature| (Format::THIRD, feature)),
+            Self::Dismiss(_) => return Some((Format::THIRD, "dismissing a lost service")),
+            Self::ChangeSettings(change) => {
+                return change
+                    .versioned_keys
+                    .as_ref()
+                    .map(|_| (Format::THIRD, "the setting versioned-keys"));
+            }
             Self::Update(_)
             | Self::Deregister(_)
             | Self::BatchDeregister(_)
             | Self::RevokeLease { .. }
             | Self::SetFormat(_)
-            | Self::ChangeSettings(_)
             | Self::Drain(_)
             | Self::Undrain(_) => None,
         };

@@ -2,11 +2,11 @@
 //!
 //! Both are part of the state, so that all nodes apply an entry by the same rules.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
 
-use crate::model::{Namespace, ServiceName, Ttl, limits};
+use crate::model::{Namespace, ServiceName, Text, Ttl, limits};
 
 /// The settings that affect how entries are applied. They are replicated, because nodes with different settings would
 /// diverge.
@@ -26,6 +26,18 @@ pub struct Settings {
     /// The maximum number of instances in each namespace that has a quota.
     pub namespace_quotas: OrdMap<Namespace, u64>,
     pub expiry_guards: OrdMap<GuardScope, ExpiryGuard>,
+    /// The sorted prefixes of the keys that keep their versions. `None` for the default, which older formats can encode.
+    #[doc(hidden)]
+    pub versioned_keys: Option<Arc<[Text]>>,
+}
+
+impl Settings {
+    pub(super) fn has_versioned_prefix(&self, key: &[u8]) -> bool {
+        match &self.versioned_keys {
+            Some(prefixes) => prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes())),
+            None => key.starts_with(limits::VERSIONED_PREFIX_DEFAULT.as_bytes()),
+        }
+    }
 }
 
 impl Default for Settings {
@@ -40,6 +52,7 @@ impl Default for Settings {
             max_total_key_bytes: limits::TOTAL_KEY_BYTES_MAX_DEFAULT,
             namespace_quotas: OrdMap::new(),
             expiry_guards: OrdMap::new(),
+            versioned_keys: None,
         }
     }
 }
@@ -58,6 +71,8 @@ pub struct SettingsChange {
     pub namespace_quotas: BTreeMap<Namespace, Option<u64>>,
     /// The guards to change. A value of `None` removes the guard.
     pub expiry_guards: BTreeMap<GuardScope, Option<ExpiryGuard>>,
+    #[doc(hidden)]
+    pub versioned_keys: Option<Arc<[Text]>>,
 }
 
 impl SettingsChange {
@@ -73,6 +88,7 @@ impl SettingsChange {
             max_total_key_bytes,
             ref namespace_quotas,
             ref expiry_guards,
+            ref versioned_keys,
         } = *self;
         Settings {
             max_instances: max_instances.unwrap_or(before.max_instances),
@@ -84,6 +100,7 @@ impl SettingsChange {
             max_total_key_bytes: max_total_key_bytes.unwrap_or(before.max_total_key_bytes),
             namespace_quotas: merge(&before.namespace_quotas, namespace_quotas),
             expiry_guards: merge(&before.expiry_guards, expiry_guards),
+            versioned_keys: versioned_keys.as_ref().or(before.versioned_keys.as_ref()).cloned(),
         }
     }
 }
@@ -112,8 +129,9 @@ impl Format {
     pub const FIRST: u32 = 1;
     /// The format that adds what the programs of Consul and etcd need (ADR 38).
     pub const SECOND: u32 = 2;
-    /// The format that adds the lifetimes and the cutoffs of tokens (ADR 52).
-    pub(crate) const THIRD: u32 = 3;
+    /// The format that adds the lifetimes and the cutoffs of tokens (ADR 52), and the history (ADR 55).
+    #[doc(hidden)]
+    pub const THIRD: u32 = 3;
 
     /// Returns a format as this version of Roster enables it.
     pub fn of_this_version(number: u32) -> Self {

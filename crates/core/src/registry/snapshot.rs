@@ -2,7 +2,7 @@
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, the compaction revision, lock
 //! delays by key, access rules, leases by id, instances by key, tombstones by key, remembered drains by key, stored keys
-//! in ascending order, deduplication entries oldest first.
+//! in ascending order, the events of services, the versions of keys, deduplication entries oldest first.
 //!
 //! Equal states have equal sequences, so nodes can compare their states by hash. Everything that can be
 //! derived from the items is left out: summaries, the instances and keys of each lease, and the heap of deadlines.
@@ -13,7 +13,7 @@
 use std::{iter, mem, sync::Arc, time::Duration};
 
 use super::{
-    AccessItem, CachedOutcome, DedupEntry, Format, KeyChange, Settings, State,
+    AccessItem, CachedOutcome, DedupEntry, Format, KeyChange, KeyVersion, ServiceEvent, Settings, State,
     drains::{DRAIN_RETENTION, REMEMBERED_DRAINS_MAX},
     leases::{Lease, LeaseInstances, Leases},
     tombstones::{self, Tombstone},
@@ -42,6 +42,9 @@ macro_rules! ensure {
         }
     };
 }
+
+// Declared after the macros that it uses.
+mod history;
 
 /// The highest revision that a snapshot may contain. A registry with a million revisions per second would take more
 /// than 100,000 years to reach it. The limit leaves headroom below the API's `int64` maximum.
@@ -93,6 +96,10 @@ pub enum SnapshotItem {
         expires_at: LeaseTime,
     },
     Key(Arc<StoredKey>),
+    #[doc(hidden)]
+    ServiceEvent(Arc<ServiceEvent>),
+    #[doc(hidden)]
+    KeyVersion(Arc<KeyVersion>),
     Request(DedupEntry),
 }
 
@@ -140,6 +147,8 @@ impl State {
                 .chain(self.tombstones.iter().map(tombstone))
                 .chain(self.drains.remembered().map(drain))
                 .chain(self.keys.iter().cloned().map(SnapshotItem::Key))
+                .chain(self.service_history.iter().cloned().map(SnapshotItem::ServiceEvent))
+                .chain(self.key_versions.iter().cloned().map(SnapshotItem::KeyVersion))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
     }
@@ -262,10 +271,18 @@ impl StateBuilder {
     fn add(&mut self, item: SnapshotItem) -> ValidationResult {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
         ensure!(in_order, "contents are out of order: request ids must come last");
-        let in_order = self.state.keys.count() == 0 || matches!(item, SnapshotItem::Key(_) | SnapshotItem::Request(_));
+        let follows_keys = matches!(
+            item,
+            SnapshotItem::ServiceEvent(_) | SnapshotItem::KeyVersion(_) | SnapshotItem::Request(_)
+        );
+        ensure!(
+            follows_keys || !self.has_history(),
+            "contents are out of order: only request ids may follow the history"
+        );
+        let in_order = self.state.keys.count() == 0 || follows_keys || matches!(item, SnapshotItem::Key(_));
         ensure!(
             in_order,
-            "contents are out of order: only request ids may follow stored keys"
+            "contents are out of order: only the history and request ids may follow stored keys"
         );
         let precedes_drains = matches!(
             item,
@@ -310,6 +327,8 @@ impl StateBuilder {
             } => self.add_tombstone(key, incarnation, expires_at),
             SnapshotItem::Drain { key, expires_at } => self.add_drain(key, expires_at),
             SnapshotItem::Key(stored) => self.add_key(stored),
+            SnapshotItem::ServiceEvent(event) => self.add_service_event(&event),
+            SnapshotItem::KeyVersion(version) => self.add_key_version(version),
             SnapshotItem::Request(request) => self.add_request(request),
         }
     }
@@ -522,6 +541,7 @@ impl StateBuilder {
     }
 
     fn finish(mut self) -> Result<State, InvalidSnapshot> {
+        self.check_losses()?;
         let leases = self.leases.into_iter().zip(self.lease_ids).map(|(lease, lease_id)| {
             let empty = || InvalidSnapshot(format!("dedicated lease {lease_id} has no instance"));
             Ok((lease_id, lease.keys.ok_or_else(empty)?, lease.ttl, lease.deadline))

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    AccessRules, Format, InvalidFieldReason, Keys, Rejection, Settings, access::AccessItem, drains::Drains,
-    leases::Leases, requests::DedupTable, summary::InstanceCounts, tombstones::Tombstones,
+    AccessRules, Format, InvalidFieldReason, KeyVersions, Keys, Rejection, ServiceHistory, Settings,
+    access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
+    tombstones::Tombstones,
 };
 use crate::model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role};
 
@@ -35,6 +36,8 @@ pub struct State {
     pub(super) lease_counts_by_owner: OrdMap<LeaseOwner, u64>,
     pub(super) tombstones: Tombstones,
     pub(super) drains: Drains,
+    pub(super) service_history: ServiceHistory,
+    pub(super) key_versions: KeyVersions,
     /// The instances that the expiry guard has marked as kept past their lease deadlines, grouped by lease.
     pub(super) marked_as_kept: OrdMap<LeaseId, OrdSet<InstanceKey>>,
     /// The renewed leases that still have instances whose `kept` mark (set by the expiry guard) must be cleared.
@@ -69,6 +72,11 @@ impl State {
 
     pub fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    #[doc(hidden)]
+    pub fn service_history(&self) -> &ServiceHistory {
+        &self.service_history
     }
 
     pub fn instance_count(&self) -> usize {
@@ -230,11 +238,13 @@ impl State {
         self
     }
 
-    /// Drops the stored keys, the tombstones and the deduplication table, which lists and watches don't need.
+    /// Drops the parts that lists and watches don't need.
     #[must_use]
     pub fn trim_for_listing(self) -> Self {
         Self {
             keys: Keys::default(),
+            key_versions: KeyVersions::default(),
+            service_history: ServiceHistory::default(),
             tombstones: Tombstones::default(),
             requests: DedupTable::default(),
             ..self

@@ -16,7 +16,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use super::{
-    Changes, HubLimits, View,
+    Changes, HubLimits, View, WatchOwner,
     filter::{self, Effect},
     history::{self, History, Offset},
 };
@@ -58,6 +58,7 @@ struct Watcher {
     /// True if `Hub::count_watchers` includes this watcher. Watchers that don't send instances to their clients are
     /// excluded.
     is_counted: bool,
+    owner: Option<WatchOwner>,
 }
 
 #[derive(Debug)]
@@ -266,6 +267,7 @@ impl WatcherGroup {
             state: WatcherState::Active(offset),
             unsent_after: Some(Revision(0)),
             is_counted: true,
+            owner: None,
         })
     }
 
@@ -320,6 +322,14 @@ impl WatcherGroup {
                 .flatten()
                 .all(|after| after >= revision)
         })
+    }
+
+    pub(super) fn set_owner(&mut self, id: WatcherId, owner: WatchOwner) {
+        self.watchers[id].owner = Some(owner);
+    }
+
+    pub(super) fn owners(&self) -> impl Iterator<Item = &WatchOwner> {
+        self.watchers.iter().filter_map(|(_, watcher)| watcher.owner.as_ref())
     }
 
     /// Marks the slowest watchers as lagged until the unread changes are within the limits. Returns the number of

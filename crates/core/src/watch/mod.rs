@@ -46,4 +46,4 @@ pub use key_history::{KeyCursor, KeyHistory};
 pub use limits::{HubLimits, QUEUE_MAX_CHANGES};
 pub use mount_deletions::MountDeletions;
 pub use saved_deletions::DeletionCheckpoint;
-pub use stats::{HubStats, ResetCounts, WatcherCount};
+pub use stats::{HubStats, ResetCounts, WatchOwner, WatcherCount};

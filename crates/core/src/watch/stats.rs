@@ -1,6 +1,6 @@
 //! The hub's counters, which are used for metrics and to track the progress of drains.
 
-use crate::model::Revision;
+use crate::model::{Revision, Text, TokenName};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubStats {
@@ -34,4 +34,12 @@ pub struct ResetCounts {
     pub compacted: u64,
     pub lagged: u64,
     pub other_cluster: u64,
+}
+
+/// The caller that has opened a watch.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WatchOwner {
+    pub token: Option<TokenName>,
+    pub address: Text,
 }

@@ -14,13 +14,14 @@ use super::{
     DecodeError, FieldErrors,
     decode::decode_strict,
     field::{Path, Validator, normalize_address},
+    history::author_to_proto,
     internal,
     settings::{format_from_proto, format_to_proto},
     v1,
 };
 use crate::{
     model::{
-        Incarnation, InstanceId, LeaseId, LeaseMode, LeaseOwner, RequestId, Revision, TokenName, Ttl,
+        Author, Incarnation, InstanceId, LeaseId, LeaseMode, LeaseOwner, RequestId, Revision, TokenName, Ttl,
         limits::{BATCH_SIZE_MAX, LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, REQUEST_ID_MAX_BYTES},
     },
     registry::{AccessChange, BatchRegister, Command, Deregister, Format, Register, Request, Update},
@@ -73,8 +74,27 @@ impl Write {
         let command = validator.command(message)?;
         let id = id.map(|id| command.scoped_id(id));
         let (encoded, checksum) = append_id(encoded, id);
-        let request = Box::new(Request { id, checksum, command });
+        let request = Box::new(Request {
+            id,
+            checksum,
+            ..command.into()
+        });
         Some(Self { request, encoded })
+    }
+
+    /// Names the author of a write that has none. Needs log format 3.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_author(mut self, author: Author) -> Self {
+        let field = internal::Command {
+            author: author_to_proto(&author),
+            ..Default::default()
+        };
+        let mut encoded = Vec::with_capacity(self.encoded.len() + field.encoded_len());
+        encoded.extend_from_slice(&self.encoded);
+        field.encode(&mut encoded).expect("writing to a Vec cannot fail");
+        (self.encoded, self.request.author) = (encoded.into(), author);
+        self
     }
 
     /// Creates the write that upgrades the cluster's format.
@@ -105,12 +125,19 @@ pub(super) fn decode_request(encoded: Bytes) -> Result<Request, DecodeError> {
         request,
         request_id,
         request_checksum: checksum,
+        author,
     } = decode_strict(encoded)?;
     Ok(Validator::run_without_api_limits(|validator| {
         let id = validator.request_id(&Path::Root.field("request_id"), &request_id)?;
         let message = validator.required(&Path::Root.field("request"), request)?;
         let command = validator.command(message)?;
-        Some(Request { id, checksum, command })
+        let author = validator.author(author)?;
+        Some(Request {
+            id,
+            checksum,
+            command,
+            author,
+        })
     })?)
 }
 
@@ -131,6 +158,7 @@ fn append_id(mut encoded: Vec<u8>, id: Option<RequestId>) -> (Bytes, u32) {
         request: None,
         request_id: Bytes::copy_from_slice(&id),
         request_checksum: crc32c::crc32c(&encoded),
+        author: None,
     };
     dedup_fields.encode(&mut encoded).expect("writing to a Vec cannot fail");
     (encoded.into(), dedup_fields.request_checksum)
@@ -153,6 +181,7 @@ impl WriteRequest {
             Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
             Self::Drain(request) => &mut request.request_id,
             Self::Undrain(request) => &mut request.request_id,
+            Self::Dismiss(request) => &mut request.request_id,
             Self::Txn(request) => &mut request.request_id,
             Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Compact(_) | Self::ExpireToken(_) => {
                 return String::new();
@@ -232,6 +261,9 @@ impl Validator {
             WriteRequest::Undrain(v1::UndrainRequest { key, request_id: _ }) => {
                 self.key(&Path::Root.field("key"), key).map(Command::Undrain)
             }
+            WriteRequest::Dismiss(request) => self
+                .service_key(&request.namespace, &request.service)
+                .map(Command::Dismiss),
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
             WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
             WriteRequest::Compact(revision) => Some(Command::Compact(Revision(revision))),

@@ -32,6 +32,8 @@ mod deprecated;
 mod element_count;
 pub mod field;
 pub mod field_writer;
+#[doc(hidden)]
+pub mod history;
 pub mod instance;
 pub mod json;
 pub mod json_input;

@@ -57,6 +57,7 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
         Ok(Outcome::FormatSet { format }) => Proto::Format(*format),
         Ok(Outcome::SettingsChanged(settings)) => Proto::Settings(settings_to_proto(settings)),
         Ok(Outcome::DrainChanged { changed }) => Proto::DrainChanged(*changed),
+        Ok(Outcome::Dismissed { changed }) => Proto::Dismissed(*changed),
         Ok(Outcome::Compacted { changed }) => Proto::Compacted(*changed),
         Ok(Outcome::Txn {
             succeeded,
@@ -119,6 +120,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
                 settings.applied_to(&Settings::default()).into(),
             ))
         }
+        Proto::Dismissed(changed) => Ok(Outcome::Dismissed { changed }),
         Proto::DrainChanged(changed) => Ok(Outcome::DrainChanged { changed }),
         Proto::Txn(internal::TxnResult {
             succeeded,

@@ -1,6 +1,6 @@
 //! Converts the replicated settings and the format version to and from protobuf.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use super::{
     field::{Path, Validator},
@@ -10,16 +10,17 @@ use super::{
 };
 use crate::{
     model::{
-        Namespace, ServiceName, Ttl,
+        Namespace, ServiceName, Text, Ttl,
         limits::{
             INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, KEEP_FOR_DEFAULT_MS, LEASES_MAX_RANGE,
             REMEMBERED_REQUESTS_MAX_RANGE, SETTING_SCOPES_MAX, TOMBSTONES_MAX_RANGE, TOTAL_KEY_BYTES_MAX_RANGE,
+            VERSIONED_PREFIX_MAX_BYTES, VERSIONED_PREFIXES_MAX,
         },
     },
     registry::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange},
 };
 
-/// Converts settings to a message with all fields set.
+/// Converts settings to a message with all fields set, except for a default `versioned_keys`.
 pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
     let Settings {
         max_instances,
@@ -31,6 +32,7 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         max_total_key_bytes,
         ref namespace_quotas,
         ref expiry_guards,
+        ref versioned_keys,
     } = *settings;
     let signed = |limit: u64| Some(i64::try_from(limit).unwrap_or(i64::MAX));
     v1::Settings {
@@ -43,6 +45,13 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         max_total_key_bytes: signed(max_total_key_bytes),
         namespace_quotas: namespace_quotas.iter().map(quota_to_proto).collect(),
         expiry_guards: expiry_guards.iter().map(guard_to_proto).collect(),
+        versioned_keys: versioned_keys.as_deref().map(prefixes_to_proto),
+    }
+}
+
+pub(super) fn prefixes_to_proto(prefixes: &[Text]) -> v1::KeyPrefixes {
+    v1::KeyPrefixes {
+        prefixes: prefixes.iter().map(Text::to_string).collect(),
     }
 }
 
@@ -90,6 +99,7 @@ impl Validator {
             max_total_key_bytes,
             namespace_quotas,
             expiry_guards,
+            versioned_keys,
         } = proto;
         let namespace_quotas = self.scopes(
             &path.field("namespace_quotas"),
@@ -97,6 +107,7 @@ impl Validator {
             Self::namespace_quota,
         );
         let expiry_guards = self.scopes(&path.field("expiry_guards"), &expiry_guards, Self::expiry_guard);
+        let versioned_keys = versioned_keys.and_then(|it| self.key_prefixes(&path.field("versioned_keys"), it));
         let mut limit = |field: &str, value: Option<i64>, range: RangeInclusive<i64>| {
             let (value, range) = (value?, if self.enforces_limits() { range } else { 1..=i64::MAX });
             if range.contains(&value) {
@@ -123,7 +134,17 @@ impl Validator {
             max_total_key_bytes: limit("max_total_key_bytes", max_total_key_bytes, TOTAL_KEY_BYTES_MAX_RANGE),
             namespace_quotas,
             expiry_guards,
+            versioned_keys,
         }
+    }
+
+    fn key_prefixes(&mut self, path: &Path<'_>, list: v1::KeyPrefixes) -> Option<Arc<[Text]>> {
+        let prefix =
+            |validator: &mut Self, path: &Path<'_>, text| validator.text(path, text, VERSIONED_PREFIX_MAX_BYTES);
+        let mut prefixes = self.list(&path.field("prefixes"), list.prefixes, VERSIONED_PREFIXES_MAX, prefix)?;
+        prefixes.sort_unstable();
+        prefixes.dedup();
+        Some(prefixes.into_iter().map(Text::from).collect())
     }
 
     /// Validates a list of scoped settings. No two of them may apply to the same namespace or service.

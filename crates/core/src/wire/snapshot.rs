@@ -20,10 +20,11 @@ use super::{
     DecodeError, access,
     decode::{decode_key, decode_strict, decode_ttl, missing_field},
     field::{Path, Validator},
+    history,
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     reply::{dedup_entry_from_proto, dedup_entry_to_proto},
-    settings::{format_from_proto, format_to_proto, guard_to_proto, quota_to_proto},
+    settings::{format_from_proto, format_to_proto, guard_to_proto, prefixes_to_proto, quota_to_proto},
     txn::{stored_key_from_proto, stored_key_to_proto},
     v1,
 };
@@ -69,6 +70,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
                     max_total_key_bytes,
                     namespace_quotas,
                     expiry_guards,
+                    versioned_keys,
                 },
         } => Item::State(internal::StateItem {
             revision: revision.0,
@@ -83,6 +85,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             max_total_key_bytes: Some(*max_total_key_bytes).filter(|limit| *limit != TOTAL_KEY_BYTES_MAX_DEFAULT),
             namespace_quotas: namespace_quotas.iter().map(quota_to_proto).collect(),
             expiry_guards: expiry_guards.iter().map(guard_to_proto).collect(),
+            versioned_keys: versioned_keys.as_deref().map(prefixes_to_proto),
         }),
         SnapshotItem::Lease {
             lease_id,
@@ -121,6 +124,8 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             until_ns: until.0,
         }),
         SnapshotItem::Key(stored) => Item::Key(stored_key_to_proto(stored)),
+        SnapshotItem::ServiceEvent(event) => Item::ServiceEvent(history::event_to_item(event)),
+        SnapshotItem::KeyVersion(version) => Item::KeyVersion(history::version_to_item(version)),
         SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
     internal::SnapshotItem { item: Some(item) }
@@ -150,6 +155,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             max_total_key_bytes,
             namespace_quotas,
             expiry_guards,
+            versioned_keys,
         })) => SnapshotItem::State {
             revision: Revision(revision),
             clock: LeaseTime(clock_ns),
@@ -162,7 +168,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
                 format_max,
                 max_remembered_requests,
                 max_total_key_bytes: max_total_key_bytes.unwrap_or(TOTAL_KEY_BYTES_MAX_DEFAULT),
-                ..scoped_settings(namespace_quotas, expiry_guards)?
+                ..scoped_settings(namespace_quotas, expiry_guards, versioned_keys)?
             },
         },
         Some(Item::Lease(internal::LeaseItem {
@@ -203,19 +209,23 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             until: LeaseTime(until_ns),
         },
         Some(Item::Key(item)) => SnapshotItem::Key(stored_key_from_proto(item)),
+        Some(Item::ServiceEvent(item)) => SnapshotItem::ServiceEvent(history::event_from_item(item)?),
+        Some(Item::KeyVersion(item)) => SnapshotItem::KeyVersion(history::version_from_item(item)?),
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)
 }
 
-/// Returns settings with the given namespace quotas and expiry guards, and defaults for all other fields.
+/// Returns settings with the given lists, and defaults for all other fields.
 fn scoped_settings(
     namespace_quotas: Vec<v1::NamespaceQuota>,
     expiry_guards: Vec<v1::ExpiryGuard>,
+    versioned_keys: Option<v1::KeyPrefixes>,
 ) -> Result<Settings, DecodeError> {
     let settings = v1::Settings {
         namespace_quotas,
         expiry_guards,
+        versioned_keys,
         ..v1::Settings::default()
     };
     let path = Path::Root.field("state");

@@ -37,6 +37,8 @@ pub(super) struct ApplyProgress {
     pub(super) term_start: watch::Sender<Option<TermStart>>,
     /// The value of [`Raft::next_expiry`](super::Raft::next_expiry), or `NO_DEADLINE` if there is none.
     next_expiry: AtomicU64,
+    /// Likewise for `Raft::next_history_tick`.
+    next_history_tick: AtomicU64,
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
     state_waiters: Mutex<StateWaiters>,
@@ -114,6 +116,7 @@ impl ApplyProgress {
         Self {
             term_start: watch::Sender::new(None),
             next_expiry: AtomicU64::new(NO_DEADLINE),
+            next_history_tick: AtomicU64::new(NO_DEADLINE),
             growth: Mutex::new(growth),
             snapshot_due: Notify::new(),
             state_waiters: Mutex::default(),
@@ -184,6 +187,9 @@ impl ApplyProgress {
         let state = registry.state();
         growth.current.dedup_bytes = state.dedup_bytes();
         growth.current.key_bytes = state.keys().size_bytes();
+        let tick = state.service_history().next_tick(state.clock());
+        self.next_history_tick
+            .store(tick.map_or(NO_DEADLINE, |it| it.0), Ordering::Relaxed);
         let worth_reclaiming = state.dedup_bytes().max(growth.last_snapshot.dedup_bytes) > RECLAIM_MIN_BYTES;
         // Request ids expire on the same replicated clock as leases, and an idle cluster only advances that clock while
         // a deadline is pending. Report the request ids' expiry time as a deadline, so that they are evicted even when
@@ -193,6 +199,11 @@ impl ApplyProgress {
         self.next_expiry
             .store(deadline.map_or(NO_DEADLINE, |deadline| deadline.0), Ordering::Relaxed);
         self.notify_if_due(&growth);
+    }
+
+    pub(super) fn next_history_tick(&self) -> Option<LeaseTime> {
+        let time = self.next_history_tick.load(Ordering::Relaxed);
+        (time != NO_DEADLINE).then_some(LeaseTime(time))
     }
 
     pub(super) fn next_expiry(&self) -> Option<LeaseTime> {

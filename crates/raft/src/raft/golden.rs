@@ -436,6 +436,8 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (123, vec![]),
         (124, third_format::writes()),
         (126, third_format::expiries()),
+        (127, third_format::recorded_writes()),
+        (130, third_format::ends_of_losses()),
     ]
 }
 
@@ -477,6 +479,7 @@ fn entries() -> Vec<LogEntry> {
                 request: Some(request),
                 request_id: vec![request_number; 16].into(),
                 request_checksum: 7,
+                author: (seconds > 126).then(third_format::author),
             };
             Write::decode(command.encode_to_vec().into()).unwrap()
         });

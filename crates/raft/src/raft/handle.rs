@@ -199,6 +199,12 @@ impl Raft {
         self.shared.progress.next_expiry()
     }
 
+    /// Returns the lease time after which the history of services needs an entry, so that it ages in an idle cluster.
+    #[doc(hidden)]
+    pub fn next_history_tick(&self) -> Option<LeaseTime> {
+        self.shared.progress.next_history_tick()
+    }
+
     /// Returns the members according to the latest configuration in this node's log.
     pub fn members(&self) -> Vec<Member> {
         self.shared

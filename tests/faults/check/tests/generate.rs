@@ -685,6 +685,7 @@ fn write_result(applied: &ApplyResult) -> CallResult {
         | Outcome::FormatSet { .. }
         | Outcome::SettingsChanged(_)
         | Outcome::DrainChanged { .. }
+        | Outcome::Dismissed { .. }
         | Outcome::Compacted { .. }
         | Outcome::Txn { .. } => {
             panic!("no request has the outcome {outcome:?}")

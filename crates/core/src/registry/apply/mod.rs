@@ -6,6 +6,7 @@
 mod access;
 mod checks;
 mod drains;
+mod history;
 mod instances;
 mod leases;
 mod requests;
@@ -15,10 +16,12 @@ mod txn;
 use std::sync::{Arc, OnceLock};
 
 use super::{
-    ApplyResult, Change, Command, CommandReply, Entry, KeyChange, Outcome, RemoveReason, Request, State,
-    expiry_guard::MassExpiryCache, expiry_heap::ExpiryHeap, requests::DedupIndex,
+    ApplyResult, Change, Command, CommandReply, Entry, KeyChange, Outcome, RemoveReason, Request, ServiceEventKind,
+    State, expiry_guard::MassExpiryCache, expiry_heap::ExpiryHeap, requests::DedupIndex,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Marks, Revision, Ttl};
+use crate::model::{
+    Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Marks, Revision, Ttl,
+};
 
 /// The state machine: the current [`State`], and indexes that are derived from it.
 #[derive(Debug, Default)]
@@ -56,6 +59,7 @@ impl Registry {
         let renewals = state.leases.renew(&entry.renewals, state.clock);
         state.tombstones.drop_expired(state.clock);
         state.drains.drop_expired(state.clock);
+        state.service_history.drop_expired(state.clock);
         state.keys.lock_delays.drop_expired(state.clock);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
         state.requests.evict(&mut self.dedup_index, clock, limit);
@@ -64,6 +68,7 @@ impl Registry {
             expiry_heap: &mut self.expiry_heap,
             dedup_index: &mut self.dedup_index,
             wall_ms: entry.wall_ms,
+            author: Author::NONE,
             changes: Vec::with_capacity(entry.requests.len()),
             key_changes: Vec::new(),
             examined_keys: 0,
@@ -79,6 +84,7 @@ impl Registry {
             .collect();
         let (changes, key_changes) = (applier.changes, applier.key_changes);
         self.state.drains.evict_excess();
+        self.state.service_history.evict_excess();
         self.expiry_heap.compact(&self.state.leases);
         ApplyResult {
             renewals,
@@ -120,6 +126,8 @@ pub(super) struct Applier<'a> {
     pub(super) dedup_index: &'a mut DedupIndex,
     /// The leader's wall-clock time, in Unix milliseconds. Only used for the timestamps in records.
     pub(super) wall_ms: u64,
+    /// The author of the current command. Leases expire before the first one.
+    author: &'a Author,
     changes: Vec<Change>,
     pub(super) key_changes: Vec<KeyChange>,
     /// The number of keys that the entry's transactions have examined in range scans so far.
@@ -127,12 +135,13 @@ pub(super) struct Applier<'a> {
     pub(super) mass_expiries: MassExpiryCache,
 }
 
-impl Applier<'_> {
+impl<'a> Applier<'a> {
     /// Applies a request's command. If the request is a retry, returns the cached reply instead.
-    fn apply_request(&mut self, request: &Request) -> CommandReply {
+    fn apply_request(&mut self, request: &'a Request) -> CommandReply {
         if let Some(reply) = self.cached_reply(request) {
             return reply;
         }
+        self.author = &request.author;
         let result = match &request.command {
             Command::Register(command) => self.register(command),
             Command::BatchRegister(command) => self.batch_register(command),
@@ -149,6 +158,7 @@ impl Applier<'_> {
             Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
             Command::Drain(key) => self.drain(key),
             Command::Undrain(key) => self.undrain(key),
+            Command::Dismiss(service) => Ok(self.dismiss(service)),
         };
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
@@ -197,6 +207,7 @@ impl Applier<'_> {
             encoded: OnceLock::new(),
         });
         self.state.tombstones.remove(instance.key());
+        let services = self.state.summaries.services.len();
         self.changes.push(Change {
             revision,
             before: self.state.put(&instance),
@@ -204,6 +215,9 @@ impl Applier<'_> {
             reason: None,
             wall_ms: self.wall_ms,
         });
+        if self.state.summaries.services.len() > services {
+            self.record_first_instance(&instance);
+        }
         instance
     }
 
@@ -215,9 +229,16 @@ impl Applier<'_> {
     /// `None`. The tombstone then still allows the record's incarnation, because that process may be alive and register
     /// again.
     fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
+        let services = self.state.summaries.services.len();
         let Some(before) = self.state.remove(key) else {
             return;
         };
+        let was_last = self.state.summaries.services.len() < services;
+        self.record_event(
+            ServiceEventKind::Removed { reason, was_last },
+            self.state.revision,
+            &before,
+        );
         let tombstone = match deregistered {
             Some(incarnation) => Some(incarnation.max(before.spec.incarnation)).filter(|tombstone| tombstone.0 > 0),
             None => before.spec.incarnation.0.checked_sub(1).map(Incarnation),

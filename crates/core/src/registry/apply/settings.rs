@@ -46,6 +46,7 @@ impl Applier<'_> {
             max_total_key_bytes,
             ref namespace_quotas,
             expiry_guards: _,
+            versioned_keys: _,
         } = *change;
         check_limit("max_instances", max_instances, || state.instance_count() as u64)?;
         check_limit("max_leases", max_leases, || state.lease_count() as u64)?;
@@ -67,6 +68,9 @@ impl Applier<'_> {
         if settings != state.settings {
             self.state.revision = self.next_revision();
             let before = std::mem::replace(&mut self.state.settings, settings.clone());
+            if before.versioned_keys != settings.versioned_keys {
+                self.state.key_versions.retain(|key| settings.has_versioned_prefix(key));
+            }
             if before.expiry_guards != settings.expiry_guards {
                 self.apply_changed_guards();
             }

@@ -82,6 +82,9 @@ impl Applier<'_> {
     fn change_keys(&mut self, changes: impl IntoIterator<Item = KeyChange>) {
         for change in changes {
             self.state.keys.apply(&change);
+            if self.state.is_versioned(change.key()) {
+                self.state.key_versions.record(&change, self.wall_ms, self.author);
+            }
             self.key_changes.push(change);
         }
     }

@@ -35,11 +35,7 @@ fn valid_items() -> Vec<SnapshotItem> {
     for id in ["r1", "r2"] {
         let id = Some(RequestId::from_text(id));
         let command = Command::Deregister(deregister("old/a", 0));
-        harness.request(Request {
-            id,
-            checksum: 0,
-            command,
-        });
+        harness.request(Request { id, ..command.into() });
     }
     harness.advance_to(1_000);
     harness.registry.state().items().collect()
@@ -99,6 +95,8 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::CompactRevision(_) => "compact revision",
             SnapshotItem::LockDelay { .. } => "lock delay",
             SnapshotItem::Request(_) => "request",
+            SnapshotItem::ServiceEvent(_) => "service event",
+            SnapshotItem::KeyVersion(_) => "key version",
         })
         .collect();
     let order = [

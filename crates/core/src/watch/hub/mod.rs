@@ -1,5 +1,6 @@
 //! The hub, which publishes each new state with its changes, and opens watches.
 
+mod owners;
 mod watch;
 
 use std::{

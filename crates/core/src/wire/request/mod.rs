@@ -6,12 +6,15 @@
 
 mod datacenter;
 mod deprecated;
+mod history;
 mod members;
 mod reads;
 mod watches;
 
 pub use datacenter::*;
 pub use deprecated::*;
+#[doc(hidden)]
+pub use history::*;
 pub use members::*;
 pub use reads::*;
 pub use watches::*;

@@ -196,7 +196,7 @@ pub fn get_settings(request: v1::GetSettingsRequest) -> Result<ReadOptions> {
 }
 
 impl Validator {
-    fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
+    pub(super) fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
         use v1::read_options::Consistency as Proto;
         let read = read.unwrap_or_default();
         let path = Path::Root.field("read");
@@ -215,7 +215,7 @@ impl Validator {
     }
 
     /// Validates a requested number of results, where 0 selects the default.
-    fn count(&mut self, field: &str, value: i32, default: usize, max: usize) -> Option<usize> {
+    pub(super) fn count(&mut self, field: &str, value: i32, default: usize, max: usize) -> Option<usize> {
         match usize::try_from(value) {
             Ok(0) => Some(default),
             Ok(count) if count <= max => Some(count),

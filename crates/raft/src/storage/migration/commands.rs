@@ -101,6 +101,7 @@ fn encoding_of_command(bytes: &[u8]) -> Encoding {
             request: Some(WriteRequest::Update(_) | WriteRequest::Deregister(_) | WriteRequest::RevokeLease(_)),
             request_id,
             request_checksum: _,
+            author: None,
         }) if request_id.is_empty() => Encoding::Common,
         _ => Encoding::Current,
     }

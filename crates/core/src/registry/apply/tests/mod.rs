@@ -2,6 +2,7 @@
 //! in a submodule.
 
 mod deregister;
+mod history;
 mod leases;
 mod register;
 mod update;

@@ -1,0 +1,77 @@
+//! Records the events of services, and dismisses lost ones (ADR 55).
+
+use std::sync::Arc;
+
+use super::Applier;
+use crate::{
+    model::{Instance, InstanceSpec, Revision, ServiceKey},
+    registry::{Command, Format, KeyWrite, Outcome, ServiceEvent, ServiceEventKind, State},
+};
+
+impl State {
+    /// Returns true if the history may name the author of this command. Other commands don't need to carry one.
+    #[doc(hidden)]
+    pub fn may_record(&self, command: &Command) -> bool {
+        let is_lost = |spec: &InstanceSpec| self.service_history.loss(&spec.key.service_key()).is_some();
+        self.format.number >= Format::THIRD
+            && match command {
+                Command::Register(register) => is_lost(&register.instance),
+                Command::BatchRegister(batch) => batch.instances.iter().any(is_lost),
+                Command::Txn(txn) => self.may_add_version(&txn.success) || self.may_add_version(&txn.failure),
+                Command::Deregister(_)
+                | Command::BatchDeregister(_)
+                | Command::RevokeLease { .. }
+                | Command::Dismiss(_) => true,
+                _ => false,
+            }
+    }
+
+    fn may_add_version(&self, writes: &[KeyWrite]) -> bool {
+        writes.iter().any(|write| match write {
+            KeyWrite::Put(put) => self.is_versioned(&put.key),
+            KeyWrite::Delete(_) | KeyWrite::Nested(_) => true,
+        })
+    }
+}
+
+impl Applier<'_> {
+    pub(super) fn record_event(&mut self, kind: ServiceEventKind, revision: Revision, instance: &Instance) {
+        if self.state.format.number < Format::THIRD {
+            return;
+        }
+        self.state.service_history.push(Arc::new(ServiceEvent {
+            kind,
+            revision,
+            wall_ms: self.wall_ms,
+            recorded_at: self.state.clock,
+            author: self.author.clone(),
+            key: instance.key().clone(),
+            address: instance.spec.host().into(),
+            port: instance.spec.ports.first().map_or(0, |port| port.number),
+            registered_at_ms: instance.registered_at_ms,
+        }));
+    }
+
+    pub(super) fn record_first_instance(&mut self, instance: &Instance) {
+        if self.state.service_history.loss(&instance.key().service_key()).is_some() {
+            self.record_event(ServiceEventKind::Returned, instance.mod_revision, instance);
+        }
+    }
+
+    pub(super) fn dismiss(&mut self, service: &ServiceKey) -> Outcome {
+        let Some(loss) = self.state.service_history.loss(service) else {
+            return Outcome::Dismissed { changed: false };
+        };
+        let event = ServiceEvent {
+            kind: ServiceEventKind::Dismissed,
+            revision: self.next_revision(),
+            wall_ms: self.wall_ms,
+            recorded_at: self.state.clock,
+            author: self.author.clone(),
+            ..ServiceEvent::clone(loss)
+        };
+        self.state.revision = event.revision;
+        self.state.service_history.push(Arc::new(event));
+        Outcome::Dismissed { changed: true }
+    }
+}

@@ -1,0 +1,42 @@
+//! The REST handlers for the history of services.
+
+use axum::response::Response;
+
+use super::{call::Call, error::Result, params};
+use crate::wire::v1;
+
+pub(super) async fn explain_service(call: Call) -> Result<Response> {
+    let (v1::InstanceKey { namespace, service, .. }, read) = (call.key(), call.read_options()?);
+    call.respond(&v1::ExplainServiceRequest {
+        namespace,
+        service,
+        read,
+    })
+    .await
+}
+
+pub(super) async fn list_watchers(call: Call) -> Result<Response> {
+    let v1::InstanceKey { namespace, service, .. } = call.key();
+    call.respond(&v1::ListWatchersRequest { namespace, service }).await
+}
+
+pub(super) async fn list_lost(call: Call) -> Result<Response> {
+    let request = v1::ListLostServicesRequest {
+        namespace: call.query.text(params::NAMESPACE),
+        all_namespaces: call.query.flag(params::ALL_NAMESPACES)?,
+        read: call.read_options()?,
+        page_size: call.page_size()?,
+        page_token: call.query.text(params::PAGE_TOKEN),
+    };
+    call.respond(&request).await
+}
+
+pub(super) async fn dismiss(call: Call) -> Result<Response> {
+    let (v1::InstanceKey { namespace, service, .. }, request_id) = (call.key(), call.request_id()?);
+    call.respond(&v1::DismissLostServiceRequest {
+        namespace,
+        service,
+        request_id,
+    })
+    .await
+}

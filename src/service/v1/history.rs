@@ -1,0 +1,137 @@
+//! The `roster.v1.History` service.
+
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::watchers::list_watchers;
+use crate::{
+    model::{KeyRange, Role},
+    node::Node,
+    registry::{Format, Outcome, State},
+    service::{
+        call::{RpcResult, deadline},
+        caller::{Caller, format_not_active},
+        shared::{
+            paging::{PAGE_MAX_BYTES, fill},
+            reads::read,
+            writes::{unexpected_outcome, write},
+        },
+        status::read_error,
+    },
+    wire::{
+        command::WriteRequest,
+        history::{event_to_proto, version_to_proto},
+        request::{self, ReadOptions},
+        server_stubs::history_server::History,
+        v1,
+    },
+};
+
+pub(in crate::service) struct HistoryService;
+
+#[tonic::async_trait]
+impl History for HistoryService {
+    async fn explain_service(
+        &self,
+        request: Request<v1::ExplainServiceRequest>,
+    ) -> RpcResult<v1::ExplainServiceResponse> {
+        let caller = Caller::of(&request);
+        let (service, options) = request::explain_service(request.get_ref()).map_err(read_error)?;
+        let node = caller.authorize_service(Role::Read, &service.0, &service.1)?;
+        let (header, state) = read_history(node, options, deadline(request.metadata())).await?;
+        let history = state.service_history();
+        Ok(Response::new(v1::ExplainServiceResponse {
+            header: Some(header),
+            events: history.of_service(&service).map(|it| event_to_proto(it)).collect(),
+            lost: history.loss(&service).is_some(),
+        }))
+    }
+
+    async fn list_lost_services(
+        &self,
+        request: Request<v1::ListLostServicesRequest>,
+    ) -> RpcResult<v1::ListLostServicesResponse> {
+        let caller = Caller::of(&request);
+        let list = request::list_lost_services(request.get_ref()).map_err(read_error)?;
+        let node = caller.authorize_namespace(Role::Read, list.namespace.as_ref())?;
+        let (header, state) = read_history(node, list.read, deadline(request.metadata())).await?;
+        let respond = move || {
+            let losses = state
+                .service_history()
+                .losses(list.namespace.as_ref(), list.after.as_ref());
+            let services = losses.map(|loss| v1::LostService {
+                namespace: loss.key.namespace.to_string(),
+                service: loss.key.service.to_string(),
+                expiry: Some(event_to_proto(loss)),
+            });
+            let page = fill(services, list.page_size, PAGE_MAX_BYTES, v1::LostService::encoded_len);
+            let last = page.elements.last().filter(|_| page.has_more);
+            v1::ListLostServicesResponse {
+                header: Some(header),
+                next_page_token: last
+                    .map(|it| format!("{}/{}", it.namespace, it.service))
+                    .unwrap_or_default(),
+                services: page.elements,
+            }
+        };
+        caller.limits().queues.scan(respond).await.map(Response::new)
+    }
+
+    async fn dismiss_lost_service(
+        &self,
+        request: Request<v1::DismissLostServiceRequest>,
+    ) -> RpcResult<v1::DismissLostServiceResponse> {
+        let (header, Outcome::Dismissed { changed }) = write(request.map(WriteRequest::Dismiss)).await? else {
+            return Err(unexpected_outcome());
+        };
+        let header = Some(header);
+        Ok(Response::new(v1::DismissLostServiceResponse { header, changed }))
+    }
+
+    async fn list_watchers(&self, request: Request<v1::ListWatchersRequest>) -> RpcResult<v1::ListWatchersResponse> {
+        list_watchers(&Caller::of(&request), request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_key_versions(
+        &self,
+        request: Request<v1::ListKeyVersionsRequest>,
+    ) -> RpcResult<v1::ListKeyVersionsResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let (max_revision, options) = request::list_key_versions(request.get_ref()).map_err(read_error)?;
+        let key = request.into_inner().key;
+        let range = KeyRange::new(&key, &[]);
+        let node = caller.authorize_range(Role::Read, &range)?;
+        // The grant for a mounted key is that of its service, which must not reveal a stored key from before the mount.
+        let is_stored = !range.is_inside_mount(node.mounts());
+        let (header, state) = read_history(node, options, deadline).await?;
+        let respond = move || {
+            let versions = state
+                .versions_of(&key)
+                .filter(|it| is_stored && it.revision <= max_revision);
+            let versions = versions.map(|it| version_to_proto(&it));
+            let page = fill(versions, usize::MAX, PAGE_MAX_BYTES, v1::KeyVersion::encoded_len);
+            let current = state.keys().get(&key).filter(|_| is_stored);
+            v1::ListKeyVersionsResponse {
+                header: Some(header),
+                versions: page.elements,
+                more: page.has_more,
+                versioned: is_stored && state.is_versioned(&key),
+                mod_revision: current.map_or(0, |it| it.mod_revision.as_i64()),
+                has_lease: current.is_some_and(|it| it.lease_id.is_some()),
+            }
+        };
+        caller.limits().queues.scan(respond).await.map(Response::new)
+    }
+}
+
+/// Fails in an older format, where an empty history would pass for good news.
+async fn read_history(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
+    let (header, state) = read(node, options, deadline).await?;
+    if state.format().number < Format::THIRD {
+        return Err(format_not_active(Format::THIRD, "the history of services and keys").into_status());
+    }
+    Ok((header, state))
+}

@@ -1,0 +1,152 @@
+//! A reference model of the history of services and keys. It derives both from the changes of the naive model, and
+//! doesn't have the limits on their total size.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use roster::{
+    model::{Author, InstanceKey, ServiceKey},
+    registry::{Change, KeyChange, KeyVersion, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, State},
+};
+
+use super::{DAY_NS, NaiveModel};
+
+const MINUTE_NS: u64 = 60 * 1_000_000_000;
+const LOSS: ServiceEventKind = ServiceEventKind::Removed {
+    reason: RemoveReason::Expired,
+    was_last: true,
+};
+
+#[derive(Default)]
+pub(super) struct NaiveHistory {
+    instances: BTreeMap<ServiceKey, BTreeSet<InstanceKey>>,
+    events: BTreeMap<ServiceKey, Vec<ServiceEvent>>,
+    versions: BTreeMap<Arc<[u8]>, Vec<KeyVersion>>,
+    /// The numbers of the current entry's changes that are already recorded: of instances, and of keys.
+    recorded: (usize, usize),
+}
+
+fn push_limited<T>(list: &mut Vec<T>, item: T, limit: usize) {
+    list.push(item);
+    list.drain(..list.len().saturating_sub(limit));
+}
+
+impl NaiveHistory {
+    fn loss(&self, service: &ServiceKey) -> Option<&ServiceEvent> {
+        self.events.get(service)?.last().filter(|event| event.kind == LOSS)
+    }
+
+    fn push(&mut self, event: ServiceEvent) {
+        push_limited(self.events.entry(event.key.service_key()).or_default(), event, 100);
+    }
+}
+
+impl NaiveModel {
+    /// Describes how the history in `state` differs from the model's.
+    pub fn history_difference(&self, state: &State) -> Option<String> {
+        let actual = (
+            Vec::from_iter(state.service_history().iter().map(Arc::as_ref)),
+            Vec::from_iter(state.key_versions().iter().map(Arc::as_ref)),
+        );
+        let expected = (
+            Vec::from_iter(self.history.events.values().flatten()),
+            Vec::from_iter(self.history.versions.values().flatten()),
+        );
+        (actual != expected).then(|| format!("expected the history {expected:?}, got {actual:?}"))
+    }
+
+    pub(super) fn start_history_entry(&mut self) {
+        self.history.recorded = (0, 0);
+        for events in self.history.events.values_mut() {
+            let is_expired =
+                |it: &&ServiceEvent| (it.recorded_at.0 + 3 * DAY_NS).next_multiple_of(MINUTE_NS) < self.clock.0;
+            events.drain(..events.iter().take_while(is_expired).count());
+        }
+    }
+
+    /// Records the changes since the last call.
+    pub(super) fn record_history(&mut self, author: &Author) {
+        for index in self.history.recorded.0..self.changes.len() {
+            self.record_change(&self.changes[index].clone(), author);
+        }
+        for index in self.history.recorded.1..self.key_changes.len() {
+            self.record_key_change(&self.key_changes[index].clone(), author);
+        }
+        self.history.recorded = (self.changes.len(), self.key_changes.len());
+    }
+
+    pub(super) fn forget_unversioned_keys(&mut self) {
+        let versions = std::mem::take(&mut self.history.versions);
+        self.history.versions = versions.into_iter().filter(|(key, _)| self.is_versioned(key)).collect();
+    }
+
+    pub(super) fn dismiss(&mut self, service: &ServiceKey, author: &Author) -> Outcome {
+        let loss = self.history.loss(service).cloned();
+        let changed = loss.is_some();
+        if let Some(mut event) = loss {
+            self.revision = self.revision.next();
+            (event.kind, event.author) = (ServiceEventKind::Dismissed, author.clone());
+            (event.revision, event.wall_ms, event.recorded_at) = (self.revision, self.wall_ms, self.clock);
+            self.history.push(event);
+        }
+        Outcome::Dismissed { changed }
+    }
+
+    fn is_versioned(&self, key: &[u8]) -> bool {
+        let default = ["config/".into()];
+        let prefixes = self.settings.versioned_keys.as_deref().unwrap_or(&default);
+        self.format >= 3 && prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
+    fn record_change(&mut self, change: &Change, author: &Author) {
+        let (key, service) = (change.key(), change.key().service_key());
+        let instances = self.history.instances.entry(service.clone()).or_default();
+        let kind = if let Some(reason) = change.reason {
+            instances.remove(key);
+            let was_last = instances.is_empty();
+            Some(ServiceEventKind::Removed { reason, was_last })
+        } else {
+            instances.insert(key.clone());
+            self.history.loss(&service).map(|_| ServiceEventKind::Returned)
+        };
+        let Some(kind) = kind.filter(|_| self.format >= 3) else {
+            return;
+        };
+        let instance = change.after.as_ref().or(change.before.as_ref()).unwrap();
+        self.history.push(ServiceEvent {
+            kind,
+            revision: change.revision,
+            wall_ms: change.wall_ms,
+            recorded_at: self.clock,
+            author: author.clone(),
+            key: key.clone(),
+            address: instance.spec.host().into(),
+            port: instance.spec.ports.iter().map(|port| port.number).next().unwrap_or(0),
+            registered_at_ms: instance.registered_at_ms,
+        });
+    }
+
+    fn record_key_change(&mut self, change: &KeyChange, author: &Author) {
+        let [before, after] = [&change.before, &change.after].map(|it| it.as_ref().filter(|it| it.lease_id.is_none()));
+        if !self.is_versioned(change.key()) || before.or(after).is_none() {
+            return;
+        }
+        let versions = self.history.versions.entry(Arc::clone(change.key())).or_default();
+        let earlier = before.filter(|_| versions.is_empty());
+        let earlier = earlier.map(|it| (it.mod_revision, None, Author::NONE, Some(it)));
+        let write = (change.revision, Some(self.wall_ms), author, change.after.as_ref());
+        for (revision, wall_ms, author, stored) in earlier.into_iter().chain([write]) {
+            let version = KeyVersion {
+                key: Arc::clone(change.key()),
+                revision,
+                wall_ms,
+                author: author.clone(),
+                value: stored.map(|it| it.value.clone()),
+                version: stored.map_or(0, |it| it.version),
+            };
+            push_limited(versions, version, 20);
+        }
+    }
+}
