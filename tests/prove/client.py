@@ -180,6 +180,7 @@ class NodeClient:
         self.cluster = _StubWithDeadline(pb.ClusterStub(self.channel), metadata)
         self.auth = _StubWithDeadline(pb.AuthStub(self.channel), metadata)
         self.datacenters = _StubWithDeadline(pb.DatacentersStub(self.channel), metadata)
+        self.history = _StubWithDeadline(pb.HistoryStub(self.channel), metadata)
 
     def with_token(self, token: str | None) -> "NodeClient":
         """Returns a client that uses the same connection, but another token."""

@@ -367,6 +367,45 @@ def _test_list_datacenters(node) -> None:
     assert_equal((response.local, list(response.remotes)), ("dc1", []), "datacenters")
 
 
+@rpc_test("History/ExplainService")
+def _test_explain_service(node):
+    register(node, new_instance("lost", node.name, "rpc-history"), ttl=1)
+    request = pb.ExplainServiceRequest(namespace="rpc-history", service="lost")
+    poll("the service is lost", lambda: node.history.ExplainService(request).lost, 30)
+    event = check_header(node.history.ExplainService(request)).events[0]
+    assert_equal((event.kind, event.id, event.port), (pb.ServiceEvent.EXPIRED, node.name, 8080), "newest event")
+
+
+@rpc_test("History/ListLostServices")
+def _test_list_lost_services(node):
+    response = check_header(node.history.ListLostServices(pb.ListLostServicesRequest(namespace="rpc-history")))
+    assert_equal([(it.service, it.expiry.id) for it in response.services], [("lost", node.name)], "lost services")
+
+
+@rpc_test("History/DismissLostService")
+def _test_dismiss_lost_service(node):
+    request = pb.DismissLostServiceRequest(namespace="rpc-history", service="lost")
+    for changed in (True, False):
+        assert_equal(check_header(node.history.DismissLostService(request)).changed, changed, "changed")
+
+
+@rpc_test("History/ListWatchers")
+def _test_list_watchers(node):
+    service = f"rpc-watched-{node.name}"
+    with WatchStream(node, select_services(service)) as watch:
+        watch.next()
+        nodes = check_header(node.history.ListWatchers(pb.ListWatchersRequest(service=service))).nodes
+    watchers = [(on.node, it.address) for on in nodes for it in on.watchers if it.by_name]
+    assert_equal(watchers, [(node.name, "127.0.0.1")], "watchers")
+
+
+@rpc_test("History/ListKeyVersions")
+def _test_list_key_versions(node):
+    for key, versioned in ((b"config/rpc", True), (b"rpc", False)):
+        response = check_header(node.history.ListKeyVersions(pb.ListKeyVersionsRequest(key=key)))
+        assert_equal((response.versioned, list(response.versions)), (versioned, []), f"versions of {key!r}")
+
+
 @rpc_test("Cluster/ListMembers")
 def _test_list_members(node):
     members = check_header(node.cluster.ListMembers(pb.ListMembersRequest())).members

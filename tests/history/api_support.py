@@ -1,0 +1,61 @@
+"""Reads the History service, in forms that are easy to compare."""
+
+from prove.checks import poll
+from prove.client import batch_register, grant_lease, new_instance
+from prove.stubs import pb
+
+TIMEOUT_S = 60
+
+
+def bearer(secret):
+    return (("authorization", f"Bearer {secret}"),)
+
+
+def author_of(entry):
+    author = entry.author
+    return f"{author.on_behalf_of} via {author.token}" if author.on_behalf_of else author.token
+
+
+def explain(node, service, namespace=""):
+    return node.history.ExplainService(pb.ExplainServiceRequest(namespace=namespace, service=service))
+
+
+def story(node, service):
+    """Returns the kind and the author of each event, oldest first."""
+    return [(pb.ServiceEvent.Kind.Name(it.kind), author_of(it)) for it in reversed(explain(node, service).events)]
+
+
+def list_lost(node, **fields):
+    return node.history.ListLostServices(pb.ListLostServicesRequest(**fields))
+
+
+def dismiss(node, service):
+    return node.history.DismissLostService(pb.DismissLostServiceRequest(service=service))
+
+
+def list_watchers(node, service):
+    return node.history.ListWatchers(pb.ListWatchersRequest(service=service))
+
+
+def list_versions(node, key, **fields):
+    return node.history.ListKeyVersions(pb.ListKeyVersionsRequest(key=key, **fields))
+
+
+def versions(node, key):
+    """Returns the value and the author of each version, oldest first. The value of a deletion is None."""
+    return [(None if it.deleted else it.value, author_of(it)) for it in reversed(list_versions(node, key).versions)]
+
+
+def set_versioned_keys(node, *prefixes):
+    node.cluster.ChangeSettings(pb.ChangeSettingsRequest(settings={"versioned_keys": {"prefixes": prefixes}}))
+
+
+def wait_until_lost(node, service, namespace=""):
+    poll(f"{service} is lost", lambda: explain(node, service, namespace).lost, TIMEOUT_S, 0.2)
+
+
+def lose(node, *services, namespace=""):
+    """Lets the only instances of the services expire together."""
+    instances = [new_instance(service, "a", namespace) for service in services]
+    batch_register(node, instances, lease=grant_lease(node, 3).lease.lease_id)
+    wait_until_lost(node, services[-1], namespace)
