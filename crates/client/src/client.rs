@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use roster_api::transport::Connector;
+use roster_api::{ON_BEHALF_OF_KEY, transport::Connector};
 use tokio::{runtime::Handle, time::Instant};
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
     Clock, ClockInstant, Endpoint, Endpoints, Error, Token, names,
@@ -111,6 +111,7 @@ pub struct Client {
     pub(crate) starts_over_after_move: bool,
     pub(crate) detected_addresses: Arc<Mutex<BTreeSet<IpAddr>>>,
     call_token: Option<Token>,
+    on_behalf_of: Option<Arc<AsciiMetadataValue>>,
 }
 
 impl Client {
@@ -127,6 +128,7 @@ impl Client {
             starts_over_after_move: false,
             detected_addresses: Arc::default(),
             call_token: None,
+            on_behalf_of: None,
         }
     }
 
@@ -193,6 +195,16 @@ impl Client {
     #[must_use]
     pub fn has_call_token(&self) -> bool {
         self.call_token.is_some()
+    }
+
+    /// Returns a client with the same connections whose unary calls name the token of the agent's caller, for the
+    /// history. The name grants nothing. Every valid name of a token fits into metadata.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_behalf_of(&self, token_name: &str) -> Self {
+        let mut client = self.clone();
+        client.on_behalf_of = token_name.parse().ok().map(Arc::new);
+        client
     }
 
     /// Creates a client that calls only one node, and fails immediately if that node is unavailable.
@@ -293,6 +305,9 @@ impl Client {
             request.set_timeout(timeout);
             if let Some(token) = &self.call_token {
                 node.add_token(token, &mut request);
+            }
+            if let Some(name) = self.on_behalf_of.as_deref() {
+                request.metadata_mut().insert(ON_BEHALF_OF_KEY, name.clone());
             }
             let attempt = async {
                 let call = send(node.channel(&self.options)?, request);

@@ -69,6 +69,11 @@ impl KeyStore {
         Self::new(self.client.with_call_token(token))
     }
 
+    /// Makes the history name the token `author` next to the agent's.
+    pub(in crate::agent) fn on_behalf_of(&self, author: Option<&str>) -> Self {
+        Self::new(author.map_or_else(|| self.client.clone(), |name| self.client.on_behalf_of(name)))
+    }
+
     pub(in crate::agent) fn has_call_token(&self) -> bool {
         self.client.has_call_token()
     }

@@ -1,13 +1,14 @@
 //! Writes records and leases. A write returns once it is visible in the agent's view.
 
 use std::{
+    borrow::Cow,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use futures_util::{TryStreamExt as _, stream};
 use roster_api::time::duration_to_proto;
-use roster_client::new_incarnation;
+use roster_client::{Client, new_incarnation};
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -44,6 +45,13 @@ impl Backend {
             }
         }
         attempt(self.view.sync().await?).await
+    }
+
+    /// Returns a client whose writes name the token `author` in the history, next to the agent's (ADR 55).
+    fn client_for(&self, author: Option<&str>) -> Cow<'_, Client> {
+        author.map_or(Cow::Borrowed(&self.client), |name| {
+            Cow::Owned(self.client.on_behalf_of(name))
+        })
     }
 
     async fn has_second_format(&self) -> Result<bool> {
@@ -122,15 +130,15 @@ impl Backend {
     pub(in crate::agent) async fn register_for(&self, access: &Access, request: v1::RegisterRequest) -> Result<()> {
         let key = key_from_proto(request.instance.as_ref().and_then(|instance| instance.key.clone()));
         access.require_write(&key.map_err(|errors| Error::Invalid(errors.to_string()))?)?;
-        self.register(request).await
+        self.register(access.token_name(), request).await
     }
 
-    pub(in crate::agent) async fn register(&self, request: v1::RegisterRequest) -> Result<()> {
+    pub(in crate::agent) async fn register(&self, author: Option<&str>, request: v1::RegisterRequest) -> Result<()> {
         if let Ok(key) = key_from_proto(request.instance.as_ref().and_then(|instance| instance.key.clone())) {
             self.view.import().require_instance(&key)?;
         }
         let is_annotated = request.instance.as_ref().is_some_and(has_annotation);
-        let response = match self.client.register(request).await {
+        let response = match self.client_for(author).register(request).await {
             Err(error) if error.reason() == Some(Reason::FormatNotActive) => return Err(Error::OldFormat),
             result => result?,
         };
@@ -166,13 +174,17 @@ impl Backend {
     /// Like [`Self::remove`], without the memory for concurrent calls.
     pub(in crate::agent) async fn remove_one(&self, access: &Access, record: &Instance) -> Result<()> {
         access.require_write(record.key())?;
-        let result = self.deregister(requests::delete(record)).await;
+        let result = self.deregister(access.token_name(), requests::delete(record)).await;
         result.map_err(fenced_to_conflict)
     }
 
-    pub(in crate::agent) async fn deregister(&self, request: v1::DeregisterRequest) -> Result<()> {
-        self.wait_until_visible(self.client.deregister(request).await?.header)
-            .await
+    pub(in crate::agent) async fn deregister(
+        &self,
+        author: Option<&str>,
+        request: v1::DeregisterRequest,
+    ) -> Result<()> {
+        let header = self.client_for(author).deregister(request).await?.header;
+        self.wait_until_visible(header).await
     }
 
     /// Grants a lease, or renews it if it exists.
@@ -186,8 +198,12 @@ impl Backend {
     }
 
     pub(in crate::agent) async fn revoke(&self, lease_id: LeaseId) -> Result<()> {
-        self.wait_until_visible(self.client.revoke_lease(lease_id.as_i64()).await?.header)
-            .await
+        self.revoke_for(None, lease_id).await
+    }
+
+    pub(in crate::agent) async fn revoke_for(&self, author: Option<&str>, lease_id: LeaseId) -> Result<()> {
+        let header = self.client_for(author).revoke_lease(lease_id.as_i64()).await?.header;
+        self.wait_until_visible(header).await
     }
 
     /// Renews a lease. Returns `None` if it has ended.

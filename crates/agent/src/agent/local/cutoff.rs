@@ -60,7 +60,7 @@ impl LocalState {
             token,
             "deregistering a service: its token was revoked with --deregister"
         );
-        self.deregister_locked(host, id).await?;
+        self.deregister_locked(host, id, None).await?;
         Ok(true)
     }
 }

@@ -85,7 +85,7 @@ impl LocalService {
         maintenance.chain(self.checks.values().map(|check| check.to_state(false)))
     }
 
-    fn token_name(&self) -> Option<&str> {
+    pub(super) fn token_name(&self) -> Option<&str> {
         Some(&self.registrant.as_ref()?.token)
     }
 

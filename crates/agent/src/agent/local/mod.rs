@@ -300,7 +300,9 @@ impl LocalState {
         }
         match old.map(|old| (old.definition.key(&self.namespace, host), old.incarnation)) {
             // The id was reused under another service name, so remove the record with the old name.
-            Some((old_key, incarnation)) if old_key != key => self.remove_record(&old_key, incarnation).await,
+            Some((old_key, incarnation)) if old_key != key => {
+                self.remove_record(&old_key, incarnation, access.token_name()).await
+            }
             _ => Ok(()),
         }
     }
@@ -322,9 +324,9 @@ impl LocalState {
 
     /// Deregisters a service. Fails if the cluster is unavailable, but the agent still stops renewing the service's
     /// lease, so the record expires.
-    pub(super) async fn deregister(&self, host: &str, id: &str) -> Result<()> {
+    pub(super) async fn deregister(&self, host: &str, id: &str, access: &Access) -> Result<()> {
         let _guard = self.lock(host, id).await?;
-        self.deregister_locked(host, id).await
+        self.deregister_locked(host, id, access.token_name()).await
     }
 
     /// Turns maintenance mode on or off for one service, or for all services on the host if `id` is `None`.
@@ -379,22 +381,22 @@ impl LocalState {
         self.reconcile_all(host, affected).await
     }
 
-    async fn deregister_locked(&self, host: &str, id: &str) -> Result<()> {
+    async fn deregister_locked(&self, host: &str, id: &str, author: Option<&str>) -> Result<()> {
         let service = self.with_host(host, |host| host.services.remove(id));
         let service = service.ok_or_else(|| unknown_id_error("service", id))?;
         let saved = self.save().await;
         let key = service.definition.key(&self.namespace, host);
-        self.remove_record(&key, service.incarnation).await?;
+        self.remove_record(&key, service.incarnation, author).await?;
         Ok(saved?)
     }
 
-    async fn remove_record(&self, key: &InstanceKey, incarnation: i64) -> Result<()> {
+    async fn remove_record(&self, key: &InstanceKey, incarnation: i64, author: Option<&str>) -> Result<()> {
         let request = v1::DeregisterRequest {
             key: Some(key_to_proto(key)),
             incarnation,
             ..Default::default()
         };
-        match self.backend.deregister(request).await {
+        match self.backend.deregister(author, request).await {
             // The record belongs to a later registration.
             Err(error) if error.reason() == Some(Reason::Fenced) => Ok(()),
             result => result,

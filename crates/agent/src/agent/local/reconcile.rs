@@ -236,7 +236,8 @@ impl LocalState {
                         // Save the critical status, so that a restart can't make an expired TTL check pass again.
                         let _ = self.save().await;
                     }
-                    self.backend.register(request).await?;
+                    let author = self.read_host(host, |host| Some(host?.services.get(id)?.token_name()?.to_owned()));
+                    self.backend.register(author.as_deref(), request).await?;
                     tracing::info!(target: "roster::agent::local::reconcile", %key, status, reason, "instance written");
                     if rewrites > 0 {
                         self.edit(host, id, |service| service.pending_rewrites -= rewrites)?;
@@ -250,7 +251,7 @@ impl LocalState {
                         %key,
                         "deregistering a service: a check has been critical for too long"
                     );
-                    self.deregister_locked(host, id).await
+                    self.deregister_locked(host, id, None).await
                 }
                 Some((_, Action::Forget)) => self.forget(host, id).await,
                 None => Ok(()),

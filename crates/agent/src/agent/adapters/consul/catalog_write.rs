@@ -440,7 +440,7 @@ impl Writes {
         // Remove first, so that a renamed service never leaves two records with one id.
         backend.remove(access, &self.removals).await?;
         for (_, lease_id) in &self.revocations {
-            backend.revoke(*lease_id).await?;
+            backend.revoke_for(access.token_name(), *lease_id).await?;
         }
         let put = |index: usize| {
             let (spec, lease) = &self.services[index];

@@ -51,7 +51,7 @@ impl LocalWrite<'_> {
         self.authorize_service(Some(id))?;
         match self.imported_copy(id)? {
             Some(copy) => self.context.backend.remove(&self.access.caller, &[copy]).await,
-            None => self.context.local.deregister(self.host, id).await,
+            None => self.context.local.deregister(self.host, id, &self.access.caller).await,
         }
     }
 

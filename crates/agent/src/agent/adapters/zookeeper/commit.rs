@@ -40,6 +40,8 @@ pub(super) struct Committer<'a> {
     pub(super) store: &'a NodeStore,
     /// `None` for the agent's own writes.
     pub(super) fence: Option<&'a Fence>,
+    /// The name of the caller's token.
+    pub(super) author: Option<&'a str>,
 }
 
 impl Committer<'_> {
@@ -66,7 +68,7 @@ impl Committer<'_> {
             txn.failure
                 .extend((is_retry && !is_full).then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
             let started_at = Instant::now();
-            let response = match self.store.keys.run_once(txn).await {
+            let response = match self.store.keys.on_behalf_of(self.author).run_once(txn).await {
                 // The agent's own puts may be all that doesn't fit.
                 Err(error) if error.is_full() && !is_full && (is_retry || only_deletes(&draft)) => {
                     is_full = true;

@@ -200,7 +200,9 @@ impl<'a> Handler<'a> {
             Request::Authenticate(credentials) => Ok(self.log_in(&credentials).await.map(|()| Writer::default())?),
             Request::Close if self.session.is_provisional => Ok(Writer::default()),
             Request::Close => {
-                self.call_cluster(context.backend.revoke(lease_id)).await?;
+                let access = access.clone();
+                self.call_cluster(context.backend.revoke_for(access.token_name(), lease_id))
+                    .await?;
                 self.sync_stored_nodes().await?;
                 Ok(Writer::default())
             }

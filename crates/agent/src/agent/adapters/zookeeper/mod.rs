@@ -130,6 +130,6 @@ pub(super) async fn run(context: &Context, state: &State) -> Infallible {
     };
     tokio::select! {
         never = store.run() => never,
-        never = containers::run(Committer { context, store, fence: None }) => never,
+        never = containers::run(Committer { context, store, fence: None, author: None }) => never,
     }
 }

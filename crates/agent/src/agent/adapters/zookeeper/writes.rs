@@ -39,6 +39,7 @@ impl<'a> Writes<'a> {
             context: self.context,
             store: self.nodes?,
             fence: self.session.fence.as_ref(),
+            author: self.access.token_name(),
         })
     }
 

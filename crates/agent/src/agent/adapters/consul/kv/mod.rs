@@ -59,7 +59,7 @@ pub(super) async fn serve(
         None => context.backend.keys(),
     };
     let session_store = if context.config.policy.checks_passwords {
-        context.backend.keys()
+        context.backend.keys().on_behalf_of(access.token_name())
     } else {
         store.clone()
     };
