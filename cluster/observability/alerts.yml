@@ -69,6 +69,16 @@ groups:
           summary: "More than 10% of the instances in {{ $labels.job }} have expired within a minute"
           runbook: "docs/operations.md#instance-disappeared-although-its-process-is-running"
 
+      # A node that is cut off doesn't learn that a service has returned, so only ready ones count.
+      - alert: RosterServiceLost
+        expr: max by (job) (roster_lost_services * roster_ready) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} of the services in {{ $labels.job }} lost all instances"
+          description: "`roster services --lost` lists them. Start each one again, or run `roster dismiss SERVICE`."
+          runbook: "docs/operations.md#lost-services"
+
       - alert: RosterSlowFsync
         expr: histogram_quantile(0.99, rate(roster_log_fsync_seconds_bucket[5m])) > 0.1
         for: 5m

@@ -69,6 +69,7 @@ pub(super) fn render(node: &Node, api: &Api, sources: &Sources) -> String {
     add_leases(&mut page, node);
     add_watches(&mut page, node);
     add_registry(&mut page, node);
+    add_history(&mut page, node);
     add_remotes(&mut page, node);
     add_resources(&mut page, sources);
     add_process_metrics(&mut page, sources.started_at);
@@ -276,4 +277,16 @@ fn add_registry(page: &mut Page, node: &Node) {
     let (version, format) = (env!("CARGO_PKG_VERSION").to_owned(), node.raft().newest_format().to_string());
     let build = [("version", version), ("format", format)];
     page.gauges("build_info", "Always 1; labels: Roster version and newest supported log format", [(build, 1_u64)]);
+}
+
+/// No label names a service or a namespace, because anybody may read the metrics.
+#[rustfmt::skip] // a table is easiest to read with one row per line
+fn add_history(page: &mut Page, node: &Node) {
+    let state = node.state();
+    let (history, versions) = (state.service_history(), state.key_versions());
+    add_gauges(page, [
+        ("lost_services", "Services whose last instance has expired", history.losses(None, None).count() as u64),
+        ("service_events", "The number of events in the histories of all services", history.count() as u64),
+        ("key_version_bytes", "The size of the kept versions of keys in bytes", versions.size_bytes() as u64),
+    ]);
 }

@@ -10,6 +10,7 @@ mod dev;
 mod disk;
 mod error;
 mod listener;
+mod lost_services;
 mod metrics;
 mod monitoring;
 mod node_storage;

@@ -18,7 +18,7 @@ use super::{
     disk,
     error::ServerError,
     listener::{self, BoundPort, ClientQuotas},
-    metrics, monitoring,
+    lost_services, metrics, monitoring,
     node_storage::NodeStorage,
     watchdog,
 };
@@ -287,6 +287,8 @@ fn spawn_monitors(tasks: &TaskTracker, node: &Node, sources: metrics::Sources, c
     tasks.spawn(disk::monitor(node.clone(), sources.storage.clone()));
     let leader_changes = metrics::count_leader_changes(node.clone(), sources.counts.clone());
     tasks.spawn(node.stopping().run_until_cancelled_owned(leader_changes));
+    let losses = lost_services::log_changes(node.clone());
+    tasks.spawn(node.stopping().run_until_cancelled_owned(losses));
     let alarms = alarms::monitor(node.clone(), sources, config.timings, config.state_check_interval);
     tasks.spawn(node.shutting_down().run_until_cancelled_owned(alarms));
 }
