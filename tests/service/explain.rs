@@ -83,14 +83,14 @@ async fn explain_finds_history_that_its_endpoint_has_lost() {
     cluster.nodes[0].terminate().await;
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready().await;
-    wait_for_summary(&endpoint, "web/a", "a client deregistered it").await;
+    let output = wait_for_summary(&endpoint, "web/a", "a client deregistered it").await;
+    assert!(output.out.contains("registered as"), "{output:?}");
 
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let output = explain(&endpoint, "web/a");
-    assert!(
-        output.lines()[0].ends_with("the available history doesn't show why."),
-        "{output:?}"
-    );
+    // Only the removal is a part of the replicated state.
+    assert!(output.lines()[0].ends_with("a client deregistered it."), "{output:?}");
+    assert!(!output.out.contains("registered as"), "{output:?}");
     assert!(output.err.contains("the history from node n3 is missing"), "{output:?}");
 }

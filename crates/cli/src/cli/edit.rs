@@ -25,6 +25,11 @@ pub(super) struct TargetArgs {
 }
 
 impl TargetArgs {
+    /// Returns the service if the arguments name no instance.
+    pub(super) fn service_alone(&self) -> Option<&str> {
+        (self.id.is_none() && !self.service.contains('/')).then_some(self.service.as_str())
+    }
+
     /// Returns the instance key, or a usage error if the id is missing. `command` names the subcommand in that error.
     pub(super) fn key(&self, namespace: Option<&str>, command: &str) -> Result<v1::InstanceKey, Failure> {
         let service = &self.service;

@@ -219,12 +219,12 @@ fn ttl_or_permanent(instance: &v1::Instance) -> String {
 
 /// Formats a key as `namespace/service/id`.
 pub(super) fn format_key(key: &v1::InstanceKey) -> String {
-    let namespace = if key.namespace.is_empty() {
-        "default"
-    } else {
-        &key.namespace
-    };
-    format!("{namespace}/{}/{}", key.service, key.id)
+    format!("{}/{}", format_service(&key.namespace, &key.service), key.id)
+}
+
+pub(super) fn format_service(namespace: &str, service: &str) -> String {
+    let namespace = if namespace.is_empty() { "default" } else { namespace };
+    format!("{namespace}/{service}")
 }
 
 /// Formats a port as `[NAME=]NUMBER[/PROTO]`.

@@ -7,7 +7,7 @@ use roster_api::v1;
 
 use super::{
     failure::Failure,
-    instance,
+    instance, lost,
     select::{ReadArgs, SelectArgs},
     session::Session,
     table::Table,
@@ -62,22 +62,38 @@ impl ListArgs {
 }
 
 /// Lists services and their instance counts by status
+///
+/// A service whose last instance has expired is lost, and only listed with --lost. That ends when an instance
+/// registers, with `roster dismiss`, or after 72 hours.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   roster services
   roster services -A
+  roster services --lost
   roster services -o json | jq -r '.services[] | select(.up == 0) | .service'")]
 pub struct ServicesArgs {
     /// Include all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
+    /// List the services whose last instance has expired instead
+    #[arg(long)]
+    lost: bool,
     #[command(flatten)]
     read: ReadArgs,
 }
 
 impl ServicesArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let lost_request = v1::ListLostServicesRequest {
+            namespace: session.namespace(),
+            all_namespaces: self.all_namespaces,
+            read: Some(self.read.options()?),
+            ..Default::default()
+        };
+        if self.lost {
+            return lost::print_list(session, lost_request).await;
+        }
         let request = v1::ListServicesRequest {
             namespace: session.namespace(),
             all_namespaces: self.all_namespaces,
@@ -100,7 +116,10 @@ impl ServicesArgs {
                     .column_if(has_kept, "KEPT", |summary| summary.kept)
                     .column_if(wide, "REVISION", |summary| summary.mod_revision)
                     .lines()
-            })
+            })?;
+        session.output.flush()?;
+        lost::print_hint(session, lost_request).await;
+        Ok(())
     }
 }
 

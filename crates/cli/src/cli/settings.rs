@@ -14,6 +14,7 @@ use super::{
     session::{Session, WARNING_TIMEOUT},
     table::{ColumnAligner, duration_or_dash},
     values::parse_duration,
+    versioned_keys,
 };
 
 /// The name of the setting that limits which Raft log and snapshot format the cluster may use.
@@ -37,6 +38,9 @@ Settings:
                         The cluster stores these ids so that a retried write is applied only once
   total-key-bytes       maximum total size of the stored keys and their values ({})
   format-max            highest log format version to use; auto = the highest that all nodes support
+  versioned-keys        prefixes of the keys that keep their last 20 versions, separated by commas
+                        (by default config/); * = all keys, off = none. A change replaces the list,
+                        and erases the versions of the keys that it no longer covers
 
 Per-namespace and per-service settings (to remove one, set it to 'off'):
   NAMESPACE:instances=N
@@ -48,6 +52,7 @@ Per-namespace and per-service settings (to remove one, set it to 'off'):
 Examples:
   roster cluster settings
   roster cluster settings instances=500000 leases=200000
+  roster cluster settings versioned-keys=config/,flags/
   roster cluster settings prod:instances=50000
   roster cluster settings prod:expiry-guard=30% prod/web:expiry-guard=50%,5m
   roster cluster settings format-max=1       # before an upgrade, so that you can roll back
@@ -71,6 +76,11 @@ impl SettingsArgs {
         if self.changes.is_empty() {
             let response = session.client.settings().await?;
             let mut rows = rows(response.settings.clone().unwrap_or_default());
+            if response.format < versioned_keys::FORMAT_MIN {
+                for [_, value] in rows.iter_mut().filter(|row| row[0] == versioned_keys::SETTING) {
+                    *value = format!("{value} (needs log format {})", versioned_keys::FORMAT_MIN);
+                }
+            }
             rows.push(["active log format".to_owned(), response.format.to_string()]);
             return session
                 .output
@@ -80,13 +90,36 @@ impl SettingsArgs {
         for change in &self.changes {
             apply_change(&mut settings, change).map_err(Failure::Usage)?;
         }
+        let erasure_note = check_versioned_keys(session, &settings).await?;
         let response = session.client.change_settings(settings.clone()).await?;
+        if let Some(note) = erasure_note {
+            session.output.print_note(&note);
+        }
         warn_about_empty_scopes(session, &settings).await;
         let rows = rows(response.settings.clone().unwrap_or_default());
         session
             .output
             .print_response(&response, || ColumnAligner::default().lines(&rows))
     }
+}
+
+/// Fails if the cluster doesn't know `versioned-keys` yet, because a node of an earlier release would ignore it.
+/// Returns a note if the change erases versions.
+async fn check_versioned_keys(session: &Session, changes: &v1::Settings) -> Result<Option<String>, Failure> {
+    let Some(after) = &changes.versioned_keys else {
+        return Ok(None);
+    };
+    let response = session.client.settings().await?;
+    if response.format < versioned_keys::FORMAT_MIN {
+        return Err(Failure::Other(format!(
+            "versioned-keys needs log format {}, but the cluster has format {}: upgrade all nodes, check format-max, \
+             and wait a minute",
+            versioned_keys::FORMAT_MIN,
+            response.format
+        )));
+    }
+    let before = versioned_keys::prefixes(&response.settings.unwrap_or_default());
+    Ok(versioned_keys::erasure_note(before, &after.prefixes))
 }
 
 /// Warns about new quotas and guards that apply to no instance, because their names may be mistyped.
@@ -170,6 +203,8 @@ fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
         format => format.to_string(),
     };
     rows.push([FORMAT_MAX_SETTING.to_owned(), format_max]);
+    let prefixes = versioned_keys::prefixes(&settings);
+    rows.push([versioned_keys::SETTING.to_owned(), versioned_keys::format(&prefixes)]);
     for quota in settings.namespace_quotas {
         rows.push([
             format!("{}:{QUOTA_SETTING}", quota.namespace),
@@ -196,6 +231,9 @@ fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
     if let Some((scope, name)) = name.split_once(':') {
         return apply_scoped_change(settings, scope, name, value);
     }
+    if name == versioned_keys::SETTING {
+        return set_once(&mut settings.versioned_keys, versioned_keys::parse(value)?, name);
+    }
     if name == FORMAT_MAX_SETTING {
         let format = match value.to_ascii_lowercase().as_str() {
             "auto" => Some(0),
@@ -216,6 +254,7 @@ fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
     }
     names.extend([
         FORMAT_MAX_SETTING,
+        versioned_keys::SETTING,
         "NAMESPACE:instances",
         "NAMESPACE[/SERVICE]:expiry-guard",
     ]);

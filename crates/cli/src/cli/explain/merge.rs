@@ -13,6 +13,8 @@ pub(super) struct History {
     pub(super) since_revision: i64,
     /// True if older changes were omitted because of the limit.
     pub(super) has_more: bool,
+    /// The removals that the cluster remembers, newest first. They have authors, and outlast the nodes' histories.
+    pub(super) removals: Vec<v1::ServiceEvent>,
 }
 
 pub(super) fn merge(responses: impl Iterator<Item = v1::ExplainInstanceResponse>, limit: usize) -> History {
@@ -40,6 +42,7 @@ pub(super) fn merge(responses: impl Iterator<Item = v1::ExplainInstanceResponse>
             .fold(ranges.first().map_or(0, |(start, _)| *start), extend),
         has_more: has_more || events.len() > limit,
         events: events.into_values().rev().take(limit).collect(),
+        removals: Vec::new(),
     }
 }
 

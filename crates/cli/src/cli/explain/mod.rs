@@ -1,20 +1,26 @@
-//! `roster explain`: shows why an instance is registered, or why it was removed.
+//! `roster explain`: shows why an instance is registered, or why it was removed. The module `service` explains a whole
+//! service.
 //!
 //! Each node keeps its own history in memory, and loses the older part when it restarts or receives a snapshot. The
 //! command therefore asks all nodes, and merges their answers.
 
 mod merge;
+mod service;
 mod text;
 
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use futures_util::future::join_all;
-use roster_api::{error::Reason, time::duration_from_proto, v1};
+use roster_api::{
+    error::Reason,
+    time::duration_from_proto,
+    v1::{self, service_event::Kind},
+};
 use roster_client::{Client, Error};
 
 use self::merge::{History, merge};
-use super::{edit::TargetArgs, failure::Failure, session::Session};
+use super::{edit::TargetArgs, failure::Failure, history::is_unsupported, session::Session};
 use crate::wire::json::Json;
 
 /// The default timeout for each node's response.
@@ -23,13 +29,15 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// the command warns that its output may be outdated.
 const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// Shows why an instance is registered or was removed, and lists its recent changes
+/// Shows what has happened to a service or an instance, when, and who did it
 ///
-/// Merges the histories of all nodes. Each node retains up to 100,000 of the latest changes across all instances. Works
-/// without a quorum. When connected to a node's admin socket, queries only that node.
+/// For a service, lists its instances, the removals of the last 72 hours, and its watchers. For an instance, shows why
+/// it is registered or was removed, and merges its changes from all nodes, or from one if connected to an admin socket.
+/// Each node retains up to 100,000 of the latest changes across all instances. Works without a quorum.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
+  roster explain web
   roster explain web/1
   roster explain web/1 -o json | jq '.events[0]'    # the latest change")]
 pub struct ExplainArgs {
@@ -54,12 +62,15 @@ impl NodeResponse {
 
 impl ExplainArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let client = session.client.with_timeout(session.timeout.unwrap_or(NODE_TIMEOUT));
+        if let Some(name) = self.target.service_alone() {
+            return service::run(session, &client, name, self.limit.into()).await;
+        }
         let key = self.target.key(session.namespace.as_deref(), "explain")?;
         let request = v1::ExplainInstanceRequest {
             key: Some(key.clone()),
             limit: self.limit.into(),
         };
-        let client = session.client.with_timeout(session.timeout.unwrap_or(NODE_TIMEOUT));
         let (answers, mut notes) = query_all_nodes(&client, &request).await?;
         let newest = &answers[0];
         let age = newest.header().age.and_then(duration_from_proto);
@@ -67,8 +78,16 @@ impl ExplainArgs {
             notes.push("the nodes that answered have no quorum, so later changes may be missing".into());
         }
         let instance = read_instance(&newest.client, &key).await?;
+        let removals = read_removals(&newest.client, &key).await.unwrap_or_else(|error| {
+            if !is_unsupported(&error) {
+                notes.push(format!("authors and older removals are missing: {error}"));
+            }
+            Vec::new()
+        });
         let nodes: Vec<_> = answers.iter().map(|answer| answer.header().node).collect();
-        let history = merge(answers.into_iter().map(|answer| answer.response), self.limit.into());
+        let mut history = merge(answers.into_iter().map(|answer| answer.response), self.limit.into());
+        history.has_more |= removals.len() > usize::from(self.limit);
+        history.removals.extend(removals.into_iter().take(self.limit.into()));
 
         let summary = text::summary(&key, instance.as_ref(), &history, SystemTime::now());
         if session.output.is_json() {
@@ -77,7 +96,9 @@ impl ExplainArgs {
                 .print_line(&to_json(&summary, instance.as_ref(), &history, &nodes, &notes));
         }
         session.output.print_line(&summary)?;
-        session.output.print_lines(text::history_lines(&history, &nodes))?;
+        session
+            .output
+            .print_lines(text::history_lines(&history, &nodes, self.limit.into()))?;
         session.output.flush()?;
         for note in notes {
             session.output.print_note(&note);
@@ -138,15 +159,31 @@ async fn query_all_nodes(
 async fn read_instance(client: &Client, key: &v1::InstanceKey) -> Result<Option<v1::Instance>, Error> {
     let request = v1::GetRequest {
         key: Some(key.clone()),
-        read: Some(v1::ReadOptions {
-            consistency: v1::read_options::Consistency::Stale.into(),
-            ..Default::default()
-        }),
+        read: Some(stale_read()),
     };
     match client.get(request).await {
         Ok(response) => Ok(response.instance),
         Err(error) if error.reason() == Some(Reason::InstanceNotFound) => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+/// Reads the remembered removals of an instance from one node's local state, newest first.
+async fn read_removals(client: &Client, key: &v1::InstanceKey) -> Result<Vec<v1::ServiceEvent>, Error> {
+    let request = v1::ExplainServiceRequest {
+        namespace: key.namespace.clone(),
+        service: key.service.clone(),
+        read: Some(stale_read()),
+    };
+    let mut events = client.explain_service(request).await?.events;
+    events.retain(|it| it.id == key.id && matches!(it.kind(), Kind::Deregistered | Kind::Expired | Kind::Revoked));
+    Ok(events)
+}
+
+fn stale_read() -> v1::ReadOptions {
+    v1::ReadOptions {
+        consistency: v1::read_options::Consistency::Stale.into(),
+        ..Default::default()
     }
 }
 
@@ -161,6 +198,7 @@ fn to_json(
         "summary": summary,
         "instance": instance.map(Json::new),
         "events": history.events.iter().map(Json::new).collect::<Vec<_>>(),
+        "removals": history.removals.iter().map(Json::new).collect::<Vec<_>>(),
         "sinceRevision": history.since_revision.to_string(),
         "more": history.has_more,
         "nodes": nodes,

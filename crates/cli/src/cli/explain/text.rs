@@ -5,10 +5,11 @@ use std::{
     time::SystemTime,
 };
 
-use roster_api::v1::{self, change::Reason};
+use roster_api::v1::{self, change::Reason, service_event::Kind};
 
 use super::{
     super::{
+        history::{author_name, time_or_dash},
         instance::{format_key, port_address, status_name, weight},
         table::{Table, age_or_dash, duration_or_dash},
     },
@@ -49,7 +50,15 @@ pub(super) fn summary(
                 None => "",
             };
             let age = age_or_dash(event.time, now);
-            format!("{key} has been gone for {age}: {}.{drain}", describe(event))
+            format!(
+                "{key} has been gone for {age}: {}.{drain}",
+                describe(event, &history.removals)
+            )
+        }
+        // The cluster forgets the oldest removals first, so no later one can be missing.
+        (None, _) if let Some(removal) = history.removals.first() => {
+            let age = age_or_dash(removal.time, now);
+            format!("{key} has been gone for {age}: {}.", describe_removal(removal))
         }
         (None, None) if history.since_revision == 0 => format!("{key} has never been registered."),
         (None, _) => format!("{key} is not registered, and the available history doesn't show why."),
@@ -57,20 +66,25 @@ pub(super) fn summary(
 }
 
 /// Returns a table of the changes, oldest first, followed by a note if older changes were omitted or may be missing.
-pub(super) fn history_lines(history: &History, nodes: &[String]) -> Vec<String> {
-    let events: Vec<_> = history.events.iter().rev().collect();
-    let time = |event: &&v1::InstanceEvent| match event.time.map(SystemTime::try_from) {
-        Some(Ok(time)) => humantime::format_rfc3339_millis(time).to_string(),
-        _ => "-".into(),
-    };
-    let table = Table::new(&events)
-        .column("REVISION", |event| event.revision)
-        .column("TIME", time)
-        .column("CHANGE", |event| describe(event));
-    let mut lines = if events.is_empty() { Vec::new() } else { table.lines() };
+pub(super) fn history_lines(history: &History, nodes: &[String], limit: usize) -> Vec<String> {
+    let mut changes = BTreeMap::new();
+    for removal in &history.removals {
+        changes.insert(removal.revision, (removal.time, describe_removal(removal)));
+    }
+    // A node's event replaces the removal of the same revision, because it also knows the lease.
+    for event in &history.events {
+        changes.insert(event.revision, (event.time, describe(event, &history.removals)));
+    }
+    let omitted = changes.len().saturating_sub(limit);
+    let changes = Vec::from_iter(changes.into_iter().skip(omitted));
+    let table = Table::new(&changes)
+        .column("REVISION", |(revision, _)| revision)
+        .column("TIME", |(_, (time, _))| time_or_dash(*time))
+        .column("CHANGE", |(_, (_, text))| text);
+    let mut lines = if changes.is_empty() { Vec::new() } else { table.lines() };
     let nodes = BTreeSet::from_iter(nodes.iter().map(String::as_str));
     let nodes = Vec::from_iter(nodes).join(", ");
-    if history.has_more {
+    if history.has_more || omitted > 0 {
         lines.push("Older changes were omitted: raise --limit to see them.".into());
     } else if history.since_revision > 0 {
         let since = history.since_revision;
@@ -81,7 +95,20 @@ pub(super) fn history_lines(history: &History, nodes: &[String]) -> Vec<String> 
     lines
 }
 
-fn describe(event: &v1::InstanceEvent) -> String {
+fn remover(removal: Option<&v1::ServiceEvent>) -> String {
+    author_name(removal.and_then(|it| it.author.as_ref())).unwrap_or_else(|| "a client".into())
+}
+
+fn describe_removal(removal: &v1::ServiceEvent) -> String {
+    match removal.kind() {
+        Kind::Expired => "its lease expired".into(),
+        Kind::Revoked => format!("{} revoked its lease", remover(Some(removal))),
+        _ => format!("{} deregistered it", remover(Some(removal))),
+    }
+}
+
+fn describe(event: &v1::InstanceEvent, removals: &[v1::ServiceEvent]) -> String {
+    let author = remover(removals.iter().find(|it| it.revision == event.revision));
     match (&event.before, &event.after) {
         (None, Some(after)) => {
             let fields = fields(after);
@@ -115,9 +142,9 @@ fn describe(event: &v1::InstanceEvent) -> String {
             format!("lease {} expired after {ttl} without a renewal", before.lease_id)
         }
         (Some(before), None) if event.reason() == Reason::Revoked => {
-            format!("a client revoked lease {}", before.lease_id)
+            format!("{author} revoked lease {}", before.lease_id)
         }
-        _ if event.reason() == Reason::Deregistered => "a client deregistered it".into(),
+        _ if event.reason() == Reason::Deregistered => format!("{author} deregistered it"),
         _ => "it was removed".into(),
     }
 }
@@ -216,12 +243,13 @@ mod tests {
             (instance(false, false), instance(false, true), "drained; status"),
             (instance(false, true), instance(false, false), "undrained; status"),
         ] {
-            let text = describe(&v1::InstanceEvent {
+            let event = v1::InstanceEvent {
                 before,
                 after,
                 reason: Reason::Expired.into(),
                 ..Default::default()
-            });
+            };
+            let text = describe(&event, &[]);
             assert!(text.contains(expected), "{text}");
         }
     }
@@ -237,7 +265,7 @@ mod tests {
             let history = History {
                 events: vec![removal],
                 since_revision,
-                has_more: false,
+                ..Default::default()
             };
             summary(&v1::InstanceKey::default(), None, &history, SystemTime::now())
         };

@@ -1,20 +1,35 @@
 //! `roster kv get`: prints the value of a key, or lists keys.
 
-use std::io::{self, IsTerminal as _};
+use std::{
+    io::{self, IsTerminal as _},
+    iter,
+    os::unix::ffi::OsStrExt as _,
+};
 
 use clap::Args;
-use roster_client::{Client, Error};
+use roster_client::{Client, Error, ErrorKind};
 use serde_json::json;
 use tonic::Code;
 
 use super::{
     format::{key_json, lease_id, terminal_lines, text, with_values},
     keys::KeysArgs,
+    locks,
+    versions::Versions,
 };
 use crate::{
-    cli::{failure::Failure, output::Output, session::Session, table::Table},
+    cli::{
+        failure::Failure,
+        history::is_unsupported,
+        output::Output,
+        session::Session,
+        table::{ColumnAligner, Table},
+    },
     key_client::{KeyClient, Pages, requests::range_request},
-    wire::etcd::{KeyValue, RangeRequest},
+    wire::{
+        etcd::{KeyValue, RangeRequest},
+        etcd_errors,
+    },
 };
 
 const PAGE_KEYS: usize = 5_000;
@@ -24,7 +39,8 @@ const SMALL_PAGE_KEYS: usize = 16;
 /// Prints the value of a key, or lists the keys with a prefix
 ///
 /// A single key's value is printed exactly as it is stored. Exits with 1 if the key doesn't exist. A list shows the
-/// keys at a single revision. In either case, -o wide prints all columns and untruncated values.
+/// keys at a single revision, and marks the holders of locks. In either case, -o wide prints all columns and
+/// untruncated values.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -35,7 +51,7 @@ Examples:
 pub struct GetArgs {
     #[command(flatten)]
     keys: KeysArgs,
-    /// Read the state at this revision, which must be in the node's history
+    /// Read the state at this revision, which must be in the node's history or, for one key, among its kept versions
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
     /// List at most this many keys
@@ -51,9 +67,9 @@ pub struct GetArgs {
 
 /// The keys of a range at one revision.
 #[derive(Default)]
-struct Listing {
-    revision: i64,
-    kvs: Vec<KeyValue>,
+pub(super) struct Listing {
+    pub(super) revision: i64,
+    pub(super) kvs: Vec<KeyValue>,
     /// True if some keys were omitted because the limit was reached.
     more: bool,
 }
@@ -67,7 +83,12 @@ impl GetArgs {
             ..range_request(&self.keys.keys()?)
         };
         let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        let listing = read_pages(&session.client, request, limit).await?;
+        let listing = match (read_pages(&session.client, request, limit).await, self.rev) {
+            (Err(error), Some(revision)) if is_compacted(&error) && !self.keys.prefix => {
+                self.read_version(&session.client, revision).await?.ok_or(error)?
+            }
+            (result, _) => result?,
+        };
         if listing.kvs.is_empty() && !self.keys.prefix {
             let (key, revision) = (self.keys.key.display(), listing.revision);
             return Err(Failure::Other(format!("key {key} not found at revision {revision}")));
@@ -82,10 +103,33 @@ impl GetArgs {
         Ok(())
     }
 
+    /// Reads the key from its kept versions. Returns `None` if they don't cover the revision.
+    async fn read_version(&self, client: &Client, revision: i64) -> Result<Option<Listing>, Error> {
+        let versions = match Versions::read(client, self.keys.key.as_bytes(), self.stale).await {
+            Err(error) if is_unsupported(&error) => return Ok(None),
+            result => result?,
+        };
+        Ok(versions.at(revision).map(|version| {
+            let mut kv = versions.key_value(version);
+            if self.keys_only {
+                kv.value.clear();
+            }
+            Listing {
+                revision,
+                kvs: Vec::from_iter((!version.deleted).then_some(kv)),
+                more: false,
+            }
+        }))
+    }
+
     fn print(&self, output: &mut Output, Listing { revision, kvs, more }: &Listing) -> Result<(), Failure> {
         let is_wide = output.is_wide();
+        let roles = locks::roles(kvs, self.keys.prefix.then_some(self.keys.key.as_bytes()), *more);
         if output.is_json() {
-            let keys: Vec<_> = kvs.iter().map(key_json).collect();
+            let mut keys: Vec<_> = kvs.iter().map(key_json).collect();
+            for (key, role) in keys.iter_mut().zip(roles).filter(|(_, role)| role.is_some()) {
+                key["lock"] = role.into();
+            }
             return output
                 .print_line(&json!({ "revision": revision.to_string(), "keys": keys, "more": more }).to_string());
         }
@@ -105,12 +149,23 @@ impl GetArgs {
             .column_if(is_wide, "CREATED", |kv| kv.create_revision)
             .column_if(is_wide, "VERSION", |kv| kv.version)
             .column_if(is_wide, "LEASE", |kv| lease_id(kv).unwrap_or_else(|| "-".into()));
-        output.print_lines(with_values(&table.lines(), kvs.iter().map(|kv| &kv.value[..]), is_wide))
+        let lines = with_values(&table.lines(), kvs.iter().map(|kv| &kv.value[..]), is_wide);
+        if roles.iter().all(Option::is_none) {
+            return output.print_lines(lines);
+        }
+        // This column comes last, so that the others keep their positions.
+        let cells = iter::once("LOCK").chain(roles.into_iter().map(Option::unwrap_or_default));
+        let rows = Vec::from_iter(lines.into_iter().zip(cells).map(|(line, cell)| [line, cell.into()]));
+        output.print_lines(ColumnAligner::default().lines(&rows))
     }
 }
 
+fn is_compacted(error: &Error) -> bool {
+    matches!(&error.kind, ErrorKind::Grpc(_, message) if message.starts_with(etcd_errors::COMPACTED))
+}
+
 /// Reads up to `limit` keys. All pages are read at the revision of the first one.
-async fn read_pages(client: &Client, request: RangeRequest, limit: usize) -> Result<Listing, Error> {
+pub(super) async fn read_pages(client: &Client, request: RangeRequest, limit: usize) -> Result<Listing, Error> {
     let mut pages = Pages::at_one_revision(KeyClient::new(client), request);
     let (mut listing, mut page_keys) = (Listing::default(), PAGE_KEYS);
     while listing.kvs.len() < limit {

@@ -1,37 +1,34 @@
-//! `roster kv history`: lists the versions of a key, by replaying a node's history through a watch.
+//! `roster kv history`: lists the versions of a key.
 
-use std::{collections::VecDeque, ffi::OsString};
+use std::ffi::OsString;
 
 use clap::Args;
-use roster_client::Client;
 use serde_json::json;
 
 use super::{
-    format::{Change, with_values},
+    format::with_values,
     keys::nonempty_key,
+    timeline::{Entry, Timeline, Versioning},
 };
 use crate::{
-    cli::{etcd::one_key, failure::Failure, output::Output, session::Session, table::Table},
-    key_client::{
-        KeyClient,
-        requests::{range_request, revision_of},
-        watch::{KeyWatch, Update},
+    cli::{
+        failure::Failure,
+        history::{author_or_dash, time_or_dash},
+        session::Session,
+        table::Table,
     },
-    model::KeyRange,
-    wire::etcd::{KeyValue, event::EventType},
+    wire::etcd::event::EventType,
 };
-
-/// The maximum number of failovers to another node while replaying a key's history.
-const INTERRUPTIONS_MAX: u32 = 2;
 
 /// Lists the versions and deletions of a key, oldest first
 ///
-/// Nodes retain a limited history. The output notes where that history starts, and includes the key's value at that
-/// point. `roster kv get KEY --rev REVISION` prints the exact value of one version.
+/// Keys without a lease under the prefixes of the cluster setting versioned-keys (config/ by default) keep their last
+/// 20 versions, and -o wide shows their times and authors. Other changes are listed as far as a node's limited history
+/// reaches. `roster kv get KEY --rev REVISION` prints the exact value of one version.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  roster kv history config/color
+  roster kv history config/color -o wide
   roster kv history config/color --limit 2 -o json")]
 pub struct HistoryArgs {
     /// The key
@@ -41,104 +38,49 @@ pub struct HistoryArgs {
     limit: u32,
 }
 
-#[derive(Default)]
-struct History {
-    changes: VecDeque<Change>,
-    /// The revision from which the key's history is complete (inclusive).
-    start_revision: i64,
-    /// True if older changes were omitted because of the limit.
-    more: bool,
-}
-
 impl HistoryArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let keys = one_key(nonempty_key(&self.key)?);
-        let mut current = KeyClient::new(&session.client).range(range_request(&keys)).await?;
-        let revision = revision_of(&current);
-        let mut history = self.replay(&session.client, &keys, revision).await?;
-        if history.changes.is_empty() {
-            history.changes.extend(current.kvs.pop().map(put));
-        }
-        history.print(&mut session.output, revision)
-    }
-
-    /// Collects the changes from the start of a node's history up to `end_revision`.
-    async fn replay(&self, client: &Client, keys: &KeyRange, end_revision: i64) -> Result<History, Failure> {
-        let mut history = History::starting_at(1);
-        let mut watch = KeyWatch::open(client, keys, history.start_revision, true).await?;
-        let (mut interruptions, mut skipped) = (0, 0_i64);
-        while watch.next_revision() <= end_revision {
-            match watch.next().await? {
-                Update::Events(events) => {
-                    for mut event in events {
-                        // The first event's `prev_kv` supplies one more version of the key, from before the start of
-                        // the history.
-                        let earlier = event.prev_kv.take().filter(|_| history.changes.is_empty());
-                        history.changes.extend(earlier.map(put));
-                        history.changes.push_back(event.into());
-                    }
-                    history.truncate(self.limit as usize);
-                }
-                Update::Resumed(_) => {}
-                Update::Interrupted(error) if interruptions == INTERRUPTIONS_MAX => return Err(error.into()),
-                Update::Interrupted(_) => interruptions += 1,
-                Update::Compacted(start) => {
-                    history = History::starting_at(start.saturating_add(skipped).min(end_revision.saturating_add(1)));
-                    watch = KeyWatch::open(client, keys, history.start_revision, true).await?;
-                    // A busy node keeps compacting its history, so skip more of the oldest revisions on each retry.
-                    skipped = skipped.saturating_mul(4).max(16);
-                }
-            }
-        }
-        Ok(history)
-    }
-}
-
-fn put(kv: KeyValue) -> Change {
-    let kind = EventType::Put;
-    Change { kind, kv }
-}
-
-impl History {
-    fn starting_at(start_revision: i64) -> Self {
-        Self {
-            start_revision,
-            ..Default::default()
-        }
-    }
-
-    fn truncate(&mut self, limit: usize) {
-        let excess = self.changes.len().saturating_sub(limit);
-        self.changes.drain(..excess);
-        self.more |= excess > 0;
-    }
-
-    fn print(mut self, output: &mut Output, revision: i64) -> Result<(), Failure> {
-        let (changes, start) = (&*self.changes.make_contiguous(), self.start_revision);
+        let mut timeline = Timeline::read(&session.client, nonempty_key(&self.key)?, self.limit as usize).await?;
+        let (output, is_versioned) = (&mut session.output, timeline.versioning == Versioning::On);
+        let (entries, start) = (&*timeline.entries.make_contiguous(), timeline.start_revision);
         if output.is_json() {
             let object = json!({
-                "revision": revision.to_string(),
+                "revision": timeline.revision.to_string(),
                 "startRevision": start.to_string(),
-                "changes": changes.iter().map(Change::to_json).collect::<Vec<_>>(),
-                "more": self.more,
+                "changes": entries.iter().map(Entry::to_json).collect::<Vec<_>>(),
+                "more": timeline.more,
+                "versioned": is_versioned,
             });
             return output.print_line(&object.to_string());
         }
-        let table = Table::new(changes)
-            .column("REVISION", |change| change.kv.mod_revision)
-            .column("CHANGE", |change| change.kind.as_str_name())
-            .column("VERSION", |change| match change.kind {
-                EventType::Put => change.kv.version.to_string(),
+        let with_authors = is_versioned && output.is_wide();
+        let table = Table::new(entries)
+            .column("REVISION", Entry::revision)
+            .column("CHANGE", |entry| entry.change.kind.as_str_name())
+            .column("VERSION", |entry| match entry.change.kind {
+                EventType::Put => entry.change.kv.version.to_string(),
                 EventType::Delete => "-".into(),
-            });
-        let values = changes.iter().map(|change| &change.kv.value[..]);
+            })
+            .column_if(with_authors, "TIME", |entry| time_or_dash(entry.time))
+            .column_if(with_authors, "AUTHOR", |entry| author_or_dash(entry.author.as_ref()));
+        let values = entries.iter().map(|entry| entry.value().unwrap_or_default());
         output.print_lines(with_values(&table.lines(), values, output.is_wide()))?;
         output.flush()?;
         output.print_note(&match start {
-            _ if self.more => "there are older changes; increase --limit to see them".into(),
+            _ if timeline.more => "there are older changes; increase --limit to see them".into(),
             1 => "the history is complete".into(),
+            _ if is_versioned => format!("before revision {start}, only the key's last versions are known (up to 20)"),
             _ => format!("the node's history starts at revision {start}; earlier changes are no longer known"),
         });
+        match &timeline.versioning {
+            Versioning::Unsupported(reason) => output.print_note(&format!("no versions are kept: {reason}")),
+            _ if timeline.has_lease() => output.print_note("a key keeps no versions while it has a lease"),
+            Versioning::Off => output.print_note(
+                "this key keeps no versions; to turn them on, add its prefix to the current ones, as in \
+                 `roster cluster settings versioned-keys=config/,PREFIX`",
+            ),
+            Versioning::On => {}
+        }
         Ok(())
     }
 }

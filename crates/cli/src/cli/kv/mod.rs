@@ -1,9 +1,17 @@
 //! `roster kv`: reads, writes and watches keys.
 
+mod diff;
+mod export;
+mod export_file;
 pub(super) mod format;
 mod get;
 mod history;
+mod import;
 mod keys;
+mod locks;
+mod rollback;
+mod timeline;
+mod versions;
 mod watch;
 mod write;
 
@@ -19,6 +27,10 @@ pub enum KvCommand {
     Delete(write::DeleteArgs),
     Watch(watch::WatchArgs),
     History(history::HistoryArgs),
+    Diff(diff::DiffArgs),
+    Rollback(rollback::RollbackArgs),
+    Export(export::ExportArgs),
+    Import(import::ImportArgs),
 }
 
 impl KvCommand {
@@ -30,6 +42,10 @@ impl KvCommand {
             Self::Delete(args) => args.run(session).await,
             Self::Watch(args) => args.run(session).await,
             Self::History(args) => args.run(session).await,
+            Self::Diff(args) => args.run(session).await,
+            Self::Rollback(args) => args.run(session).await,
+            Self::Export(args) => args.run(session).await,
+            Self::Import(args) => args.run(session).await,
         }
     }
 }

@@ -69,6 +69,7 @@ pub struct PutArgs {
 impl PutArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let (key, value) = (nonempty_key(&self.key)?, self.value()?);
+        let is_input_empty = value.is_empty() && self.value.as_ref().is_none_or(|it| it == "-");
         if let Some(argument) = self.value.as_ref().and_then(|it| it.to_str()) {
             lookalikes::warn_of_file_name(&mut session.output, argument);
         }
@@ -110,6 +111,12 @@ impl PutArgs {
         let lease = lease.map(|id| format!("lease {id}; ")).unwrap_or_default();
         let line = format!("put {} ({lease}revision {revision})", text(key));
         report(session, &object, &line);
+        if is_input_empty {
+            session.output.print_note(
+                "warning: standard input was empty, so the value is now empty; if the command before the pipe has \
+                 failed, `roster kv rollback KEY` can restore the previous value",
+            );
+        }
         Ok(())
     }
 
@@ -201,17 +208,17 @@ impl DeleteArgs {
 
 /// The conditions of a write.
 #[derive(Args, Debug)]
-struct ConditionArgs {
+pub(super) struct ConditionArgs {
     /// Write only if the key was last changed at this revision; 0 means that it must not exist
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(0..))]
-    if_revision: Option<i64>,
+    pub(super) if_revision: Option<i64>,
     /// Write only if the `roster lock` or `roster elect` that runs this command still holds its lock
     #[arg(long)]
     fenced: bool,
 }
 
 impl ConditionArgs {
-    fn compares(&self, key: &[u8]) -> Result<Vec<Compare>, Failure> {
+    pub(super) fn compares(&self, key: &[u8]) -> Result<Vec<Compare>, Failure> {
         let mut compares = Vec::from_iter(self.if_revision.map(|mod_revision| Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
@@ -235,7 +242,7 @@ impl ConditionArgs {
     }
 
     /// Writes `key` if all comparisons succeed. Otherwise, returns an error that identifies the failed comparison.
-    async fn write(
+    pub(super) async fn write(
         &self,
         client: &Client,
         key: &[u8],
@@ -268,7 +275,7 @@ impl ConditionArgs {
 }
 
 /// Prints the result of a write. Output errors aren't returned, so that they can't be mistaken for a failed write.
-fn report(session: &mut Session, object: &Value, line: &str) {
+pub(super) fn report(session: &mut Session, object: &Value, line: &str) {
     let output = &mut session.output;
     match print_result(output, object, line).and_then(|()| output.flush()) {
         Ok(()) | Err(Failure::ClosedPipe) => {}
@@ -279,6 +286,6 @@ fn report(session: &mut Session, object: &Value, line: &str) {
     }
 }
 
-fn revision(header: Option<ResponseHeader>) -> i64 {
+pub(super) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }

@@ -1,0 +1,78 @@
+//! Formats the authors, times and errors of the replicated history.
+
+use std::time::SystemTime;
+
+use roster_api::{error::Reason, v1};
+use roster_client::{Error, host_port};
+use tonic::Code;
+
+use super::{failure::Failure, table::escape_control_chars};
+
+/// Returns `TOKEN` or `ON_BEHALF_OF via TOKEN`. The first name never stands alone, because it is an unverified claim.
+pub(super) fn author_name(author: Option<&v1::Author>) -> Option<String> {
+    let v1::Author { token, on_behalf_of } = author?;
+    let name = match (on_behalf_of.as_str(), token.as_str()) {
+        ("", "") => return None,
+        ("", token) => token.into(),
+        (caller, "") => format!("{caller} via a client without a token"),
+        (caller, token) => format!("{caller} via {token}"),
+    };
+    Some(escape_control_chars(&name))
+}
+
+pub(super) fn author_or_dash(author: Option<&v1::Author>) -> String {
+    author_name(author).unwrap_or_else(|| "-".into())
+}
+
+pub(super) fn format_time(time: Option<prost_types::Timestamp>) -> Option<String> {
+    let time = SystemTime::try_from(time?).ok()?;
+    Some(humantime::format_rfc3339_millis(time).to_string())
+}
+
+pub(super) fn time_or_dash(time: Option<prost_types::Timestamp>) -> String {
+    format_time(time).unwrap_or_else(|| "-".into())
+}
+
+pub(super) fn event_endpoint(event: &v1::ServiceEvent) -> String {
+    match event.port {
+        0 => event.address.clone(),
+        port => host_port(&event.address, port),
+    }
+}
+
+/// Returns true if the node's release or the cluster's log format has no history.
+pub(super) fn is_unsupported(error: &Error) -> bool {
+    error.code() == Code::Unimplemented || error.reason() == Some(Reason::FormatNotActive)
+}
+
+/// Converts an error of the `History` service. The usual advice for an unknown method would blame the port.
+pub(super) fn history_failure(error: Error) -> Failure {
+    if error.code() != Code::Unimplemented {
+        return error.into();
+    }
+    Failure::Other(format!(
+        "{} doesn't serve the history of services and keys: upgrade all nodes",
+        error.endpoint
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claimed_name_never_passes_for_a_token() {
+        for (on_behalf_of, token, expected) in [
+            ("", "", "-"),
+            ("", "ci", "ci"),
+            ("ann", "agent", "ann via agent"),
+            ("a\n", "", "a\\n via a client without a token"),
+        ] {
+            let author = v1::Author {
+                token: token.into(),
+                on_behalf_of: on_behalf_of.into(),
+            };
+            assert_eq!(author_or_dash(Some(&author)), expected);
+        }
+    }
+}

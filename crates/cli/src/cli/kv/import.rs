@@ -1,0 +1,203 @@
+//! `roster kv import`: loads the file of `roster kv export`.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, IsTerminal as _, Read as _},
+    path::PathBuf,
+};
+
+use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use roster_api::limits::{TXN_OPERATIONS_MAX, VALUE_MAX_BYTES};
+use roster_client::Client;
+use serde_json::json;
+
+use super::{
+    export_file::{self, Content},
+    format::text,
+    write::report,
+};
+use crate::{
+    cli::{failure::Failure, session::Session},
+    key_client::{
+        KeyClient,
+        requests::{compare_mod_revision, key_only_request, operation, range_request},
+    },
+    wire::etcd::{KeyAttributes, PutRequest, TxnRequest, request_op::Request},
+};
+
+const CONCURRENT_READS: usize = 8;
+/// The size of the keys and values in one transaction. It leaves room for their encoding in a request.
+const BATCH_MAX_BYTES: usize = VALUE_MAX_BYTES;
+
+/// Writes the keys from a file of `roster kv export` or `consul kv export`
+///
+/// Checks the whole file and the token's grants before it writes anything. Only writes the keys that differ, and
+/// deletes none. Up to 128 keys and 1.5 MiB change in one revision. If a larger import stops halfway, run it again.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster kv import config.json --dry-run
+  roster kv import config.json
+  consul kv export config/ | roster kv import")]
+pub struct ImportArgs {
+    /// The file; read from standard input if omitted or "-"
+    file: Option<PathBuf>,
+    /// List the keys that would change, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+struct Write {
+    put: PutRequest,
+    /// The revision that the put replaces, or 0 for a new key.
+    mod_revision: i64,
+}
+
+impl ImportArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let (contents, client) = (self.read_file()?, &session.client);
+        let total = contents.len();
+        let plans = stream::iter(contents).map(|(key, content)| plan(client, key, content));
+        let writes: Vec<_> = plans.buffered(CONCURRENT_READS).try_collect().await?;
+        let writes = Vec::from_iter(writes.into_iter().flatten());
+        rehearse(client, &writes).await?;
+
+        if !self.dry_run {
+            write_all(session, &writes).await?;
+            verify_flags(&session.client, &writes).await?;
+        } else if !session.output.is_json() {
+            session.output.print_lines(writes.iter().map(|write| {
+                let verb = if write.mod_revision == 0 { "create" } else { "update" };
+                format!("{verb} {}", text(&write.put.key))
+            }))?;
+        }
+        let created = writes.iter().filter(|it| it.mod_revision == 0).count();
+        let (updated, unchanged) = (writes.len() - created, total - writes.len());
+        let object = json!({
+            "created": created.to_string(),
+            "updated": updated.to_string(),
+            "unchanged": unchanged.to_string(),
+            "dryRun": self.dry_run,
+        });
+        let verb = if self.dry_run { "would import" } else { "imported" };
+        let line = format!("{verb} the keys (created: {created}; updated: {updated}; unchanged: {unchanged})");
+        report(session, &object, &line);
+        Ok(())
+    }
+
+    fn read_file(&self) -> Result<BTreeMap<Vec<u8>, Content>, Failure> {
+        let (name, bytes) = match &self.file {
+            Some(path) if path.as_os_str() != "-" => (path.display().to_string(), fs::read(path)),
+            None if io::stdin().is_terminal() => {
+                return Err(Failure::Usage(
+                    "missing file: pass it as an argument or on standard input".into(),
+                ));
+            }
+            _ => {
+                let mut bytes = Vec::new();
+                (
+                    "standard input".into(),
+                    io::stdin().read_to_end(&mut bytes).map(|_| bytes),
+                )
+            }
+        };
+        let bytes = bytes.map_err(|error| Failure::Other(format!("cannot read {name}: {error}")))?;
+        export_file::parse(&bytes).map_err(|reason| Failure::Other(format!("cannot import {name}: {reason}")))
+    }
+}
+
+/// Returns `None` if the key already has this content. Writing it again would push out an older version.
+async fn plan(client: &Client, key: Vec<u8>, content: Content) -> Result<Option<Write>, Failure> {
+    let mut response = KeyClient::new(client).range(range_request(&&key[..])).await?;
+    let current = response.kvs.pop().unwrap_or_default();
+    let (mod_revision, attributes) = (current.mod_revision, current.attributes.unwrap_or_default());
+    let new_flags = content.flags.filter(|flags| *flags != attributes.flags);
+    if mod_revision != 0 && current.value == content.value && new_flags.is_none() {
+        return Ok(None);
+    }
+    if current.lease != 0 {
+        return Err(Failure::Other(format!(
+            "cannot import {}: the key has a lease, and may be a lock; delete it, or remove it from the file",
+            text(&key)
+        )));
+    }
+    let put = PutRequest {
+        key,
+        value: content.value,
+        attributes: new_flags.map(|flags| KeyAttributes { flags, ..attributes }),
+        ..Default::default()
+    };
+    Ok(Some(Write { put, mod_revision }))
+}
+
+/// Sends each transaction with a comparison that never holds. The node still checks grants, mounts and sizes.
+async fn rehearse(client: &Client, writes: &[Write]) -> Result<(), Failure> {
+    for batch in batches(writes) {
+        let mut txn = transaction(batch);
+        txn.compare[0].mod_revision = i64::MAX;
+        KeyClient::new(client).txn_idempotent(txn).await?;
+    }
+    Ok(())
+}
+
+async fn write_all(session: &mut Session, writes: &[Write]) -> Result<(), Failure> {
+    let (keys, mut written) = (KeyClient::new(&session.client), 0);
+    for batch in batches(writes) {
+        let progress = format!(
+            "the import stopped after {written} of {} writes, and can be run again",
+            writes.len()
+        );
+        let result = keys.txn_once(&batch[0].put.key, transaction(batch)).await;
+        if !result.inspect_err(|_| session.output.print_note(&progress))?.succeeded {
+            return Err(Failure::Other(format!(
+                "somebody else has changed one of the keys; {progress}"
+            )));
+        }
+        written += batch.len();
+    }
+    Ok(())
+}
+
+/// Reads one key with flags back, because nodes of release 967fb615 ignore them. A token for keys may not ask for the
+/// log format instead.
+async fn verify_flags(client: &Client, writes: &[Write]) -> Result<(), Failure> {
+    let has_flags = |write: &&Write| write.put.attributes.as_ref().is_some_and(|it| it.flags != 0);
+    let Some(write) = writes.iter().rfind(has_flags) else {
+        return Ok(());
+    };
+    let response = KeyClient::new(client).range(key_only_request(&write.put.key)).await?;
+    if response.kvs.iter().any(|kv| kv.attributes.is_none()) {
+        return Err(Failure::Other(
+            "the values were imported, but their flags are missing: upgrade all nodes, and import again".into(),
+        ));
+    }
+    Ok(())
+}
+
+fn batches(mut writes: &[Write]) -> Vec<&[Write]> {
+    let mut batches = Vec::new();
+    while !writes.is_empty() {
+        let mut bytes = 0;
+        let fitting = writes.iter().take(TXN_OPERATIONS_MAX).take_while(|write| {
+            // The comparison repeats the key.
+            bytes += 2 * write.put.key.len() + write.put.value.len();
+            bytes <= BATCH_MAX_BYTES
+        });
+        let (batch, rest) = writes.split_at(fitting.count().max(1));
+        batches.push(batch);
+        writes = rest;
+    }
+    batches
+}
+
+fn transaction(batch: &[Write]) -> TxnRequest {
+    let compare = |write: &Write| compare_mod_revision(&write.put.key, write.mod_revision);
+    let put = |write: &Write| operation(Request::RequestPut(write.put.clone()));
+    TxnRequest {
+        compare: batch.iter().map(compare).collect(),
+        success: batch.iter().map(put).collect(),
+        ..Default::default()
+    }
+}
