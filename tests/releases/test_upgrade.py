@@ -1,4 +1,4 @@
-"""Upgrades a cluster of an earlier release node by node under load, and rolls one node back."""
+"""Upgrades a cluster of an earlier release node by node under load, rolls one node back, and finishes the upgrade."""
 
 import os
 import re
@@ -6,8 +6,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from history import api_support as history
 from prove.checks import poll
-from prove.client import list_all, new_instance, register, select_services
+from prove.client import expect_error, instance_key, list_all, new_instance, register, select_services
+from prove.cluster import run_cli
 from prove.logs import NO_QUORUM_LOGS
 from prove.stubs import pb
 from prove.workload import Workload
@@ -55,6 +57,47 @@ def replace_binary(server, binary, workload):
     cluster.assert_same_state()
 
 
+def put_config(harness, server, token, name, value):
+    result = run_cli(harness.binary, server.client_address, "kv", "put", f"config/{name}", value, token=token)
+    assert result.returncode == 0, result.stderr
+
+
+def write_with_token(harness, cluster, token):
+    """Sends each node the writes that have an author in format 3."""
+    for server in cluster:
+        node = server.node.with_token(token)
+        put_config(harness, server, token, "mixed", server.name)
+        register(node, new_instance("authored", "a"), permanent=True)
+        request = pb.DeregisterRequest(key=instance_key("authored", "a"))
+        node.registry.Deregister(request, metadata=(("roster-on-behalf-of", "team"),))
+        assert not list_all(node, select_services("authored"))[1]
+    cluster.assert_same_state()
+
+
+def assert_history_is_inactive(node):
+    for call in (
+        lambda: history.explain(node, "authored"),
+        lambda: history.list_lost(node),
+        lambda: history.list_versions(node, b"config/old"),
+        lambda: history.dismiss(node, "authored"),
+    ):
+        expect_error(call, "FAILED_PRECONDITION", "FORMAT_NOT_ACTIVE")
+
+
+def assert_switch_starts_history(harness, cluster, token):
+    def has_switched():
+        return all(node.cluster.GetSettings(pb.GetSettingsRequest()).format == 3 for node in cluster.nodes)
+
+    cluster.cli("cluster", "settings", "format-max=3")
+    poll("format 3", has_switched, 180, 1)
+    put_config(harness, cluster.follower(), token, "old", "after")
+    write_with_token(harness, cluster, token)
+    for node in cluster.nodes:
+        assert history.versions(node, b"config/old") == [(b"before", ""), (b"after", "deploy")]
+        assert history.story(node, "authored") == 3 * [("DEREGISTERED", "team via deploy")]
+        assert not history.story(node, "unrenewed")
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(("release", "log_format"), [("967fb615", 1), ("21ca797e", 2)])
 def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format):
@@ -69,11 +112,21 @@ def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format)
         cleanup.callback(workload.stop)
         workload.start().wait_for_writes(20)
         register(cluster["n1"].node, new_instance("unrenewed", "a"), ttl=TTL_S)
+        token = cluster.create_token("deploy", "--write", "authored", "--write-keys", "config/*")
+        put_config(harness, cluster["n1"], token, "old", "before")
 
         for server in cluster:
             replace_binary(server, harness.binary, workload)
-        replace_binary(cluster.leader(), old_binary, workload)
+            write_with_token(harness, cluster, token)
+            assert_history_is_inactive(server.node)
+        rolled_back = cluster.leader()
+        replace_binary(rolled_back, old_binary, workload)
+        write_with_token(harness, cluster, token)
 
         # This expiry shows that the workload's leases only survived because of their renewals.
         poll("a lease expires", lambda: not list_all(cluster["n1"].node, select_services("unrenewed"))[1], 60)
+        workload.measure().assert_harmless()
+
+        replace_binary(rolled_back, harness.binary, workload)
+        assert_switch_starts_history(harness, cluster, token)
         workload.measure().assert_harmless()
