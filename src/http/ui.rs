@@ -30,19 +30,26 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "alarms.js",
     "api.js",
     "app.js",
+    "bytes.js",
     "cluster.js",
+    "datacenters.js",
     "diff.js",
     "dom.js",
     "format.js",
     "instance.js",
+    "key-editor.js",
+    "key-store.js",
     "key.js",
     "keys.js",
     "leases.js",
     "locks.js",
     "parts.js",
+    "search.js",
     "service.js",
     "services.js",
-    "value.js"
+    "story.js",
+    "value.js",
+    "watchers.js"
 ];
 
 pub(super) async fn file(name: &str) -> Result<Response> {

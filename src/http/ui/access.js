@@ -3,9 +3,12 @@
 // The node decides what is allowed. The UI looks at the grants only to choose the links and buttons that it shows.
 
 import { TOKEN_KEY, get, verifyToken } from "./api.js";
+import { keyBytes, textBytes } from "./bytes.js";
 import { h } from "./dom.js";
 import { capitalize } from "./format.js";
-import { command, emptyState, heading, icon, keyHref, keysHref, loading, serviceHref } from "./parts.js";
+import {
+  command, emptyState, heading, icon, keyHref, keysHref, loading, serviceHref, withDatacenter,
+} from "./parts.js";
 
 /** A token's grants never change, but those of callers without a token can. */
 const CALLER_INTERVAL_MS = 30_000;
@@ -26,10 +29,26 @@ export function needsToken(cluster) {
 
 /** Returns true if the user has signed in with a token that may write a service. */
 export function mayWrite({ namespace, service }) {
-  const name = `${namespace}/${service}`;
-  const covers = (pattern) => pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name;
-  const allows = ({ role, services }) => role === "ADMIN" || (role === "WRITE" && services && covers(services));
+  return hasWriteGrant(({ services }) => services && covers(services, `${namespace}/${service}`));
+}
+
+/** Like `mayWrite`, for a key. Without an argument, any key will do. */
+export function mayWriteKey(key) {
+  return hasWriteGrant(({ keys }) => keys && (key === undefined || covers(textBytes(keys), keyBytes(key))));
+}
+
+function hasWriteGrant(applies) {
+  const allows = (grant) => grant.role === "ADMIN" || (grant.role === "WRITE" && applies(grant));
   return Boolean(caller.data?.token) && caller.data.grants.some(allows);
+}
+
+function covers(pattern, name) {
+  return pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name;
+}
+
+/** Tells a visitor without a token why a screen has no buttons. */
+export function signInHint() {
+  return caller.data?.token === "" && h("div.actions", h("a", { href: "#/sign-in" }, "Sign in to edit"));
 }
 
 /** Returns the token's name and a way to sign out, or else a way to sign in. */
@@ -55,11 +74,12 @@ export function refusalView(cluster, screen) {
 // Signing in and out. Both load the page again, so that nothing remains of what the previous token could see.
 
 export function openSignIn() {
-  const view = () => signInView("Use a token", "To drain an instance, you need write access to its service.");
+  const view = () => signInView("Use a token", "To change a service or a key, you need write access to it.",
+    "--write '*' --write-keys '*'");
   return { title: "Sign in", view };
 }
 
-function signInView(title, text) {
+function signInView(title, text, grants = "--read '*' --read-keys '*'") {
   const input = { name: "token", type: "password", autocomplete: "off", required: "", placeholder: "roster_…" };
   return [
     heading({ title: "Sign in" }),
@@ -69,7 +89,7 @@ function signInView(title, text) {
         h("button.button.primary", "Sign in")),
       signInError && h("p.problem", { role: "alert", "data-tone": "down" }, signInError),
       h("p.footnote", "The token stays in this tab until you sign out or close the tab. To create a token:"),
-      command("roster auth token create NAME --read '*' --read-keys '*'"),
+      command(`roster auth token create NAME ${grants}`),
       sessionStorage.getItem(TOKEN_KEY) && h("button.button", { onclick: signOut }, "Forget the current token"))),
   ];
 }
@@ -117,7 +137,7 @@ function keysLink(pattern) {
 function servicesLink(pattern = "*") {
   const [namespace, service] = pattern.split("/");
   if (pattern === "*") return link(pattern, "#/services");
-  if (service === "*") return link(pattern, `#/services/${namespace}`);
+  if (service === "*") return link(pattern, withDatacenter(`#/services/${namespace}`));
   if (!service.endsWith("*")) return link(pattern, serviceHref({ namespace, service }));
   // The API lists the services of whole namespaces only, so the user has to complete the name.
   const prefix = service.slice(0, -1);

@@ -1,10 +1,14 @@
-// The buttons that change an instance. They need a token, even if callers without one may write: a visitor of an open
+// The buttons that change a service. They need a token, even if callers without one may write: a visitor of an open
 // cluster shouldn't be one click away from an outage, and the token says who it was.
 
 import { mayWrite } from "./access.js";
-import { ApiError, apiPath, send } from "./api.js";
+import { apiPath, send } from "./api.js";
 import { h } from "./dom.js";
+import { qualifiedName } from "./format.js";
 import { icon } from "./parts.js";
+
+/** etcd's gateway reports no outcome, but only gives these statuses to requests that it hasn't applied. */
+const REJECTED_STATUSES = [400, 401, 403, 413, 429];
 
 /** Returns a function that describes the `buttons` and the `message` for the current record of an instance. */
 export function instanceActions(sources, key) {
@@ -19,7 +23,7 @@ export function instanceActions(sources, key) {
       await send(method, apiPath("services", key.service, key.id, ...suffix), { namespace: key.namespace });
       setState({});
     } catch (error) {
-      setState({ failure: describeFailure(verb, error) });
+      setState({ failure: describeFailure(`${verb} the instance`, error) });
     }
   };
   const button = (selector, text, onclick) => h(selector, { onclick, disabled: state.isBusy && "" }, text);
@@ -39,19 +43,49 @@ export function instanceActions(sources, key) {
   };
 }
 
+/** Returns the views of the `button` that dismisses a lost service, and of its `message`. `source` reports the loss. */
+export function dismissal(sources, source) {
+  let state = {};
+  const setState = (next) => {
+    state = next;
+    sources.redraw();
+  };
+  const ask = (key) => {
+    setState({ key });
+    requestAnimationFrame(() => document.querySelector(".warning.inset button")?.focus());
+  };
+  const dismiss = async (key) => {
+    setState({});
+    try {
+      await send("DELETE", apiPath("lost", key.service), { namespace: key.namespace });
+      source.refresh();
+    } catch (error) {
+      setState({ failure: describeFailure(`dismiss ${qualifiedName(key)}`, error) });
+    }
+  };
+  const confirmation = (key) =>
+    banner(`Dismiss ${qualifiedName(key)}?`, "It stops counting as lost, and keeps its history.", h("div.actions",
+      h("button.button", { onclick: () => setState({}) }, "Cancel"),
+      h("button.button.danger", { onclick: () => dismiss(key) }, "Dismiss")));
+  return {
+    button: (key) => mayWrite(key) && h("button.button", { onclick: () => ask(key) }, "Dismiss…"),
+    message: () => state.failure ? banner(...state.failure) : state.key && confirmation(state.key),
+  };
+}
+
 function consequence({ incarnation }) {
   return incarnation === "0"
     ? "Clients stop calling it immediately. It will reappear if its owner registers it again."
     : "Clients stop calling it immediately, and its process must restart before it can register again.";
 }
 
-function describeFailure(verb, error) {
-  const isRejected = error instanceof ApiError && error.outcome === "not_applied";
+export function describeFailure(action, error) {
+  const isRejected = error.outcome ? error.outcome === "not_applied" : REJECTED_STATUSES.includes(error.status);
   const outcome = isRejected ? "Nothing has changed." : "The change may still take effect.";
-  return [`Failed to ${verb} the instance: ${error.message}.`, outcome];
+  return [`Failed to ${action}: ${error.message}.`, outcome];
 }
 
-function banner(title, text, actions) {
+export function banner(title, text, actions) {
   return h("div.warning.inset", { "data-tone": "down" },
     icon("alert"), h("p", h("strong", { role: "alert" }, title), " ", text), actions);
 }

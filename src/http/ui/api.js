@@ -19,9 +19,9 @@ export const TOKEN_KEY = "roster-token";
 
 /** An error that the node reported, as opposed to a failure to reach the node. */
 export class ApiError extends Error {
-  constructor({ code, reason, outcome, message }) {
+  constructor({ code, reason, outcome, message }, status) {
     super(message);
-    Object.assign(this, { code, reason, outcome });
+    Object.assign(this, { code, reason, outcome, status });
   }
 }
 
@@ -41,7 +41,7 @@ async function request(path, params, { token = sessionStorage.getItem(TOKEN_KEY)
   const response = await fetch(query ? `${path}?${query}` : path, { cache: "no-store", ...options, headers });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
-  throw new ApiError(body ?? { message: `HTTP status ${response.status}` });
+  throw new ApiError(body ?? { message: `HTTP status ${response.status}` }, response.status);
 }
 
 /** Returns the JSON at `path`. */
@@ -53,6 +53,25 @@ export async function get(path, params = {}, timeoutMs = REQUEST_TIMEOUT_MS) {
 /** Sends a write that has no body. */
 export async function send(method, path, params) {
   await request(path, params, { method, signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) });
+}
+
+/** Calls an RPC at its gRPC path, or through etcd's gateway. */
+export async function post(path, message) {
+  const options = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(message) };
+  const response = await request(path, {}, { ...options, signal: AbortSignal.timeout(SLOW_REQUEST_TIMEOUT_MS) });
+  return response.json();
+}
+
+/** Awaits a read of the history. If the cluster has none yet, returns `empty` with the reason as `unsupported`. */
+export async function unlessUnsupported(response, empty) {
+  try {
+    return await response;
+  } catch (error) {
+    if (error.reason === "FORMAT_NOT_ACTIVE") return { ...empty, unsupported: error.message };
+    // Behind a load balancer, another node may answer than the one that served the page.
+    if (error.status === 404) return { ...empty, unsupported: "this node runs an earlier release" };
+    throw error;
+  }
 }
 
 /** Fails unless the node accepts `token`. */
@@ -84,6 +103,7 @@ export async function find(path, params) {
 /**
  * A group of sources that are closed together. A source is an object whose `data` is kept up to date. It is undefined
  * until the first response. After a failure, `data` keeps its last value, `error` is set, and the source retries.
+ * `version` counts the changes of `data`, and `refresh()` skips the pause before the next update.
  */
 export class Sources {
   #sources = [];
@@ -143,12 +163,16 @@ export class Sources {
     this.#onChange();
   }
 
+  get isClosed() {
+    return this.#closed.signal.aborted;
+  }
+
   close() {
     this.#closed.abort();
   }
 
   #add(rest, update) {
-    const source = { data: undefined, error: null, updatedAt: null };
+    const source = { data: undefined, error: null, updatedAt: null, version: 0, refresh() {} };
     this.#sources.push(source);
     this.#keepUpdated(source, rest, update);
     return source;
@@ -157,13 +181,14 @@ export class Sources {
   async #keepUpdated(source, rest, update) {
     const publish = (data, hasChanged) => {
       const hasRecovered = source.error !== null;
-      Object.assign(source, { data, error: null, updatedAt: Date.now() });
+      Object.assign(source, { data, error: null, updatedAt: Date.now(), version: source.version + Number(hasChanged) });
       if (hasChanged || hasRecovered) this.#onChange();
     };
-    while (!this.#closed.signal.aborted) {
+    while (!this.isClosed) {
       await untilVisible();
       const signal = AbortSignal.any([this.#closed.signal, tabHidden.signal]);
       const [hash, startedAt] = [location.hash, performance.now()];
+      const refreshed = new Promise((refresh) => Object.assign(source, { refresh }));
       try {
         await update(publish, source.data, signal);
       } catch (error) {
@@ -171,7 +196,8 @@ export class Sources {
         source.error = error;
         this.#onChange();
       }
-      if (!isRefusal(source.error)) await rest(source, { hash, elapsedMs: performance.now() - startedAt });
+      const elapsedMs = performance.now() - startedAt;
+      if (!isRefusal(source.error)) await Promise.race([refreshed, rest(source, { hash, elapsedMs })]);
       else if (hash === location.hash) await untilRouteChanges();
     }
   }

@@ -8,28 +8,31 @@ import { alarmNotice } from "./alarms.js";
 import { Sources } from "./api.js";
 import { account, followCaller, needsToken, openSignIn, refusalView } from "./access.js";
 import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
+import { followDatacenters, inDatacenter } from "./datacenters.js";
 import { currentRoute, escapeBidiControls, h, param, renderer, setParam } from "./dom.js";
 import { number } from "./format.js";
-import { openInstance } from "./instance.js";
+import { openInstance, openRemoteInstance } from "./instance.js";
+import { openNewKey } from "./key-editor.js";
 import { openKey } from "./key.js";
 import { openKeys } from "./keys.js";
 import { openLease, openLeases } from "./leases.js";
 import { openLock, openLocks } from "./locks.js";
 import { emptyState, heading, icon } from "./parts.js";
-import { openService } from "./service.js";
-import { openServices } from "./services.js";
+import { openRemoteService, openService } from "./service.js";
+import { openRemoteServices, openServices } from "./services.js";
 
 /**
  * The patterns admit only the characters of valid names, so a crafted link can't alter a command that we show. Keys may
  * be any text, and therefore appear in no command.
  */
 const ROUTES = [
-  [/^(?:\/|\/services)?$/, openServices],
-  [/^\/services\/([\w.-]+)$/, openServices],
-  [/^\/services\/([\w.-]+)\/([\w.-]+)$/, openService],
-  [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, openInstance],
+  [/^(?:\/|\/services)?$/, inDatacenter(openServices, openRemoteServices)],
+  [/^\/services\/([\w.-]+)$/, inDatacenter(openServices, openRemoteServices)],
+  [/^\/services\/([\w.-]+)\/([\w.-]+)$/, inDatacenter(openService, openRemoteService)],
+  [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, inDatacenter(openInstance, openRemoteInstance)],
   [/^\/keys$/, openKeys],
   [/^\/keys\/(.+)$/, withDecodedName(openKey)],
+  [/^\/new-key$/, openNewKey],
   [/^\/locks$/, openLocks],
   [/^\/locks\/(.+)$/, withDecodedName(openLock)],
   [/^\/cluster$/, openCluster],
@@ -51,6 +54,7 @@ const THEME_KEY = "roster-theme";
 const render = renderer(document.getElementById("app"));
 const clusterState = followCluster(new Sources(scheduleDraw));
 followCaller(new Sources(scheduleDraw));
+followDatacenters(new Sources(scheduleDraw));
 let screen = null;
 let isDrawScheduled = false;
 
@@ -58,12 +62,13 @@ let isDrawScheduled = false;
 
 function navigate() {
   const { path } = currentRoute();
-  if (path === screen?.path) return draw();
+  const datacenter = param("dc");
+  if (path === screen?.path && datacenter === screen.datacenter) return draw();
   screen?.sources.close();
   const [pattern, open] = ROUTES.find(([pattern]) => pattern.test(path));
   const sources = new Sources(scheduleDraw);
   const isFirstScreen = !screen;
-  screen = { path, sources, ...open(sources, ...path.match(pattern).slice(1)) };
+  screen = { path, datacenter, sources, ...open(sources, ...path.match(pattern).slice(1)) };
   document.title = escapeBidiControls(`${screen.title} · Roster`);
   draw();
   if (isFirstScreen) return;
@@ -112,7 +117,7 @@ function draw() {
 }
 
 function topBar(cluster) {
-  const current = screen.path.split("/")[1] || "services";
+  const current = screen.section || screen.path.split("/")[1] || "services";
   return h("div.top-bar",
     h("a.brand", { href: "#/services" }, h("img", { src: "icon.svg", alt: "", width: 26, height: 26 }), "Roster"),
     h("nav", { "aria-label": "Sections" }, Object.entries(SECTIONS).map(([section, label]) =>
@@ -149,6 +154,7 @@ const isSearching = () => document.activeElement === searchInput();
 
 function handleKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || event.target.matches("select")) return;
+  if (document.querySelector(".editor")) return;
   if (KEYS[event.key]?.()) event.preventDefault();
 }
 

@@ -2,9 +2,10 @@
 
 import { alarmsCard, collectAlarms } from "./alarms.js";
 import { ApiError, get, isRefusal } from "./api.js";
+import { MIRROR_TONES } from "./datacenters.js";
 import { h } from "./dom.js";
 import { ago, byteSize, capitalize, count, duration, number, seconds } from "./format.js";
-import { card, facts, figures, heading, icon, loading, status } from "./parts.js";
+import { card, facts, figures, heading, icon, loading, status, tags } from "./parts.js";
 
 /** The node's own status is cheap and never waits for other nodes, so it is the first to show a new leader. */
 const NODE_INTERVAL_MS = 400;
@@ -12,7 +13,6 @@ const MEMBERS_INTERVAL_MS = 1000;
 const SETTINGS_INTERVAL_MS = 10_000;
 /** The age at which a node stops being ready (see /readyz). An election takes less than this. */
 const MAX_AGE_S = 2;
-const MIRROR_TONES = { LOADING: "starting", CURRENT: "up", STALE: "draining", EXPIRED: "down" };
 
 /** Starts to follow the cluster. Returns a function that returns its current state, which the views below take. */
 export function followCluster(sources) {
@@ -214,6 +214,7 @@ function remoteItem(remote, isOutdated) {
 }
 
 function settingsCard({ header, settings, format }) {
+  const versioned = settings.versionedKeys?.prefixes ?? ["config/"];
   return card("Settings", h("div.wide", facts([
     ["Cluster id", h("code", header.clusterId)],
     ["Data format", String(format)],
@@ -221,6 +222,7 @@ function settingsCard({ header, settings, format }) {
     ["Max. leases", number(settings.maxLeases)],
     ["Max. instances per lease", number(settings.maxInstancesPerLease)],
     ["Max. size of stored keys", byteSize(settings.maxTotalKeyBytes)],
+    ["Versioned keys", format >= 3 && tags(versioned.map((prefix) => `${prefix}*`))],
     ...(settings.namespaceQuotas ?? []).map(({ namespace, maxInstances }) =>
       [`Quota of ${namespace}`, `${number(maxInstances)} instances`]),
     ...(settings.expiryGuards ?? []).map(({ namespace, service, maxPercent, keepFor }) => [

@@ -25,6 +25,15 @@ export function h(selector, ...children) {
   return { selector, props, children: describeChildren(children), node: null };
 }
 
+/** Memoizes the last result of a view, because the page is rendered several times a second. */
+export function remember(view) {
+  let last = null;
+  return (...values) => {
+    if (!last?.values.every((value, index) => value === values[index])) last = { values, result: view(...values) };
+    return last.result;
+  };
+}
+
 /** Escapes bidirectional control characters, with which a value could reorder itself and the text around it. */
 export function escapeBidiControls(text) {
   return text.replace(BIDI_CONTROLS, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
@@ -119,6 +128,8 @@ function updateProps(element, previous, next) {
 }
 
 function setProp(element, name, value) {
+  // Writing back what the user has typed would disturb an input method.
+  if (name === "value" && element === document.activeElement && element.value === value) return;
   // The content security policy forbids style attributes, so views pass custom properties such as `--share` instead.
   if (name.startsWith("--")) element.style.setProperty(name, value);
   else if (name.startsWith("on") || name === "value") element[name] = value;

@@ -1,6 +1,7 @@
 // Turns the API's values into text. In its JSON, 64-bit integers are strings, and durations look like "1.500s".
 
 const NUMBERS = new Intl.NumberFormat("en");
+const TIMES = new Intl.DateTimeFormat("en", { dateStyle: "medium", timeStyle: "long", hourCycle: "h23" });
 const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 const TIME_UNITS = [["d", 86400], ["h", 3600], ["min", 60]];
 
@@ -42,6 +43,11 @@ export function ago(timestamp) {
   return elapsed < 1 ? "just now" : `${duration(elapsed)} ago`;
 }
 
+/** Formats a timestamp in the browser's time zone: "Jan 2, 2027, 13:04:05 UTC". */
+export function dateTime(timestamp) {
+  return TIMES.format(new Date(timestamp));
+}
+
 /** Returns the host:port of one of an instance's ports. */
 export function endpoint(instance, port) {
   const host = port.address || instance.address;
@@ -51,6 +57,17 @@ export function endpoint(instance, port) {
 /** Returns the host:port of each port, or only the address if the instance has no ports. */
 export function endpoints(instance) {
   return instance.ports.length > 0 ? instance.ports.map((port) => endpoint(instance, port)) : [instance.address];
+}
+
+/** Returns the address of the instance in a ServiceEvent. */
+export function eventAddress(event) {
+  return event.port ? endpoint(event, { number: event.port }) : event.address;
+}
+
+/** Returns " by alice", or "" for an unknown author. The name before "via" is only the claim of the one after it. */
+export function byAuthor(author) {
+  if (author?.onBehalfOf) return ` by ${author.onBehalfOf} via ${author.token || "a client without a token"}`;
+  return author?.token ? ` by ${author.token}` : "";
 }
 
 /** Returns the name of a service, preceded by its namespace unless that is the default. */
@@ -63,7 +80,7 @@ export function compareText(a, b) {
   return a < b ? -1 : Number(a > b);
 }
 
-const REMOVALS = { EXPIRED: "Lease expired", REVOKED: "Lease revoked", DEREGISTERED: "Deregistered" };
+export const REMOVALS = { EXPIRED: "Lease expired", REVOKED: "Lease revoked", DEREGISTERED: "Deregistered" };
 
 /** Describes an event of /v1/changes, with one phrase for each difference: "Status UP → DRAINING". */
 export function describeChange({ before, after, reason }) {

@@ -8,7 +8,8 @@ import {
   card, emptyState, facts, heading, instanceStatus, leaseHref, leaseMeter, leaseStatus, loading, serviceHref, status,
   tags, time, timeline,
 } from "./parts.js";
-import { serviceTrail } from "./service.js";
+import { followRemoteService, serviceTrail } from "./service.js";
+import { describeEvent, followStory, storyCard } from "./story.js";
 
 const INTERVAL_MS = 1000;
 const CHANGES_SHOWN = 50;
@@ -18,7 +19,15 @@ export function openInstance(sources, namespace, service, id) {
   const details = sources.poll(INTERVAL_MS, (previous) => loadDetails(key, previous));
   const lease = sources.poll(INTERVAL_MS, () => findLease(key));
   const actions = instanceActions(sources, key);
-  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, actions) };
+  const story = followStory(sources, key);
+  const events = () => story.data?.events.filter((event) => event.id === id && event.kind !== "DISMISSED") ?? [];
+  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, events(), actions) };
+}
+
+export function openRemoteInstance(sources, remote, namespace, service, id) {
+  const key = { namespace, service, id };
+  const instances = followRemoteService(sources, remote, key);
+  return { view: () => remoteView(key, instances.data) };
 }
 
 async function findInstance({ namespace, service, id }) {
@@ -36,20 +45,36 @@ async function loadDetails(key, previous) {
   return { instance, changes: await get("/v1/changes", { ...key, limit: CHANGES_SHOWN }) };
 }
 
-function view(key, details, lease, actions) {
-  const title = { trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id };
-  if (!details) return [heading(title), loading()];
+const titleOf = (key) => ({ trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id });
+
+function view(key, details, lease, events, actions) {
+  if (!details) return [heading(titleOf(key)), loading()];
   const { instance, changes } = details;
   const { buttons, message } = actions(instance);
   return [
-    heading(instance
-      ? { ...title, badge: instanceStatus(instance), summary: trafficSummary(instance), actions: buttons }
-      : { ...title, badge: status("unknown", "Not registered") }),
+    instanceHeading(key, instance, buttons),
     message,
     h("div.columns",
-      h("div.stack", instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, changes)),
+      h("div.stack",
+        instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, removal(changes.events, events)),
+        events.length > 0 && storyCard(key, { events })),
       h("div.stack", instance && leaseCard(instance, lease), card("History", timeline(changes)))),
   ];
+}
+
+function remoteView(key, instances) {
+  if (!instances) return [heading(titleOf(key)), loading()];
+  const instance = instances.get(key.id);
+  return [
+    instanceHeading(key, instance),
+    instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, "The mirror doesn't have it."),
+  ];
+}
+
+function instanceHeading(key, instance, actions) {
+  return heading(instance
+    ? { ...titleOf(key), badge: instanceStatus(instance), summary: trafficSummary(instance), actions }
+    : { ...titleOf(key), badge: status("unknown", "Not registered") });
 }
 
 function trafficSummary(instance) {
@@ -101,11 +126,17 @@ function leaseCard(instance, { data, error }) {
   ]));
 }
 
-function goneCard(key, changes) {
-  const [last] = changes.events;
-  const reason = last && !last.after
-    ? [`${describeChange(last)} `, last.time && time(last.time), "."]
+/** Prefers the cluster's event, which has an author, unless the node knows of a later change. */
+function removal([change], [event]) {
+  if (event && event.kind !== "RETURNED" && Number(event.revision) >= Number(change?.revision ?? 0)) {
+    return [`${describeEvent(event)} `, time(event.time), "."];
+  }
+  return change && !change.after
+    ? [`${describeChange(change)} `, change.time && time(change.time), "."]
     : "It was removed a while ago, or it never existed.";
+}
+
+function goneCard(key, reason) {
   return h("div.card", emptyState("list", "This instance isn't registered", reason,
     h("a.button", { href: serviceHref(key) }, `Show the instances of ${key.service}`)));
 }

@@ -3,12 +3,15 @@
 // The route parameter `to` is the revision of the selected version, by default the newest. `from` is the revision that
 // it is compared with, by default the one before it.
 
-import { apiPath, find, get, getSlowly } from "./api.js";
+import { mayWriteKey, signInHint } from "./access.js";
+import { apiPath, find, get } from "./api.js";
 import { h, param, setParam } from "./dom.js";
-import { byteSize, number } from "./format.js";
+import { byAuthor, byteSize, number } from "./format.js";
+import { KeyEditor } from "./key-editor.js";
+import { hasLease, loadHistory, loadVersionsAt } from "./key-store.js";
 import { keyTrail } from "./keys.js";
 import {
-  card, emptyState, facts, heading, icon, keyHref, leaseHref, leaseMeter, leaseStatus, loading, status,
+  card, emptyState, exactTime, facts, heading, icon, keyHref, leaseHref, leaseMeter, leaseStatus, loading, status,
 } from "./parts.js";
 import { diffView, valueView } from "./value.js";
 
@@ -18,7 +21,15 @@ const VERSION_COUNTS = [10, 50, 250, 1000];
 
 export function openKey(sources, key) {
   const details = sources.pollRoute(INTERVAL_MS, (previous) => loadDetails(key, previous));
-  return { title: key, view: () => view(key, details.data) };
+  let savedRevision = 0;
+  const editor = new KeyEditor(sources, key, (saved) => {
+    if (!saved) return;
+    savedRevision = saved.revision;
+    location.replace(keyHref(key));
+    details.refresh();
+  });
+  // After a write, the screen waits for it. Otherwise, the next edit would start from the old value.
+  return { title: key, view: () => view(key, details.data?.revision >= savedRevision && details.data, editor) };
 }
 
 async function loadDetails(key, previous) {
@@ -26,65 +37,81 @@ async function loadDetails(key, previous) {
   const wanted = VERSION_COUNTS.find((count) => String(count) === param("versions")) ?? VERSION_COUNTS[0];
   // A missing key may have been created and deleted since the last poll, so reload its history at each new revision.
   const stamp = `${wanted} ${current?.modRevision ?? `missing at ${revision}`}`;
-  const [history, to, from, lease] = await Promise.all([
-    stamp === previous?.stamp ? previous.history : loadHistory(key, wanted),
-    loadSelection(key, param("to"), previous?.to),
-    loadSelection(key, param("from"), previous?.from),
-    current && current.leaseId !== "0" && find(apiPath("leases", current.leaseId), { stale: true }),
+  const history = stamp === previous?.stamp ? previous.history : await loadHistory(key, wanted);
+  const [to, from, lease] = await Promise.all([
+    loadSelection(key, param("to"), history, previous?.to),
+    loadSelection(key, param("from"), history, previous?.from),
+    hasLease(current) && findLease(current.leaseId, previous?.lease),
   ]);
-  return { stamp, current, history, to, from, lease: lease?.lease };
+  return { stamp, revision: Number(revision), current, history, to, from, lease };
 }
 
-function loadVersions(key, params) {
-  return getSlowly("/v1/key/versions", { key, stale: true, ...params });
-}
-
-/** Returns the newest versions. Large values make pages short, so it may take several. */
-async function loadHistory(key, wanted) {
-  let page = await loadVersions(key, { "page-size": wanted });
-  const { versions } = page;
-  while (page.nextPageToken && versions.length < wanted) {
-    page = await loadVersions(key, { "page-size": wanted - versions.length, "page-token": page.nextPageToken });
-    versions.push(...page.versions);
+/** A token may read a key without its lease, which can hold other things. It then asks only once. */
+async function findLease(leaseId, previous) {
+  if (previous?.isRefused && previous.leaseId === leaseId) return previous;
+  try {
+    return (await find(apiPath("leases", leaseId), { stale: true }))?.lease;
+  } catch (error) {
+    if (error.reason === "NOT_ALLOWED") return { leaseId, isRefused: true };
+    throw error;
   }
-  return { versions, wanted, hasMore: Boolean(page.nextPageToken), firstRevision: Number(page.firstRevision) };
 }
 
 /** Returns the version at a revision and the one before it. They stay selected while newer versions arrive. */
-async function loadSelection(key, revision, previous) {
+async function loadSelection(key, revision, history, previous) {
   if (!/^\d{1,18}$/.test(revision)) return null;
   if (previous?.revision === revision) return previous;
-  return { revision, versions: (await loadVersions(key, { revision, "page-size": 2 })).versions };
+  return { revision, versions: await loadVersionsAt(key, revision, history) };
 }
 
 const isDeletion = (version) => version.version === "0";
 const nameOf = (version) => isDeletion(version) ? "Deleted" : `Version ${number(version.version)}`;
 const labelOf = (version) => `${nameOf(version)} · revision ${number(version.modRevision)}`;
 
-function view(key, details) {
+function view(key, details, editor) {
   const title = { trail: keyTrail(key), title: key };
   if (!details) return [heading(title), loading()];
   const { current, history, to, from, lease } = details;
-  if (history.versions.length === 0) {
-    const text = "It never existed, or its deletion is no longer in this node's history.";
-    return [heading(title), h("div.card", emptyState("key", "This key doesn't exist", text))];
-  }
+  if (editor.isOpen) return [heading(title), editor.view(history)];
   const [selected, predecessor] = (to ?? history).versions;
   const base = from ? from.versions[0] : predecessor;
+  const isNewest = selected?.modRevision === history.versions[0]?.modRevision;
+  const actions = mayWriteKey(key) ? buttons(editor, current, isNewest ? base : selected) : signInHint();
+  if (history.versions.length === 0) {
+    const text = "It never existed, or its deletion is no longer in the history.";
+    return [heading({ ...title, actions }), h("div.card", emptyState("key", "This key doesn't exist", text))];
+  }
   const unknown = [to, from].find((selection) => selection?.versions.length === 0);
   return [
-    heading({ ...title, badge: !current && status("unknown", "Deleted") }),
+    heading({ ...title, actions, badge: !current && status("unknown", "Deleted") }),
     h("div.columns",
       h("div.stack", unknown
         ? unknownRevision(key, unknown.revision)
         : [valueCard(key, selected, history), base && changesCard(base, selected, history)]),
-      h("div.stack", current && factsCard(current, lease), card("History", versionList(key, history, selected)))),
+      h("div.stack",
+        current && factsCard(current, lease),
+        card("History", versionList(key, history, selected), h("p.footnote", retention(history.kept, current))))),
   ];
+}
+
+function buttons(editor, current, target) {
+  const button = (text, onclick) => h("button.button", { onclick }, text);
+  return h("div.actions",
+    button(current ? "Edit" : "Create", () => editor.edit(current)),
+    target && button(`Roll back to revision ${number(target.modRevision)}…`, () => editor.rollBack(current, target)),
+    current && button("Delete…", () => editor.delete(current)));
+}
+
+function retention({ unsupported, isVersioned }, current) {
+  if (unsupported) return `Times and authors aren't available: ${unsupported}.`;
+  if (hasLease(current)) return "The cluster records no versions while a key has a lease.";
+  if (isVersioned) return "The cluster keeps the last 20 versions of this key.";
+  return "To keep versions with times and authors, add a prefix of this key to the cluster setting versioned-keys.";
 }
 
 function unknownRevision(key, revision) {
   return h("div.card", emptyState("search", `No version at revision ${number(revision)}`,
-    "The key didn't exist yet, or this node's history no longer has that revision.",
+    "The key didn't exist yet, or the history no longer has that revision.",
     h("a.button", { href: keyHref(key) }, "Show the newest version")));
 }
 
@@ -114,24 +141,25 @@ function changesCard(base, selected, history) {
 }
 
 function factsCard(current, lease) {
-  const hasLease = current.leaseId !== "0";
   return card("Key", facts([
     ["Size", byteSize(current.value.size)],
     ["Created", `revision ${number(current.createRevision)}`],
     ["Changed", `revision ${number(current.modRevision)}`],
-    ["Lease", hasLease ? h("a", { href: leaseHref(current.leaseId) }, current.leaseId) : "None"],
-    ...(lease ? [["Renewal", leaseStatus(lease)], ["Expires in", leaseMeter(lease)]] : []),
+    ["Lease", hasLease(current) ? h("a", { href: leaseHref(current.leaseId) }, current.leaseId) : "None"],
+    ...(lease?.ttl ? [["Renewal", leaseStatus(lease)], ["Expires in", leaseMeter(lease)]] : []),
   ]));
 }
 
-function versionList(key, { versions, wanted, hasMore, firstRevision }, selected) {
+function versionList(key, { versions, kept, wanted, hasMore, firstRevision }, selected) {
   const more = VERSION_COUNTS.find((count) => count > wanted);
   const entry = (version) => {
-    const { modRevision, value } = version;
+    const { modRevision, value, time, author } = version;
     const href = `${keyHref(key)}?to=${modRevision}${wanted > VERSION_COUNTS[0] ? `&versions=${wanted}` : ""}`;
     const tone = isDeletion(version) ? "down" : version.version === "1" ? "up" : "starting";
     return h("li", { key: modRevision, "data-tone": tone },
       h("a.row-link", { href, "aria-current": modRevision === selected?.modRevision && "true" }, nameOf(version)),
+      byAuthor(author),
+      time && h("p", exactTime(time)),
       h("p.footnote", version.version === "1" && "created · ", value && `${byteSize(value.size)} · `,
         `revision ${number(modRevision)}`));
   };
@@ -140,7 +168,7 @@ function versionList(key, { versions, wanted, hasMore, firstRevision }, selected
     hasMore && (more
       ? h("button.button", { onclick: () => setParam("versions", String(more)) }, "Show older versions")
       : h("p.footnote", "Older versions aren't shown.")),
-    !hasMore && firstRevision > 1 &&
+    !hasMore && kept.versions.length === 0 && firstRevision > 1 &&
       h("p.footnote", `This node's history begins at revision ${number(firstRevision)}.`),
   ];
 }

@@ -1,5 +1,6 @@
 // The keys screen: the stored keys with a prefix, in folders or as one list. The node filters and pages them.
 
+import { mayWriteKey, signInHint } from "./access.js";
 import { get, getPage } from "./api.js";
 import { currentRoute, h, param } from "./dom.js";
 import { compareText, count, number } from "./format.js";
@@ -48,9 +49,10 @@ export function keyTrail(key) {
 
 function view(list) {
   const prefix = param("q");
-  if (list?.total === 0 && !list.prefix && !prefix) return [heading({ title: "Keys" }), h("div.card", noKeys())];
+  const title = { title: "Keys", actions: mayWriteKey() ? newKeyButton(prefix) : signInHint() };
+  if (list?.total === 0 && !list.prefix && !prefix) return [heading(title), h("div.card", noKeys())];
   return [
-    heading({ title: "Keys", summary: summary(list) }),
+    heading({ ...title, summary: summary(list) }),
     h("div.card.list",
       h("div.toolbar", searchBox("Filter by prefix"), filter("view", "View", [
         { value: "", label: "Folders" },
@@ -58,6 +60,10 @@ function view(list) {
       ])),
       list ? keyTable(list) : loadingRows()),
   ];
+}
+
+function newKeyButton(prefix) {
+  return h("div.actions", h("a.button", { href: `#/new-key?${new URLSearchParams({ prefix })}` }, "New key"));
 }
 
 function summary(list) {

@@ -2,7 +2,7 @@
 
 import { TOKEN_KEY } from "./api.js";
 import { currentRoute, h, param, setParam } from "./dom.js";
-import { ago, capitalize, describeChange, duration, number, seconds } from "./format.js";
+import { ago, capitalize, dateTime, describeChange, duration, number, seconds } from "./format.js";
 
 /** The most rows that a table draws. Beyond this, updates become slow, and nobody scrolls that far. */
 export const MAX_ROWS = 1000;
@@ -32,12 +32,18 @@ export function icon(name) {
 
 // Links. Unlike keys, valid names contain nothing that needs escaping.
 
-export const serviceHref = ({ namespace, service }) => `#/services/${namespace}/${service}`;
-export const instanceHref = (key) => `${serviceHref(key)}/${key.id}`;
+export const serviceHref = ({ namespace, service }) => withDatacenter(`#/services/${namespace}/${service}`);
+export const instanceHref = ({ namespace, service, id }) => withDatacenter(`#/services/${namespace}/${service}/${id}`);
 export const leaseHref = (id) => `#/leases/${id}`;
 export const keyHref = (key) => `#/keys/${escapeKey(key)}`;
 export const keysHref = (prefix) => `#/keys?q=${escapeKey(prefix)}`;
 export const lockHref = (name) => `#/locks/${escapeKey(name)}`;
+
+/** Keeps a link in the remote datacenter that the screen shows, if any. */
+export function withDatacenter(href) {
+  const name = param("dc");
+  return name ? `${href}${href.includes("?") ? "&" : "?"}dc=${encodeURIComponent(name)}` : href;
+}
 
 function escapeKey(key) {
   return encodeURIComponent(key).replaceAll("%2F", "/");
@@ -137,6 +143,10 @@ export function time(timestamp) {
   return h("time", { datetime: timestamp, title: timestamp }, ago(timestamp));
 }
 
+export function exactTime(timestamp) {
+  return h("time", { datetime: timestamp, title: timestamp }, dateTime(timestamp));
+}
+
 // Searching and filtering
 
 export function searchBox(label) {
@@ -193,9 +203,9 @@ function cells(columns, item) {
     h(numeric ? "td.numeric" : "td", { "data-label": label }, cell(item)));
 }
 
-/** Opens a row on a click anywhere in it, unless the user clicked another link or selected text. */
+/** Opens a row on a click anywhere in it, unless the user clicked another link or a button, or selected text. */
 function openRow(event) {
-  if (event.target.closest("a") || !getSelection().isCollapsed) return;
+  if (event.target.closest("a, button") || !getSelection().isCollapsed) return;
   event.currentTarget.querySelector(".row-link").click();
 }
 

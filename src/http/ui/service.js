@@ -1,13 +1,17 @@
-// The screen of one service: its instances, those with problems first, and its recent changes.
+// The screen of one service: its instances, those with problems first, its history and its watchers.
 
+import { dismissal } from "./actions.js";
 import { apiPath, get } from "./api.js";
+import { datacenterPicker } from "./datacenters.js";
 import { h, param } from "./dom.js";
 import { capitalize, compareText, count, endpoints, number, qualifiedName } from "./format.js";
 import {
   STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, noMatches, orDash,
-  registerCommand, rowLink, rowTags, search, searchBox, table, tags, timeline, toneOf,
+  registerCommand, rowLink, rowTags, search, searchBox, table, tags, time, timeline, toneOf, withDatacenter,
 } from "./parts.js";
 import { healthStatus } from "./services.js";
+import { followStory, storyCard } from "./story.js";
+import { followWatchers, watchersCard } from "./watchers.js";
 
 const CHANGES_INTERVAL_MS = 1000;
 const CHANGES_SHOWN = 4;
@@ -28,13 +32,30 @@ export function openService(sources, namespace, service) {
   const instances = sources.watch(apiPath("services", service), { namespace }, (map, event) => {
     applyEvent(map, event);
     changesOutdated = true;
+    if (map.size === 0) story.refresh();
+    if (event.kind === "SNAPSHOT") watchers.refresh();
   });
   const changes = sources.poll(CHANGES_INTERVAL_MS, (previous) => {
     if (!changesOutdated && !changes.error) return previous;
     changesOutdated = false;
     return get("/v1/changes", { ...key, limit: CHANGES_SHOWN });
   });
-  return { title: qualifiedName(key), view: () => view(key, instances.data, changes.data) };
+  const story = followStory(sources, key);
+  const watchers = followWatchers(sources, key);
+  const dismiss = dismissal(sources, story);
+  const details = () => ({ changes: changes.data, story: story.data, watchers: watchers.data, dismiss });
+  return { title: qualifiedName(key), view: () => view(key, instances.data, details()) };
+}
+
+export function openRemoteService(sources, remote, namespace, service) {
+  const key = { namespace, service };
+  const instances = followRemoteService(sources, remote, key);
+  return { view: () => remoteView(key, instances.data, remote.name) };
+}
+
+/** Returns a source with the instances of a service in a mirror, by id. */
+export function followRemoteService(sources, remote, { namespace, service }) {
+  return sources.watch(apiPath("services", service), { namespace, dc: remote.name }, applyEvent);
 }
 
 function applyEvent(instances, event) {
@@ -46,24 +67,53 @@ function applyEvent(instances, event) {
 
 /** Returns the links to the screens above a service. */
 export function serviceTrail({ namespace }) {
-  const trail = [["Services", "#/services"]];
-  return namespace === "default" ? trail : [...trail, [namespace, `#/services?namespace=${namespace}`]];
+  const trail = [["Services", withDatacenter("#/services")]];
+  if (namespace !== "default") trail.push([namespace, withDatacenter(`#/services?namespace=${namespace}`)]);
+  return trail;
 }
 
-function view(key, instances, changes) {
-  const title = { trail: serviceTrail(key), title: key.service };
-  if (!instances) return [heading(title), loading()];
-  const all = [...instances.values()];
-  const counts = countByStatus(all);
-  const summary = `${number(counts.up)} of ${count(all.length, "instance")} up`;
+function view(key, instances, { changes, story, watchers, dismiss }) {
+  if (!instances) return [serviceHeading(key), loading()];
+  const { health, list } = describeInstances(instances);
+  const isLost = !list && story?.lost;
   return [
-    heading(all.length > 0 ? { ...title, badge: healthStatus(counts), summary } : title),
+    isLost ? serviceHeading(key, describeLoss(story), dismiss.button(key)) : serviceHeading(key, health),
+    isLost && dismiss.message(),
     h("div.columns",
-      h("div.card.list", all.length > 0 ? instanceList(all, counts) : noInstances(key)),
+      h("div.stack",
+        !isLost && h("div.card.list", list ?? noInstances(key)), storyCard(key, story), watchersCard(watchers)),
       h("div.stack",
         card("Recent changes", timeline(changes, (instance) => h("a", { href: instanceHref(instance) }, instance.id))),
         usage(key))),
   ];
+}
+
+function remoteView(key, instances, datacenter) {
+  if (!instances) return [serviceHeading(key), loading()];
+  const { health, list } = describeInstances(instances);
+  return [
+    serviceHeading(key, health),
+    h("div.columns",
+      h("div.card.list", list ?? emptyState("list", "No instances", `This service has none in ${datacenter}.`)),
+      usage(key, datacenter)),
+  ];
+}
+
+function serviceHeading(key, health, button) {
+  const actions = h("div.actions", button, datacenterPicker());
+  return heading({ trail: serviceTrail(key), title: key.service, ...health, actions });
+}
+
+function describeInstances(instances) {
+  if (instances.size === 0) return {};
+  const all = [...instances.values()];
+  const counts = countByStatus(all);
+  const summary = `${number(counts.up)} of ${count(all.length, "instance")} up`;
+  return { health: { badge: healthStatus(counts), summary }, list: instanceList(all, counts) };
+}
+
+function describeLoss({ events: [expiry] }) {
+  return { badge: healthStatus({ expiry }), summary: ["Its last instance expired ", time(expiry.time), "."] };
 }
 
 function countByStatus(instances) {
@@ -120,11 +170,11 @@ function noInstances(key) {
     registerCommand(key));
 }
 
-function usage(key) {
+function usage(key, datacenter) {
   const query = key.namespace === "default" ? "serving" : `serving&namespace=${key.namespace}`;
   return card("Find this service",
     h("h3", "gRPC target"),
-    command(`xds:///${qualifiedName(key)}`),
+    command(`xds:///${qualifiedName(key)}${datacenter ? `@${datacenter}` : ""}`),
     h("h3", "HTTP"),
-    command(`curl '${location.origin}/v1/services/${key.service}?${query}'`));
+    command(`curl '${location.origin}/v1/services/${key.service}?${query}${datacenter ? `&dc=${datacenter}` : ""}'`));
 }

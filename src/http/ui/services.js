@@ -1,14 +1,23 @@
 // The services screen: every service with its instance counts, those with problems first.
 
-import { h, param, setParam } from "./dom.js";
-import { compareText, count, number } from "./format.js";
+import { dismissal } from "./actions.js";
+import { getSlowly, unlessUnsupported } from "./api.js";
+import { datacenterPicker, mirrorSelector } from "./datacenters.js";
+import { h, param, remember, setParam } from "./dom.js";
+import { compareText, count, eventAddress, number } from "./format.js";
 import {
   emptyState, figures, heading, icon, loading, noMatches, registerCommand, rowLink, search, searchBox, serviceHref,
-  status, statusBar, table,
+  status, statusBar, table, time, toneOf, withDatacenter,
 } from "./parts.js";
+import { followInstances, instanceSearch } from "./search.js";
+
+const LOST_INTERVAL_MS = 2000;
+const LOST_PAGE_SIZE = 5000;
+const NO_INSTANCES = { up: 0, starting: 0, draining: 0, down: 0, kept: 0 };
 
 /** The conditions of a service, from worst to best. The first that applies counts. */
 const HEALTH = [
+  { word: "Lost", tone: "down", applies: (counts) => counts.expiry },
   { word: "Unavailable", tone: "down", applies: (counts) => counts.up === 0 },
   { word: "Degraded", tone: "draining", applies: (counts) => counts.down > 0 || counts.kept > 0 },
   { word: "Changing", tone: "starting", applies: (counts) => counts.starting + counts.draining > 0 },
@@ -18,7 +27,7 @@ const HEALTH = [
 const COLUMNS = [
   { label: "Service", cell: nameCell },
   { label: "Health", cell: healthStatus },
-  { label: "Instances", cell: statusBar },
+  { label: "Instances", cell: (service) => service.expiry ? lossCell(service) : statusBar(service) },
   countColumn("Up", "up"),
   countColumn("Starting", "starting"),
   countColumn("Draining", "draining"),
@@ -27,8 +36,64 @@ const COLUMNS = [
 
 /** With a `scope`, the screen only asks for that namespace, which is all that some tokens may read. */
 export function openServices(sources, scope) {
-  const services = sources.watch("/v1/services", scope ? { namespace: scope } : { "all-namespaces": true }, applyEvent);
-  return { title: "Services", view: () => view(services.data, scope) };
+  const selector = scope ? { namespace: scope } : { "all-namespaces": true };
+  const services = sources.watch("/v1/services", selector, (map, event) => {
+    applyEvent(map, event);
+    if (event.services.some((service) => totalOf(service) === 0)) lost.refresh();
+  });
+  const lost = sources.poll(LOST_INTERVAL_MS, () => unlessUnsupported(loadLost(selector), { services: [] }));
+  const dismiss = dismissal(sources, lost);
+  const matches = instanceSearch(sources, selector);
+  const lostRows = () => (lost.data?.services ?? [])
+    .filter((service) => !services.data.has(keyOf(service)))
+    .map((service) => ({ ...service, ...NO_INSTANCES, dismiss }));
+  const view = () => [
+    servicesHeading(scope),
+    dismiss.message(),
+    // Without the lost services, the screen would begin with good news that may be false.
+    services.data && (lost.data || lost.error)
+      ? serviceList([...lostRows(), ...services.data.values()], scope, matches) ?? h("div.card", welcome(scope))
+      : loading(),
+    lost.data?.unsupported && h("p.footnote", `Lost services can't be shown: ${lost.data.unsupported}.`),
+  ];
+  return { title: "Services", view };
+}
+
+/** A mirror only lists instances, so the page counts them itself. */
+export function openRemoteServices(sources, remote, scope) {
+  const selector = mirrorSelector(remote, scope);
+  const instances = followInstances(sources, selector);
+  const matches = instanceSearch(sources, selector, instances);
+  const services = remember(countByService);
+  const empty = () => h("div.card", emptyState("list", "No services", `The mirror of ${remote.name} has none.`));
+  const view = () => [
+    servicesHeading(scope),
+    instances.data ? serviceList(services(instances.data, instances.version), scope, matches) ?? empty() : loading(),
+  ];
+  return { view };
+}
+
+async function loadLost(selector) {
+  const params = { ...selector, stale: true, "page-size": LOST_PAGE_SIZE };
+  const services = [];
+  do {
+    const page = await getSlowly("/v1/lost", params);
+    services.push(...page.services);
+    params["page-token"] = page.nextPageToken;
+  } while (params["page-token"]);
+  return { services };
+}
+
+function countByService(instances) {
+  const services = new Map();
+  for (const instance of instances.values()) {
+    const { namespace, service } = instance.key;
+    const counts = services.get(keyOf(instance.key)) ?? { namespace, service, ...NO_INSTANCES };
+    counts[toneOf(instance)] += 1;
+    if (instance.kept) counts.kept += 1;
+    services.set(keyOf(counts), counts);
+  }
+  return [...services.values()];
 }
 
 function applyEvent(services, event) {
@@ -42,27 +107,36 @@ const keyOf = ({ namespace, service }) => `${namespace}/${service}`;
 const totalOf = ({ up, starting, draining, down }) => up + starting + draining + down;
 const rankOf = (counts) => HEALTH.findIndex(({ applies }) => applies(counts));
 
-/** Returns the health of a service with the instance counts `{ up, starting, draining, down, kept }`. */
+/** Returns the health of a service with the counts `{ up, starting, draining, down, kept }`, or an `expiry`. */
 export function healthStatus(counts) {
   const { tone, word } = HEALTH[rankOf(counts)];
   return status(tone, word);
 }
 
-function view(services, scope) {
-  const title = heading(scope ? { trail: [["Services", "#/services"]], title: scope } : { title: "Services" });
-  if (!services) return [title, loading()];
-  if (services.size === 0) return [title, h("div.card", welcome(scope))];
-  const all = [...services.values()];
+function servicesHeading(scope) {
+  const trail = scope ? [["Services", withDatacenter("#/services")]] : [];
+  return heading({ trail, title: scope ?? "Services", actions: h("div.actions", datacenterPicker()) });
+}
+
+/** Returns null if there are no services. */
+function serviceList(all, scope, matches) {
+  if (all.length === 0) return null;
   const namespace = param("namespace");
   const inNamespace = all.filter((service) => !namespace || service.namespace === namespace);
-  const items = search(inNamespace, keyOf).toSorted(problemsFirst);
+  const items = search(inNamespace, searchText).toSorted(problemsFirst);
+  const instances = matches(all.reduce((total, service) => total + totalOf(service), 0));
   return [
-    title,
     overview(inNamespace),
     h("div.card.list",
-      h("div.toolbar", searchBox("Search services"), !scope && namespacePicker(all, namespace)),
-      items.length > 0 ? table({ name: "services", columns: COLUMNS, items, keyOf }) : noMatches("services")),
+      h("div.toolbar", searchBox("Search services, addresses, ids, tags"), !scope && namespacePicker(all, namespace)),
+      items.length > 0 && table({ name: "services", columns: COLUMNS, items, keyOf }),
+      instances ?? (items.length === 0 && noMatches("services or instances"))),
   ];
+}
+
+function searchText(service) {
+  const { expiry } = service;
+  return expiry ? `${keyOf(service)} ${expiry.id} ${eventAddress(expiry)}` : keyOf(service);
 }
 
 function problemsFirst(a, b) {
@@ -77,15 +151,14 @@ function welcome(namespace = "default") {
 function overview(services) {
   const sum = (valueOf) => services.reduce((total, service) => total + valueOf(service), 0);
   const namespaces = new Set(services.map((service) => service.namespace));
-  const problem = (rank, note) => {
-    const total = sum((service) => Number(rankOf(service) === rank));
-    return { label: HEALTH[rank].word, value: number(total), note, tone: total > 0 && HEALTH[rank].tone };
-  };
+  const [lost, unavailable, degraded] = [0, 1, 2].map((rank) => sum((service) => Number(rankOf(service) === rank)));
+  const problem = ({ word, tone }, total, note) =>
+    ({ label: word, value: number(total), note, tone: total > 0 && tone });
   return figures(
     { label: "Services", value: number(services.length), note: `in ${count(namespaces.size, "namespace")}` },
     { label: "Instances", value: number(sum(totalOf)), note: `${number(sum((service) => service.up))} up` },
-    problem(0, "no instance up"),
-    problem(1, "some instances down or kept"));
+    problem(HEALTH[1], lost + unavailable, lost > 0 ? `no instance up, ${number(lost)} lost` : "no instance up"),
+    problem(HEALTH[2], degraded, "some instances down or kept"));
 }
 
 function namespacePicker(services, selected) {
@@ -105,6 +178,10 @@ function nameCell(service) {
     service.namespace !== "default" && h("span.tag", { title: "Namespace" }, service.namespace),
     service.kept > 0 && h("span.tag", { title: "Kept by the expiry guard" }, `${number(service.kept)} kept`),
   ];
+}
+
+function lossCell(service) {
+  return [h("span.muted", "Last one expired ", time(service.expiry.time)), service.dismiss.button(service)];
 }
 
 function countColumn(label, tone) {

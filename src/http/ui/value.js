@@ -1,7 +1,7 @@
 // Shows the value of a key: as a preview, in full, or as its difference from another version.
 
 import { diffLines, withoutDistantLines } from "./diff.js";
-import { h } from "./dom.js";
+import { h, remember } from "./dom.js";
 import { byteSize, count, number } from "./format.js";
 import { MAX_ROWS, notice } from "./parts.js";
 
@@ -23,8 +23,12 @@ export const valueView = remember((value) => {
   return listing("Value", lines, (text, index) => h("div.line", lineNumber(index + 1), h("span", text)));
 });
 
+/** Each difference on a screen needs a view of its own. */
+export const newDiffView = () => remember(difference);
+export const diffView = newDiffView();
+
 /** Returns the difference between two values. A value is null if the key didn't exist. */
-export const diffView = remember((before, after) => {
+function difference(before, after) {
   const dropsLastBreak = [before, after].every((value) => !value?.size || endsLine(value));
   const lines = diffLines(linesOf(before, dropsLastBreak), linesOf(after, dropsLastBreak));
   const [added, removed] = ["added", "removed"].map((kind) => lines.filter((line) => line.kind === kind).length);
@@ -33,15 +37,6 @@ export const diffView = remember((before, after) => {
     listing("Difference", withoutDistantLines(lines), diffLine),
     h("p.remark.footnote", `${count(added, "line")} added, ${number(removed)} removed`),
   ];
-});
-
-/** Memoizes the last result of a view, because the page is rendered several times a second. */
-function remember(view) {
-  let last = null;
-  return (...values) => {
-    if (!last?.values.every((value, index) => value === values[index])) last = { values, result: view(...values) };
-    return last.result;
-  };
 }
 
 const endsLine = (value) => Boolean(value.text?.endsWith("\n"));
@@ -49,7 +44,8 @@ const endsLine = (value) => Boolean(value.text?.endsWith("\n"));
 function linesOf(value, dropsLastBreak) {
   if (!value?.size) return [];
   if (value.text === null) return hexLines(atob(value.binary));
-  return (dropsLastBreak ? value.text.slice(0, -1) : value.text).replaceAll("\r", "␍").split("\n");
+  const text = dropsLastBreak ? value.text.slice(0, -1) : value.text;
+  return text.replaceAll("\r", "␍").replaceAll("\ufeff", "\\u{feff}").split("\n");
 }
 
 /** Formats a string that has one character for each byte as a hex dump. */
