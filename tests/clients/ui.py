@@ -184,6 +184,7 @@ def late_lease(harness):
         page.get_by_role("link", name="test/silent/a").click()
         expect(page.locator(".timeline li").first).to_contain_text("Lease expired")
         expect(page.locator("main")).to_contain_text("This instance isn't registered")
+    request(server, "DELETE", "/v1/lost/silent?namespace=test").ok()
 
 
 @check("hidden-tab")
