@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+from base64 import b64encode
+from contextlib import closing
 
 from playwright.sync_api import expect
 
@@ -12,10 +14,10 @@ from prove.cluster import Server
 from prove.runner import new_harness
 
 from .etcd_keys import Keys
-from .support import request
+from .support import EventStream, request
 from .ui_browser import new_page, visit
 
-SCREENSHOT_MAX_BYTES = 150_000
+SCREENSHOT_MAX_BYTES = 180_000
 # The namespace, name, number of instances and version of each service.
 SERVICES = [
     ("default", "api-gateway", 6, "3.2.0"),
@@ -95,7 +97,7 @@ def sample_node(harness):
     return harness.fixture("sample", fill)["n1"]
 
 
-def register_sample(server: Server) -> None:
+def register_sample(server: Server, headers: dict | None = None) -> None:
     """Registers the sample. Nothing renews its leases, but they last much longer than the tests."""
     shared_lease = grant_lease(server.node, ttl=3600).lease.lease_id
     for subnet, (namespace, service, size, version) in enumerate(SERVICES, 1):
@@ -105,15 +107,21 @@ def register_sample(server: Server) -> None:
             request(server, "PUT", path, _instance(subnet, number, version)).ok()
     for service, number, update in UPDATES:
         request(server, "PATCH", f"/v1/services/{service}/{service}-{number}", update).ok()
-    _put_keys(Keys(server))
+    _put_keys(server, headers)
 
 
-def _put_keys(keys: Keys) -> None:
+def _put_config(server: Server, config: str, headers: dict | None) -> None:
+    body = {"key": b64encode(b"config/checkout/app.yaml").decode(), "value": b64encode(config.encode()).decode()}
+    request(server, "POST", "/v3/kv/put", body, headers).ok()
+
+
+def _put_keys(server: Server, headers: dict | None) -> None:
+    keys = Keys(server)
     config = CONFIG
     for edits in CONFIG_EDITS:
         for old, new in edits.items():
             config = config.replace(old, new)
-        keys.put("config/checkout/app.yaml", config)
+        _put_config(server, config, headers)
     for key, value in KEYS.items():
         keys.put(key, value)
     for number in (2, 1, 3):
@@ -135,21 +143,59 @@ def _instance(subnet: int, number: int, version: str) -> dict:
     }
 
 
+def _lose_mailer(server: Server, headers: dict) -> None:
+    for number, ttl in enumerate(("60s", "2s", "3s"), 1):
+        request(server, "PUT", f"/v1/services/mailer/mailer-{number}?ttl={ttl}", _instance(11, number, "1.2.0")).ok()
+    request(server, "DELETE", "/v1/services/mailer/mailer-1", None, headers).ok()
+
+
+def _provoke_conflict(page, server: Server, headers: dict) -> None:
+    page.get_by_role("button", name="Edit").click()
+    box = page.get_by_role("textbox", name="Value")
+    config = box.input_value()
+    box.fill(config.replace("timeout: 5s", "timeout: 3s"))
+    _put_config(server, config.replace("9090", "9091"), headers)
+    for name in ("Review changes", "Save"):
+        page.get_by_role("button", name=name).click()
+    expect(page.locator(".warning")).to_contain_text("by deployer")
+
+
 def write_screenshots() -> None:
     """Replaces the screenshots in docs/images. Install fonts-inter and fonts-jetbrains-mono first."""
     harness = new_harness("clients")
-    server = harness.healthy_cluster()["n1"]
-    register_sample(server)
-    shots = [(name, name, "light") for name in ("services", "service", "instance", "cluster")]
-    for name, screen, color_scheme in [*shots, ("keys", "key", "light"), ("services-dark", "services", "dark")]:
+    cluster = harness.healthy_cluster()
+    server, grants = cluster["n1"], ("--write", "*", "--write-keys", "*")
+    tokens = {name: cluster.create_token(name, *grants) for name in ("alice", "deployer", "api-gateway")}
+    deployer, gateway = ({"authorization": f"Bearer {tokens[name]}"} for name in ("deployer", "api-gateway"))
+    cluster.wait_ready()
+    _lose_mailer(server, deployer)
+    register_sample(server, deployer)
+
+    def save(name: str) -> None:
         path = harness.repo_root / "docs" / "images" / f"{name}.png"
-        with new_page(harness, color_scheme=color_scheme) as page:
-            visit(page, server, *SCREENS[screen])
-            expect(page.locator(".nodes")).to_contain_text("leader")
-            page.screenshot(path=path, full_page=True)
+        expect(page.locator(".nodes")).to_contain_text("leader")
+        expect(page.locator("main")).not_to_contain_text("Loading")
+        page.screenshot(path=path, full_page=True)
         size = path.stat().st_size
         require(size < SCREENSHOT_MAX_BYTES, f"{path} has {size} bytes, want less than {SCREENSHOT_MAX_BYTES}")
         print(f"wrote {path} ({size // 1000} kB)")
+
+    shots = {
+        "services": ("/services", "Dismiss"),
+        "services-dark": ("/services", "Dismiss"),
+        "lost": ("/services/default/mailer", "alice"),
+        **{name: SCREENS[name] for name in ("service", "instance", "cluster")},
+        "keys": SCREENS["key"],
+    }
+    watch = EventStream(cluster["n2"], "/v1/instances?service=checkout&service=mailer", gateway)
+    with closing(watch), new_page(harness) as page:
+        page.add_init_script(f"sessionStorage.setItem('roster-token', '{tokens['alice']}')")
+        for name, screen in shots.items():
+            page.emulate_media(color_scheme="dark" if name.endswith("-dark") else "light")
+            visit(page, server, *screen)
+            save(name)
+        _provoke_conflict(page, server, deployer)
+        save("conflict")
     harness.close()
     shutil.rmtree(harness.root)
 
