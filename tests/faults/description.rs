@@ -152,6 +152,7 @@ fn format_event(replay: &LogReplay, position: Position) -> String {
         EventKind::Renewals(renewals) => format!("{} renewals", renewals.len()),
         EventKind::Expired(lease) => format!("lease {lease} expires"),
         EventKind::Txn { txn, result } => format!("{result:?} for {txn:?}"),
+        EventKind::SetFormat => "the log format is upgraded".into(),
         EventKind::BatchDeregister => format!("a batch deregisters {} instances", event.changes.len()),
         EventKind::Command {
             request,

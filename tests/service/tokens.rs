@@ -161,6 +161,7 @@ enum Permission {
     ReadService,
     WriteService,
     ReadAll,
+    ReadKey,
     Admin,
 }
 
@@ -202,6 +203,11 @@ const REQUESTS: &[(&str, Permission, &str)] = &[
     ("Cluster/ChangeSettings", Permission::Admin, r#"{"settings": {}}"#),
     ("Cluster/GetStateHash", Permission::Admin, "{}"),
     ("Datacenters/ListDatacenters", Permission::AnyGrant, "{}"),
+    ("History/ExplainService", Permission::ReadService, r#"{"service": "web"}"#),
+    ("History/ListLostServices", Permission::ReadAll, "{}"),
+    ("History/DismissLostService", Permission::WriteService, r#"{"service": "web"}"#),
+    ("History/ListWatchers", Permission::ReadService, r#"{"service": "web"}"#),
+    ("History/ListKeyVersions", Permission::ReadKey, r#"{"key": "Y29uZmlnL2E="}"#),
     ("Auth/CreateToken", Permission::Admin, r#"{"name": "new"}"#),
     ("Auth/ListTokens", Permission::Admin, "{}"),
     ("Auth/RevokeToken", Permission::Admin, r#"{"name": "new"}"#),
@@ -267,7 +273,7 @@ async fn grants_allow_exactly_their_services() {
         (&["--read=other"], &[AnyGrant]),
         (
             &["--write=prod/web", "--write=web2", "--write=we", "--write-keys=*"],
-            &[AnyGrant, AnyWrite],
+            &[AnyGrant, AnyWrite, ReadKey],
         ),
         (&["--read=web", "--write=other"], &[AnyGrant, AnyWrite, ReadService]),
         (&["--read=w*"], &[AnyGrant, ReadService]),
@@ -278,11 +284,11 @@ async fn grants_allow_exactly_their_services() {
         (&["--read=*"], &[AnyGrant, ReadService, ReadAll]),
         (
             &["--write=*", "--write-keys=*"],
-            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll],
+            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll, ReadKey],
         ),
         (
             &["--admin"],
-            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll, Admin],
+            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll, ReadKey, Admin],
         ),
     ];
     for (number, (grants, allowed)) in tokens.into_iter().enumerate() {

@@ -13,12 +13,14 @@ use prost::Message as _;
 use roster::{
     metrics::{RequestMetrics, Stage},
     model::{LeaseId, LeaseTime, LogIndex, Selector},
-    registry::{ApplyResult, Registry},
+    registry::{ApplyResult, Format, Registry, State},
     watch::{Hub, HubLimits, Start, Watch},
     wire::{
+        FORMAT,
         command::{Write, WriteRequest},
         decode_strict, deltas,
         instance::encoded,
+        internal,
         log::{Proposal, entry_from_proto},
         raw, request,
         time::duration_to_proto,
@@ -81,7 +83,7 @@ fn proposal(renewals: Vec<LeaseId>, writes: Vec<Write>) -> Proposal {
 
 /// Returns a registry with the given number of instances, each with its own lease.
 fn populated_registry(instances: usize) -> Registry {
-    let mut registry = Registry::new();
+    let mut registry = Registry::from_state(State::default().starting_in(Format::of_this_version(FORMAT)));
     let indexes: Vec<usize> = (0..instances).collect();
     for chunk in indexes.chunks(1_000) {
         let commands = chunk
@@ -122,6 +124,40 @@ fn register((mut registry, requests): (Registry, Vec<Vec<u8>>)) -> (Registry, Ve
         black_box(encoded(after.expect("the entry registers an instance")));
     }
     (registry, requests)
+}
+
+fn setup_put(prefix: &str) -> (Registry, Vec<WriteRequest>) {
+    let request = |index: usize| {
+        let put = internal::PutKey {
+            key: format!("{prefix}/{index}").into(),
+            value: Some(vec![0; 100]),
+            lease_id: Some(0),
+            ..Default::default()
+        };
+        let write = Some(internal::key_write::Write::Put(put));
+        WriteRequest::Txn(internal::Txn {
+            success: vec![internal::KeyWrite { write }],
+            ..Default::default()
+        })
+    };
+    let registry = apply_each(populated_registry(0), (0..10_000).map(request));
+    (registry, (0..ENTRY_COUNT).map(request).collect())
+}
+
+fn apply_each(mut registry: Registry, requests: impl IntoIterator<Item = WriteRequest>) -> Registry {
+    for request in requests {
+        let write = Write::new(request, || unreachable!("the request has no instance")).expect("the request is valid");
+        black_box(replicate_and_apply(&mut registry, proposal(Vec::new(), vec![write])));
+    }
+    registry
+}
+
+// Overwrites one of 10,000 keys per log entry.
+#[library_benchmark]
+#[bench::unversioned(args = ("plain"), setup = setup_put)]
+#[bench::versioned(args = ("config"), setup = setup_put)]
+fn put((registry, requests): (Registry, Vec<WriteRequest>)) -> Registry {
+    apply_each(registry, requests)
 }
 
 fn setup_renew(instances: usize) -> (Registry, Vec<Vec<LeaseId>>) {
@@ -267,6 +303,7 @@ library_benchmark_group!(
     name = hot_paths,
     benchmarks = [
         register,
+        put,
         renew_100,
         list_100,
         deliver_to_1000_watchers,

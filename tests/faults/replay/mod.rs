@@ -87,6 +87,8 @@ pub enum EventKind {
     /// A removal of several instances, caused by deleting their mounted keys through the etcd API. Test clients never
     /// send this command.
     BatchDeregister,
+    /// The leader's upgrade of the log format.
+    SetFormat,
     /// Any other command.
     Command {
         /// The client request that produced the command.

@@ -144,6 +144,7 @@ impl Replayer<'_> {
             match &request.command {
                 Command::Txn(txn) => self.replay_txn(&mut progress, txn, reply),
                 Command::BatchDeregister(batch) => self.replay_batch_deregister(&mut progress, batch, reply),
+                Command::SetFormat(_) => self.push_event(&mut progress, EventKind::SetFormat, reply.revision.as_i64()),
                 _ => self.replay_command(&mut progress, request, reply),
             }
         }

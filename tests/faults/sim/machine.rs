@@ -17,7 +17,7 @@ use hyper_util::{
 };
 use roster::{
     model::{ClusterId, Member, NodeId, NodeName},
-    node::{FORMAT_UPGRADE_DELAY, Node, StopReason},
+    node::{Node, StopReason},
     peer::{self, Addresses, BootstrapHandler, PeerHandlers, PeerService, Peers, ResponseFuture},
     raft::{DiskSpace, StartError},
     service::Api,
@@ -51,6 +51,8 @@ const STREAMS_MAX: u32 = 1_024;
 /// The timeout for one attempt to join the cluster. After a timeout, the node refreshes its list of seed addresses and
 /// retries, because all members may have changed their addresses in the meantime.
 const JOIN_ATTEMPT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
+/// A simulated cluster starts in the first format, and upgrades among the faults.
+const FORMAT_UPGRADE_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A shared handle to a simulated host, which outlives crashes of the node that runs on it.
 #[derive(Clone)]

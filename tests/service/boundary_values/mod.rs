@@ -8,7 +8,7 @@ mod variants;
 use std::{collections::BTreeMap, time::Duration};
 
 use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, Value};
 use roster::{
     model::{Grant, Role},
     registry::Settings,
@@ -232,12 +232,22 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
                 },
             )
         }
-        "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases" | "GetNodeStatus"
-        | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" | "ListDatacenters" => {
+        "ExplainService" | "DismissLostService" | "ListWatchers" => {
+            with_field(input, "service", Value::String("existing".into()))
+        }
+        "ListKeyVersions" => with_field(input, "key", Value::Bytes("config/a".into())),
+        "ListLostServices" | "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases"
+        | "GetNodeStatus" | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" | "ListDatacenters" => {
             DynamicMessage::new(input)
         }
         _ => valid_write(method),
     }
+}
+
+fn with_field(input: MessageDescriptor, name: &str, value: Value) -> DynamicMessage {
+    let mut message = DynamicMessage::new(input);
+    message.set_field_by_name(name, value);
+    message
 }
 
 fn valid_read_options() -> Option<v1::ReadOptions> {
@@ -448,6 +458,7 @@ fn is_write(method: &str) -> bool {
         "Deregister",
         "Drain",
         "Undrain",
+        "DismissLostService",
         "GrantLease",
         "RevokeLease",
         "ChangeSettings",
