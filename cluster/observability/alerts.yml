@@ -76,7 +76,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} of the services in {{ $labels.job }} lost all instances"
-          description: "`roster services --lost` lists them. Start each one again, or run `roster dismiss SERVICE`."
+          description: "`roster services --lost -A` lists them. Start each, or run `roster dismiss -n NAMESPACE SERVICE`."
           runbook: "docs/operations.md#lost-services"
 
       - alert: RosterSlowFsync

@@ -54,7 +54,7 @@ fn log_events(state: &State, is_new: impl Fn(&ServiceEvent) -> bool) -> Revision
         tracing::info!(
             omitted = lines.len() - LINES_PER_POLL_MAX,
             lost_services = history.losses(None, None).count(),
-            "more services were lost, returned or dismissed: see `roster services --lost`"
+            "more services were lost, returned or dismissed: see `roster services --lost -A`"
         );
     }
     state.revision()

@@ -72,7 +72,9 @@ def test_rollback_only_deletes_when_told_to(cli):
     assert "not found" in cli.error("kv", "get", key, "--rev", deletion)
     assert cli.lines("kv", "diff", key)[3:] == ["-1"]
     cli.run("kv", "rollback", key)
-    assert f"--to {deletion}" in cli.error("kv", "rollback", key)
+    cli.run("kv", "delete", key)
+    cli.put(key, b"bad")
+    cli.run("kv", "rollback", key)
     assert cli.get(key) == b"1"
     assert cli.json("kv", "rollback", key, "--to", deletion)["deleted"]
     assert "not found" in cli.error("kv", "get", key)
@@ -96,6 +98,23 @@ def test_values_with_a_lease_are_neither_guessed_nor_restored(cli):
 
 
 @pytest.mark.full
+def test_compaction_changes_nothing_about_leased_values(cli):
+    key = "config/temporary"
+    cli.put(key, b"off")
+    cli.put(key, b"on", "--ttl", "1h")
+    cli.put(key, b"bad")
+    cli.compact()
+    assert "had a lease" in cli.error("kv", "rollback", key)
+    cli.put(key, b"on", "--ttl", "1h")
+    deletion = cli.json("kv", "delete", key)["revision"]
+    unrecorded = cli.put(key, b"again", "--ttl", "1h")
+    cli.run("kv", "delete", key)
+    cli.compact()
+    assert cli.json("kv", "history", key)["changes"][-1]["modRevision"] == deletion
+    assert "compacted" in cli.error("kv", "get", key, "--rev", unrecorded)
+
+
+@pytest.mark.full
 def test_failed_pipe_warns_and_can_be_undone(cli):
     cli.put("plain", b"good")
     cli.compact()
@@ -108,7 +127,7 @@ def test_failed_pipe_warns_and_can_be_undone(cli):
 
 
 @pytest.mark.full
-def test_setting_says_when_it_erases_versions(harness):
+def test_setting_only_erases_versions_with_force(harness):
     cli = Cli(harness.new_cluster("setting", size=1).start())
 
     def shown():
@@ -118,15 +137,19 @@ def test_setting_says_when_it_erases_versions(harness):
         assert "invalid prefix" in cli.error("cluster", "settings", f"versioned-keys={value}", code=2)
     assert shown() == "config/"
     reader = cli.with_token("reader", "--read-keys", "a:b/*")
-    assert "versioned-keys=config/,PREFIX" in reader.notes("kv", "history", "a:b/c")
+    assert "versioned-keys=CURRENT,PREFIX" in reader.notes("kv", "history", "a:b/c")
     for value, expected, erased in [
         ("config/, a:b/*", "a:b/,config/", []),
         ("*", "*", []),
         ("a:b/", "a:b/", ["*, except under the new prefixes"]),
         ("OFF", "off", ["a:b/"]),
     ]:
-        notes = cli.notes("cluster", "settings", f"versioned-keys={value}")
-        assert re.findall("erased the versions of the keys under (.*);", notes) == erased
+        command = ["cluster", "settings", f"versioned-keys={value}"]
+        if erased:
+            assert re.findall("erase the versions of the keys under (.*);", cli.error(*command)) == erased
+            assert shown() != expected
+            command.append("--force")
+        cli.run(*command)
         assert shown() == expected
         assert cli.json("kv", "history", "a:b/c")["versioned"] == (expected != "off")
 
@@ -141,7 +164,9 @@ def test_list_marks_the_holder_of_a_lock(cli, harness):
     cli.put("job/blocker", b"plain")
     Holder(harness, cli.cluster, "job", "--value", "second")
     waiter = wait_for_contenders(cli.cluster, "job", 3)[2]["key"]
-    rows = sorted(row.split()[2:] for row in cli.lines("kv", "get", "--prefix", "job/"))
+    assert cli.lines("kv", "get", "--prefix", "job/")[0].split() == ["KEY", "REVISION", "VALUE"]
+    on_terminal = run(cli.cluster, "script", "-qec", "roster kv get --prefix job/", "/dev/null").stdout.decode()
+    rows = sorted(row.split()[2:] for row in on_terminal.splitlines())
     assert rows == [["VALUE", "LOCK"], ["first", "holder"], ["plain"], ["second", "waiter"]]
     assert marks(waiter) == {"second": None}
     assert set(marks("job/", "--limit", 2).values()) == {None}

@@ -2252,6 +2252,9 @@ pub struct KeyVersion {
     /// The number of puts since the key was created, as in etcd. 0 for a deletion.
     #[prost(int64, tag = "6")]
     pub version: i64,
+    /// The lease that this write attached to the key, or 0. Until the key loses it, no further puts are recorded.
+    #[prost(int64, tag = "7")]
+    pub lease_id: i64,
 }
 impl ::prost::Name for KeyVersion {
     const NAME: &'static str = "KeyVersion";
@@ -2281,7 +2284,7 @@ pub struct ListKeyVersionsResponse {
     /// The key's current `mod_revision`, for a compare-and-swap. 0 if the key doesn't exist.
     #[prost(int64, tag = "5")]
     pub mod_revision: i64,
-    /// True if the key has a lease now, so that its changes aren't recorded.
+    /// True if the key has a lease now, so that its puts aren't recorded.
     #[prost(bool, tag = "6")]
     pub has_lease: bool,
 }

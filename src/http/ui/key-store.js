@@ -37,7 +37,7 @@ async function loadKept(key) {
   for (;;) {
     const page = await post("/roster.v1.History/ListKeyVersions", request);
     versions.push(...page.versions.map(({ revision, deleted, value, ...rest }) =>
-      ({ ...rest, modRevision: revision, leaseId: "0", value: deleted ? null : toValue(atob(value)) })));
+      ({ ...rest, modRevision: revision, value: deleted ? null : toValue(atob(value)) })));
     if (!page.more) return { versions, isVersioned: page.versioned };
     request.maxRevision = String(versions.at(-1).modRevision - 1);
   }

@@ -65,6 +65,8 @@ async function loadSelection(key, revision, history, previous) {
 }
 
 const isDeletion = (version) => version.version === "0";
+const hasOtherValue = ({ value }, current) =>
+  value && (value.text !== current?.value.text || value.binary !== current?.value.binary);
 const nameOf = (version) => isDeletion(version) ? "Deleted" : `Version ${number(version.version)}`;
 const labelOf = (version) => `${nameOf(version)} · revision ${number(version.modRevision)}`;
 
@@ -76,7 +78,8 @@ function view(key, details, editor) {
   const [selected, predecessor] = (to ?? history).versions;
   const base = from ? from.versions[0] : predecessor;
   const isNewest = selected?.modRevision === history.versions[0]?.modRevision;
-  const actions = mayWriteKey(key) ? buttons(editor, current, isNewest ? base : selected) : signInHint();
+  const earlier = from ? base : history.versions.find((it) => hasOtherValue(it, current));
+  const actions = mayWriteKey(key) ? buttons(editor, current, isNewest ? earlier : selected) : signInHint();
   if (history.versions.length === 0) {
     const text = "It never existed, or its deletion is no longer in the history.";
     return [heading({ ...title, actions }), h("div.card", emptyState("key", "This key doesn't exist", text))];

@@ -14,13 +14,14 @@ pub(super) static ON_BEHALF_OF: HeaderName = HeaderName::from_static(ON_BEHALF_O
 
 impl Caller {
     pub(super) fn add_author(&self, write: Write) -> Result<Write, Denied> {
-        let is_anonymous = self.token().is_none() && self.0.on_behalf_of.is_none();
+        let on_behalf_of = self.0.on_behalf_of.as_ref().map(|it| self.parse_name(it)).transpose()?;
+        let is_anonymous = self.token().is_none() && on_behalf_of.is_none();
         if is_anonymous || !self.0.node.hub().view().state.may_record(&write.request.command) {
             return Ok(write);
         }
         let author = Author {
             token: self.token().map(|token| token.name.clone()),
-            on_behalf_of: self.0.on_behalf_of.as_ref().map(|it| self.parse_name(it)).transpose()?,
+            on_behalf_of,
         };
         Ok(write.with_author(author))
     }

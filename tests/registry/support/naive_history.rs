@@ -130,7 +130,9 @@ impl NaiveModel {
 
     fn record_key_change(&mut self, change: &KeyChange, author: &Author) {
         let [before, after] = [&change.before, &change.after].map(|it| it.as_ref().filter(|it| it.lease_id.is_none()));
-        if !self.is_versioned(change.key()) || before.or(after).is_none() {
+        let newest = self.history.versions.get(change.key()).and_then(|it| it.last());
+        let ends_lease = change.after.is_none() && newest.is_some_and(|it| it.lease_id.is_some());
+        if !self.is_versioned(change.key()) || (before.or(after).is_none() && !ends_lease) {
             return;
         }
         let versions = self.history.versions.entry(Arc::clone(change.key())).or_default();
@@ -145,6 +147,7 @@ impl NaiveModel {
                 author: author.clone(),
                 value: stored.map(|it| it.value.clone()),
                 version: stored.map_or(0, |it| it.version),
+                lease_id: stored.and_then(|it| it.lease_id),
             };
             push_limited(versions, version, 20);
         }

@@ -68,6 +68,9 @@ pub struct SettingsArgs {
     /// Settings to change
     #[arg(value_name = "NAME=VALUE", value_parser = validate_change)]
     changes: Vec<String>,
+    /// Change versioned-keys even if that erases versions
+    #[arg(long, requires = "changes")]
+    force: bool,
 }
 
 impl SettingsArgs {
@@ -90,11 +93,8 @@ impl SettingsArgs {
         for change in &self.changes {
             apply_change(&mut settings, change).map_err(Failure::Usage)?;
         }
-        let erasure_note = check_versioned_keys(session, &settings).await?;
+        check_versioned_keys(session, &settings, self.force).await?;
         let response = session.client.change_settings(settings.clone()).await?;
-        if let Some(note) = erasure_note {
-            session.output.print_note(&note);
-        }
         warn_about_empty_scopes(session, &settings).await;
         let rows = rows(response.settings.clone().unwrap_or_default());
         session
@@ -103,11 +103,10 @@ impl SettingsArgs {
     }
 }
 
-/// Fails if the cluster doesn't know `versioned-keys` yet, because a node of an earlier release would ignore it.
-/// Returns a note if the change erases versions.
-async fn check_versioned_keys(session: &Session, changes: &v1::Settings) -> Result<Option<String>, Failure> {
+/// Fails if the cluster doesn't know `versioned-keys` yet, or if the change erases versions without permission.
+async fn check_versioned_keys(session: &Session, changes: &v1::Settings, may_erase: bool) -> Result<(), Failure> {
     let Some(after) = &changes.versioned_keys else {
-        return Ok(None);
+        return Ok(());
     };
     let response = session.client.settings().await?;
     if response.format < versioned_keys::FORMAT_MIN {
@@ -119,7 +118,10 @@ async fn check_versioned_keys(session: &Session, changes: &v1::Settings) -> Resu
         )));
     }
     let before = versioned_keys::prefixes(&response.settings.unwrap_or_default());
-    Ok(versioned_keys::erasure_note(before, &after.prefixes))
+    match versioned_keys::describe_erasure(before, &after.prefixes) {
+        Some(erasure) if !may_erase => Err(Failure::Other(erasure)),
+        _ => Ok(()),
+    }
 }
 
 /// Warns about new quotas and guards that apply to no instance, because their names may be mistyped.

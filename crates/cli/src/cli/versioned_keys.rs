@@ -48,8 +48,8 @@ pub(super) fn prefixes(settings: &v1::Settings) -> Vec<String> {
     }
 }
 
-/// Returns a note if a change of the setting erases versions.
-pub(super) fn erasure_note(mut before: Vec<String>, after: &[String]) -> Option<String> {
+/// Returns a message if a change of the setting erases versions.
+pub(super) fn describe_erasure(mut before: Vec<String>, after: &[String]) -> Option<String> {
     before.retain(|old| !after.iter().any(|new| old.starts_with(new)));
     let is_narrowed = after.iter().any(|new| before.iter().any(|old| new.starts_with(old)));
     let exception = if is_narrowed {
@@ -59,6 +59,6 @@ pub(super) fn erasure_note(mut before: Vec<String>, after: &[String]) -> Option<
     };
     (!before.is_empty()).then(|| {
         let prefixes = format(&before);
-        format!("warning: erased the versions of the keys under {prefixes}{exception}; their current values stay")
+        format!("this would erase the versions of the keys under {prefixes}{exception}; --force allows that")
     })
 }

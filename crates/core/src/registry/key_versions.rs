@@ -5,8 +5,8 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 
-use super::{Format, KeyChange, State};
-use crate::model::{Author, Revision, StoredKey};
+use super::KeyChange;
+use crate::model::{Author, LeaseId, Revision, StoredKey};
 
 pub(super) const VERSIONS_PER_KEY_MAX: usize = 20;
 pub(super) const ALL_VERSIONS_MAX_BYTES: usize = 64 << 20;
@@ -25,6 +25,7 @@ pub struct KeyVersion {
     pub value: Option<Bytes>,
     /// See [`StoredKey::version`]. 0 for a deletion.
     pub version: u64,
+    pub lease_id: Option<LeaseId>,
 }
 
 impl KeyVersion {
@@ -36,6 +37,7 @@ impl KeyVersion {
             author: Author::default(),
             value: Some(stored.value.clone()),
             version: stored.version,
+            lease_id: None,
         })
     }
 
@@ -72,10 +74,18 @@ impl KeyVersions {
         self.by_key.values().flat_map(|versions| versions.iter())
     }
 
-    /// Records a change, unless the key has no value without a lease before or after it.
+    pub(super) fn of_key(&self, key: &[u8], current: Option<&StoredKey>) -> Versions {
+        let mut versions = self.by_key.get(key).map(|it| Versions::clone(it)).unwrap_or_default();
+        add_unrecorded(&mut versions, current);
+        versions
+    }
+
+    /// Records a change from or to a value without a lease, and the deletion of a key that has had such a value.
     pub(super) fn record(&mut self, change: &KeyChange, wall_ms: u64, author: &Author) {
         let [before, after] = [&change.before, &change.after].map(Option::as_deref);
-        if before.into_iter().chain(after).all(|it| it.lease_id.is_some()) {
+        let newest = self.by_key.get(change.key()).and_then(|it| it.back());
+        let ends_recorded_value = after.is_none() && newest.is_some_and(|it| it.value.is_some());
+        if !ends_recorded_value && before.into_iter().chain(after).all(|it| it.lease_id.is_some()) {
             return;
         }
         self.edit(change.key(), |versions| {
@@ -91,6 +101,7 @@ impl KeyVersions {
                     author: author.clone(),
                     value: after.map(|it| it.value.clone()),
                     version: after.map_or(0, |it| it.version),
+                    lease_id: after.and_then(|it| it.lease_id),
                 }),
             );
         });
@@ -150,26 +161,5 @@ fn add_unrecorded(versions: &mut Versions, current: Option<&StoredKey>) {
         && versions.back().is_none_or(|it| it.revision < stored.mod_revision)
     {
         push(versions, KeyVersion::unrecorded(stored));
-    }
-}
-
-#[doc(hidden)]
-impl State {
-    pub fn key_versions(&self) -> &KeyVersions {
-        &self.key_versions
-    }
-
-    pub fn is_versioned(&self, key: &[u8]) -> bool {
-        self.format.number >= Format::THIRD && self.settings.has_versioned_prefix(key)
-    }
-
-    /// Returns the versions of a key, newest first.
-    pub fn versions_of(&self, key: &[u8]) -> impl Iterator<Item = Arc<KeyVersion>> + use<> {
-        let recorded = self.key_versions.by_key.get(key);
-        let mut versions = recorded.map(|it| Versions::clone(it)).unwrap_or_default();
-        if self.is_versioned(key) {
-            add_unrecorded(&mut versions, self.keys.get(key).map(Arc::as_ref));
-        }
-        versions.into_iter().rev()
     }
 }

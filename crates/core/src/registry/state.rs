@@ -5,7 +5,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    AccessRules, Format, InvalidFieldReason, KeyVersions, Keys, Rejection, ServiceHistory, Settings,
+    AccessRules, Format, InvalidFieldReason, KeyVersion, KeyVersions, Keys, Rejection, ServiceHistory, Settings,
     access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
     tombstones::Tombstones,
 };
@@ -333,6 +333,26 @@ impl State {
                 is_in_order
             }
         }
+    }
+}
+
+#[doc(hidden)]
+impl State {
+    pub fn key_versions(&self) -> &KeyVersions {
+        &self.key_versions
+    }
+
+    pub fn is_versioned(&self, key: &[u8]) -> bool {
+        self.format.number >= Format::THIRD && self.settings.has_versioned_prefix(key)
+    }
+
+    /// Returns the versions of a key, newest first.
+    pub fn versions_of(&self, key: &[u8]) -> impl Iterator<Item = Arc<KeyVersion>> + use<> {
+        let current = self.keys.get(key).filter(|_| self.is_versioned(key));
+        self.key_versions
+            .of_key(key, current.map(Arc::as_ref))
+            .into_iter()
+            .rev()
     }
 }
 

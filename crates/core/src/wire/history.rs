@@ -11,7 +11,7 @@ use super::{
     v1::{self, service_event::Kind},
 };
 use crate::{
-    model::{Author, LeaseTime, Revision, ServiceKey, ServiceName, TokenName},
+    model::{Author, LeaseId, LeaseTime, Revision, ServiceKey, ServiceName, TokenName},
     registry::{KeyVersion, RemoveReason, ServiceEvent, ServiceEventKind},
 };
 
@@ -71,6 +71,7 @@ pub fn version_to_proto(version: &KeyVersion) -> v1::KeyVersion {
         deleted: version.value.is_none(),
         value: version.value.as_deref().unwrap_or_default().to_vec(),
         version: version.version.try_into().unwrap_or(i64::MAX),
+        lease_id: version.lease_id.map_or(0, LeaseId::as_i64),
     }
 }
 
@@ -115,6 +116,7 @@ pub(super) fn version_to_item(version: &KeyVersion) -> internal::KeyVersionItem 
         author: author_to_proto(&version.author),
         value: version.value.clone(),
         version: version.version,
+        lease_id: version.lease_id.map(|id| id.0),
     }
 }
 
@@ -126,6 +128,7 @@ pub(super) fn version_from_item(item: internal::KeyVersionItem) -> Result<Arc<Ke
         author: Validator::run_without_api_limits(|validator| validator.author(item.author))?,
         value: item.value,
         version: item.version,
+        lease_id: item.lease_id.map(LeaseId),
     }))
 }
 

@@ -186,7 +186,7 @@ impl ApplyProgress {
         let mut growth = self.growth.lock();
         let state = registry.state();
         growth.current.dedup_bytes = state.dedup_bytes();
-        growth.current.key_bytes = state.keys().size_bytes();
+        growth.current.key_bytes = state.keys().size_bytes() + state.key_versions().size_bytes() as u64;
         let tick = state.service_history().next_tick(state.clock());
         self.next_history_tick
             .store(tick.map_or(NO_DEADLINE, |it| it.0), Ordering::Relaxed);

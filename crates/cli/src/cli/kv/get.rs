@@ -150,10 +150,10 @@ impl GetArgs {
             .column_if(is_wide, "VERSION", |kv| kv.version)
             .column_if(is_wide, "LEASE", |kv| lease_id(kv).unwrap_or_else(|| "-".into()));
         let lines = with_values(&table.lines(), kvs.iter().map(|kv| &kv.value[..]), is_wide);
-        if roles.iter().all(Option::is_none) {
+        // Scripts expect the value in the last column.
+        if !io::stdout().is_terminal() || roles.iter().all(Option::is_none) {
             return output.print_lines(lines);
         }
-        // This column comes last, so that the others keep their positions.
         let cells = iter::once("LOCK").chain(roles.into_iter().map(Option::unwrap_or_default));
         let rows = Vec::from_iter(lines.into_iter().zip(cells).map(|(line, cell)| [line, cell.into()]));
         output.print_lines(ColumnAligner::default().lines(&rows))

@@ -77,7 +77,7 @@ impl HistoryArgs {
             _ if timeline.has_lease() => output.print_note("a key keeps no versions while it has a lease"),
             Versioning::Off => output.print_note(
                 "this key keeps no versions; to turn them on, add its prefix to the current ones, as in \
-                 `roster cluster settings versioned-keys=config/,PREFIX`",
+                 `roster cluster settings versioned-keys=CURRENT,PREFIX`",
             ),
             Versioning::On => {}
         }

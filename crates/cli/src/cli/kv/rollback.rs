@@ -76,16 +76,13 @@ impl RollbackArgs {
         if timeline.has_lease() {
             return refuse("it has a lease, which it would outlive; use `roster kv put`");
         }
-        let target = self.to.map_or_else(|| timeline.previous(), |it| timeline.at(it))?;
+        let target = self
+            .to
+            .map_or_else(|| timeline.previous_value(), |it| timeline.at(it))?;
         let revision = target.revision();
         if target.change.kv.lease != 0 {
             return refuse(&format!(
                 "revision {revision} had a lease, which it would outlive; choose another with --to"
-            ));
-        }
-        if self.to.is_none() && target.value().is_none() {
-            return refuse(&format!(
-                "its previous version is a deletion; pass --to {revision} to delete it, or an earlier revision"
             ));
         }
         Ok(target)

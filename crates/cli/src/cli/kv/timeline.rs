@@ -203,8 +203,17 @@ impl Timeline {
 
     /// Returns the newest version that differs from the current state. A deployment may write a bad value many times.
     pub(super) fn previous(&self) -> Result<&Entry, Failure> {
+        self.newest_different(|_| true)
+    }
+
+    /// Like [`Self::previous`], but skips deletions.
+    pub(super) fn previous_value(&self) -> Result<&Entry, Failure> {
+        self.newest_different(|it| it.value().is_some())
+    }
+
+    fn newest_different(&self, is_wanted: impl Fn(&Entry) -> bool) -> Result<&Entry, Failure> {
         let current = self.latest()?.value();
-        let entry = self.entries.iter().rfind(|it| it.value() != current);
+        let entry = self.entries.iter().rfind(|it| it.value() != current && is_wanted(it));
         entry.ok_or_else(|| self.lacks("no known earlier value"))
     }
 

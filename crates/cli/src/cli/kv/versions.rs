@@ -47,13 +47,13 @@ impl Versions {
     }
 
     /// Returns the version that was current at `revision`, unless an unrecorded change may have replaced it by then.
-    /// Changes aren't recorded while a key has a lease.
+    /// Puts with a lease aren't recorded, and one may also have followed a deletion.
     pub(super) fn at(&self, revision: i64) -> Option<&v1::KeyVersion> {
         let index = self.list.iter().rposition(|it| it.revision <= revision)?;
         let version = &self.list[index];
         let has_lasted = match self.list.get(index + 1) {
+            _ if version.deleted || version.lease_id != 0 => false,
             Some(next) => follows(version, next),
-            None if version.deleted => self.mod_revision == 0,
             None => self.mod_revision == version.revision,
         };
         (has_lasted || version.revision == revision).then_some(version)
@@ -72,6 +72,7 @@ impl Versions {
             create_revision: creation.map_or(0, |it| it.revision),
             mod_revision: version.revision,
             version: version.version,
+            lease: version.lease_id,
             ..Default::default()
         }
     }

@@ -46,21 +46,27 @@ pub(super) fn recorded_writes() -> Vec<WriteRequest> {
         max_leases: Some(100),
         ..Default::default()
     };
-    let put = |value: &str| {
+    let put = |value: &str, lease_id: u8| {
         write_key(Write::Put(internal::PutKey {
             key: "app/a".into(),
             value: Some(value.into()),
-            lease_id: Some(0),
+            lease_id: Some(lease_id.into()),
             ..Default::default()
         }))
     };
     vec![
-        put("before"),
+        put("before", 0),
         WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
             settings: Some(settings),
             ..Default::default()
         }),
-        put("after"),
+        put("after", 0),
+        WriteRequest::GrantLease(v1::GrantLeaseRequest {
+            lease_id: 201,
+            ttl: ttl(5_000),
+            ..Default::default()
+        }),
+        put("leased", 201),
         write_key(Write::Delete(range_to_proto("app/a".into(), Vec::new()))),
         register("returned"),
         register("dismissed"),
