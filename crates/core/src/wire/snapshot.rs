@@ -142,35 +142,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::LeaseOwner(internal::LeaseOwnerItem { lease_id, owner })) => {
             SnapshotItem::Access(AccessItem::LeaseOwner(LeaseId(lease_id), LeaseOwner(owner)))
         }
-        Some(Item::State(internal::StateItem {
-            revision,
-            clock_ns,
-            next_lease_id,
-            max_instances,
-            max_leases,
-            max_instances_per_lease,
-            max_tombstones,
-            format_max,
-            max_remembered_requests,
-            max_total_key_bytes,
-            namespace_quotas,
-            expiry_guards,
-            versioned_keys,
-        })) => SnapshotItem::State {
-            revision: Revision(revision),
-            clock: LeaseTime(clock_ns),
-            next_lease_id: LeaseId(next_lease_id),
-            settings: Settings {
-                max_instances,
-                max_leases,
-                max_instances_per_lease,
-                max_tombstones,
-                format_max,
-                max_remembered_requests,
-                max_total_key_bytes: max_total_key_bytes.unwrap_or(TOTAL_KEY_BYTES_MAX_DEFAULT),
-                ..scoped_settings(namespace_quotas, expiry_guards, versioned_keys)?
-            },
-        },
+        Some(Item::State(item)) => state_from_proto(item)?,
         Some(Item::Lease(internal::LeaseItem {
             lease_id,
             ttl_ms,
@@ -214,6 +186,39 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)
+}
+
+fn state_from_proto(item: internal::StateItem) -> Result<SnapshotItem, DecodeError> {
+    let internal::StateItem {
+        revision,
+        clock_ns,
+        next_lease_id,
+        max_instances,
+        max_leases,
+        max_instances_per_lease,
+        max_tombstones,
+        format_max,
+        max_remembered_requests,
+        max_total_key_bytes,
+        namespace_quotas,
+        expiry_guards,
+        versioned_keys,
+    } = item;
+    Ok(SnapshotItem::State {
+        revision: Revision(revision),
+        clock: LeaseTime(clock_ns),
+        next_lease_id: LeaseId(next_lease_id),
+        settings: Settings {
+            max_instances,
+            max_leases,
+            max_instances_per_lease,
+            max_tombstones,
+            format_max,
+            max_remembered_requests,
+            max_total_key_bytes: max_total_key_bytes.unwrap_or(TOTAL_KEY_BYTES_MAX_DEFAULT),
+            ..scoped_settings(namespace_quotas, expiry_guards, versioned_keys)?
+        },
+    })
 }
 
 /// Returns settings with the given lists, and defaults for all other fields.
