@@ -557,7 +557,15 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: slow"]
 async fn invalid_requests_are_rejected_without_side_effects() {
-    let cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::stopped(3);
+    for node in &mut cluster.nodes {
+        // The variants include output-only fields, which get a warning.
+        node.flags.push("--log=roster::service::v1::ignored_field=error".into());
+        node.start();
+    }
+    for node in &cluster.nodes {
+        node.wait_ready().await;
+    }
     // Call a follower, so that writes are forwarded as well.
     let follower = (cluster.leader().await + 1) % 3;
     let mut fixture = Fixture::connect(&cluster.nodes[follower]).await;
@@ -570,7 +578,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 41, "unexpected number of API methods");
+    assert_eq!(counts.len(), 46, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"
