@@ -318,8 +318,8 @@ mod tests {
             names.join(" ")
         };
         let changes = "Authenticate ChangeSettings Compact CreateToken DeleteRange DeltaAggregatedResources Deregister \
-                       Drain LeaseRevoke ListTokens PromoteMembers RemoveMember Resign RevokeLease RevokeToken \
-                       SaveSnapshot SetAnonymousAccess TransferLeadership Undrain Unlock Update";
+                       DismissLostService Drain LeaseRevoke ListTokens PromoteMembers RemoveMember Resign RevokeLease \
+                       RevokeToken SaveSnapshot SetAnonymousAccess TransferLeadership Undrain Unlock Update";
         assert_eq!(names(|method| method.kind == Change), changes);
         assert_eq!(names(|method| method.access == Access::Login), "Authenticate");
     }
