@@ -141,8 +141,9 @@ impl ServiceHistory {
         let service = event.key.service_key();
         let is_next = match self.by_service.get_max() {
             Some((last, events)) if *last == service => {
-                let is_older =
-                    |it: &Arc<ServiceEvent>| it.revision <= event.revision && it.recorded_at <= event.recorded_at;
+                let is_older = |it: &Arc<ServiceEvent>| {
+                    (it.revision, &it.key) < (event.revision, &event.key) && it.recorded_at <= event.recorded_at
+                };
                 events.len() < EVENTS_PER_SERVICE_MAX && events.back().is_some_and(is_older)
             }
             last => last.is_none_or(|(last, _)| *last < service),
