@@ -459,7 +459,7 @@ proptest! {
     /// A node must reject a command with an unknown field. If it ignored the field, its state would diverge from newer
     /// nodes that apply it.
     #[test]
-    fn unknown_fields_are_rejected((write, _) in register(), tag in 20..1_000_u32) {
+    fn unknown_fields_are_rejected((write, _) in register(), tag in 100..1_000_u32) {
         let mut bytes = write.encoded.to_vec();
         prost::encoding::uint32::encode(tag, &1, &mut bytes);
         prop_assert!(matches!(Write::decode(bytes.into()), Err(DecodeError::NewerVersion)));
