@@ -164,10 +164,18 @@ def additional_records_are_dropped_first(harness):
     truncated, answer_count, additional_count = plain = summary("ten", "SRV")
     require(not truncated and answer_count == 10 > additional_count, f"TC and counts without EDNS: got {plain}")
     assert_equal(summary("hundred", "SRV", tcp=True), (False, 100, 100), "TC and counts over TCP")
-    for options, limit in (({}, 512), ({"use_edns": 0, "payload": 800}, 800), ({"use_edns": 0, "payload": 4096}, 1232)):
+    assert_equal(summary("hundred", "SRV", use_edns=0, payload=16384), (False, 100, 100), "a large payload size")
+    for options, limit in (({}, 512), ({"use_edns": 0, "payload": 800}, 800), ({"use_edns": 0, "payload": 1500}, 1500)):
         response = query(agent, "hundred.default.svc.roster", **options)
         require(response.flags & dns.flags.TC, f"TC isn't set with {options}")
         require(limit - 50 < len(response.wire) <= limit, f"got {len(response.wire)} bytes, want nearly {limit}")
+
+
+@check("labelled-datacenter")
+def datacenter_may_have_a_label(harness):
+    agent = add_instances(harness, "labelled", 2)
+    counts = [len(query(agent, f"labelled.service.{name}.dc.consul").answer) for name in ("dc1", "other")]
+    assert_equal(counts, [2, 0], "answers for this datacenter and an unknown one")
 
 
 @check("dig")

@@ -69,7 +69,9 @@ pub(crate) fn run_dns(bytes: &[u8]) -> Verdict {
     let Some(response) = responder.respond(bytes) else {
         return Verdict::Rejected;
     };
-    assert!(response.len() <= if responder.is_udp { 1_232 } else { 65_535 });
+    let request = Message::from_octets(bytes).expect("only a request with a header gets a response");
+    let announced = request.opt().map_or(0, |edns| usize::from(edns.udp_payload_size()));
+    assert!(response.len() <= if responder.is_udp { announced.max(512) } else { 65_535 });
     let response = Message::from_octets(response).expect("the response has a header");
     assert_eq!(response.header().id().to_be_bytes(), bytes[..2]);
     assert!(response.iter().all(|record| record.is_ok()));

@@ -48,7 +48,9 @@ use crate::{
 
 const UDP_MIN_BYTES: u16 = 512;
 /// The largest UDP message that is not fragmented on common networks.
-const UDP_MAX_BYTES: u16 = 1_232;
+const UDP_REQUEST_MAX_BYTES: u16 = 1_232;
+/// The largest payload of a datagram over IPv4.
+const UDP_MAX_BYTES: u16 = 65_507;
 const OPT_RECORD_BYTES: usize = 11;
 /// The maximum number of records in each section of a request.
 const SECTION_RECORDS_MAX: u16 = 8;
@@ -71,7 +73,7 @@ pub struct Responder<'a> {
 }
 
 pub(super) async fn serve_udp(socket: UdpSocket, context: Arc<Context>) -> Infallible {
-    let (socket, mut buffer) = (Arc::new(socket), [0; UDP_MAX_BYTES as usize]);
+    let (socket, mut buffer) = (Arc::new(socket), [0; UDP_REQUEST_MAX_BYTES as usize]);
     let (mut queued, warnings) = (JoinSet::new(), Throttle::new(WARNING_INTERVAL));
     loop {
         let exchange = async {
@@ -258,7 +260,7 @@ impl Responder<'_> {
         if edns.is_some() {
             additional.clear_push_limit();
             let result = additional.opt(|opt| {
-                opt.set_udp_payload_size(UDP_MAX_BYTES);
+                opt.set_udp_payload_size(UDP_REQUEST_MAX_BYTES);
                 if is_unknown_edns {
                     opt.set_rcode(OptRcode::BADVERS);
                 }

@@ -97,6 +97,9 @@ pub(super) fn parse(
         _ => return None,
     };
     let (labels, datacenter) = match labels {
+        [rest @ .., name, "dc"] if zone == Zone::Consul && !kinds.contains(name) && is_datacenter(name) => {
+            (rest, Some(Text::from(*name)))
+        }
         [rest @ .., last] if zone != Zone::Reverse && !kinds.contains(last) && is_datacenter(last) => {
             (rest, Some(Text::from(*last)))
         }
@@ -156,7 +159,7 @@ fn parse_consul(labels: &[&str], namespace: &Namespace) -> Target {
         ..Lookup::default()
     };
     match labels {
-        [] | ["service" | "addr" | "node"] => Target::Parent,
+        [] | ["service" | "addr" | "node" | "dc"] => Target::Parent,
         [hex, "addr"] => parse_address(hex),
         [name @ .., "node"] => Target::Node(name.join(".")),
         [label, "service"] | [label] if label.starts_with('_') => Target::Parent,
@@ -251,6 +254,8 @@ mod tests {
             "default.svc.roster",
             "_tcp.web.default.svc.roster",
             "_tcp.service.consul",
+            "dc.consul",
+            "dc1.dc.consul",
         ] {
             assert_eq!(target(name), Target::Parent, "{name}");
         }
