@@ -56,13 +56,14 @@ impl Draft<'_> {
                 Reply::count(count)
             }
             ("keys", [pattern]) => {
-                self.keys(ScanOptions::parse(command, &["0", "match", pattern])?)
-                    .await?
+                let options = ScanOptions::parse(command, &["0", "match", pattern])?;
+                Reply::from_iter(self.keys(options).await?)
             }
-            ("scan", _) => Reply::Array(vec![
-                "0".into(),
-                self.keys(ScanOptions::parse(command, arguments)?).await?,
-            ]),
+            ("scan", _) => {
+                let keys = self.keys(ScanOptions::parse(command, arguments)?).await?;
+                Reply::Array(vec!["0".into(), Reply::from_iter(keys)])
+            }
+            ("dbsize", []) => Reply::count(self.keys(ScanOptions::parse(command, &["0"])?).await?.len()),
             _ => return Err(unknown_command(command)),
         })
     }
@@ -78,7 +79,7 @@ impl Draft<'_> {
             .map_or(Ok(false), |key| self.remove_from(key, &self.records.in_key(key)))
     }
 
-    async fn keys(&self, ScanOptions { pattern, kind }: ScanOptions) -> Result<Reply> {
+    async fn keys(&self, ScanOptions { pattern, kind }: ScanOptions) -> Result<Vec<String>> {
         let prefix = pattern
             .split(['*', '?', '[', '\\'])
             .next()

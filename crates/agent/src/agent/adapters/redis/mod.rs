@@ -22,7 +22,15 @@ mod state;
 mod string;
 mod transaction;
 
-use std::{io, net::IpAddr, sync::Arc};
+use std::{
+    io,
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::UNIX_EPOCH,
+};
 
 use tracing::Instrument as _;
 
@@ -44,7 +52,8 @@ use crate::agent::{
 const VERSION: &str = "7.0.0";
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, relay: Arc<Relay>) -> io::Result<()> {
-    let mut state = ConnectionState::new(context, relay);
+    static NEXT_ID: AtomicI64 = AtomicI64::new(1);
+    let mut state = ConnectionState::new(NEXT_ID.fetch_add(1, Ordering::Relaxed), context, relay);
     // A connection makes way for new ones until it has the token that it needs.
     let mut eviction_guard = connection
         .eviction_guard
@@ -122,11 +131,16 @@ impl ConnectionState {
                 Reply::OK
             }
             ("exec" | "discard", []) => return Err(Error::Invalid(format!("{} without MULTI", name.to_uppercase()))),
-            ("client", [setting, _, ..]) if is_one_of(setting, &["setinfo", "setname"]) => Reply::OK,
+            ("client", [subcommand, rest @ ..]) => self.client(subcommand, rest)?,
+            ("role", []) => Reply::Array(vec!["master".into(), Reply::Integer(0), Reply::Array(Vec::new())]),
+            ("time", []) => {
+                let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+                Reply::from_iter([now.as_secs().to_string(), now.subsec_micros().to_string()])
+            }
             ("command", _) => Reply::Array(Vec::new()),
             ("info", _) => self.info().into(),
             ("reset", []) => {
-                *self = Self::new(Arc::clone(&self.context), Arc::clone(&self.relay));
+                *self = Self::new(self.id, Arc::clone(&self.context), Arc::clone(&self.relay));
                 Reply::Status("RESET")
             }
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
@@ -138,6 +152,20 @@ impl ConnectionState {
         })
     }
 
+    fn client(&mut self, subcommand: &str, arguments: &[&str]) -> Result<Reply> {
+        Ok(match (subcommand.to_ascii_lowercase().as_str(), arguments) {
+            ("id", []) => Reply::Integer(self.id),
+            ("getname", []) if self.name.is_empty() => Reply::Null,
+            ("getname", []) => self.name.as_str().into(),
+            ("setname", [name, ..]) => {
+                self.name = (*name).into();
+                Reply::OK
+            }
+            ("setinfo", [_, ..]) => Reply::OK,
+            _ => return Err(unknown_command("client")),
+        })
+    }
+
     fn info(&self) -> String {
         let write_status = if self.context.backend.are_disks_full() {
             "err"
@@ -146,7 +174,8 @@ impl ConnectionState {
         };
         format!(
             "# Server\r\nredis_version:{VERSION}\r\nredis_mode:standalone\r\n\r\n\
-             # Persistence\r\nloading:0\r\naof_last_write_status:{write_status}\r\n"
+             # Persistence\r\nloading:0\r\naof_last_write_status:{write_status}\r\n\r\n\
+             # Replication\r\nrole:master\r\nconnected_slaves:0\r\n"
         )
     }
 
@@ -178,6 +207,12 @@ impl ConnectionState {
         }
         self.access.require_login()?;
         self.version = version;
+        match arguments {
+            [_, option, name, ..] | [_, _, _, _, option, name] if is_one_of(option, &["setname"]) => {
+                self.name = (*name).into();
+            }
+            _ => {}
+        }
         let fields = [
             ("server", "redis".into()),
             ("version", VERSION.into()),
@@ -185,7 +220,7 @@ impl ConnectionState {
                 "proto",
                 Reply::Integer(if self.version == Version::Resp3 { 3 } else { 2 }),
             ),
-            ("id", Reply::Integer(1)),
+            ("id", Reply::Integer(self.id)),
             ("mode", "standalone".into()),
             ("role", "master".into()),
             ("modules", Reply::Array(Vec::new())),

@@ -6,6 +6,9 @@ use super::{arguments::Command, pubsub::Subscriptions, relay::Relay, resp::Versi
 use crate::agent::{backend::Access, shared::context::Context};
 
 pub(super) struct ConnectionState {
+    pub(super) id: i64,
+    /// Empty until CLIENT SETNAME.
+    pub(super) name: String,
     pub(super) context: Arc<Context>,
     pub(super) relay: Arc<Relay>,
     pub(super) access: Access,
@@ -27,8 +30,10 @@ pub(super) struct Queue {
 }
 
 impl ConnectionState {
-    pub(super) fn new(context: Arc<Context>, relay: Arc<Relay>) -> Self {
+    pub(super) fn new(id: i64, context: Arc<Context>, relay: Arc<Relay>) -> Self {
         Self {
+            id,
+            name: String::new(),
             access: Access::anonymous(&context.config.policy),
             context,
             relay,
