@@ -23,6 +23,8 @@ ALWAYS_EXPECTED_LOGS = {
     "alarm raised kind=OVERLOADED": "several checks flood a node",
     "lost: deadline has elapsed": "a busy machine delays an agent's connection",
     "the agent is open": "most checks give an agent a token without closing it",
+    "rejecting a Eureka request": "the checks see the status of each response",
+    "rejecting a request for an unknown host": "the checks see the status of each response",
     "slow call": "calls wait for elections, and for a busy machine",
     "alarm raised kind=NO_QUORUM": "most checks stop or isolate nodes",
     "alarm raised kind=MEMBER_UNREACHABLE": "most checks stop or isolate nodes",

@@ -1,5 +1,6 @@
 """Sends the requests of Spring Cloud Netflix's RestClientEurekaHttpClient, and applies deltas like DiscoveryClient."""
 
+import gzip
 import json
 from collections import Counter
 from contextlib import closing
@@ -70,13 +71,15 @@ class Client:
     def __init__(self, address):
         self.address = address
         self.url = f"http://{address}/eureka"
+        self.last_encoding = None
 
     def call(self, method, path, body=None, headers=JSON):
         """Returns the status and the text of the response."""
         with closing(HTTPConnection(self.address, timeout=60)) as connection:
             connection.request(method, path if path[0] == "/" else f"/eureka/{path}", body and body.encode(), headers)
             response = connection.getresponse()
-            return response.status, response.read().decode()
+            data, self.last_encoding = response.read(), response.getheader("Content-Encoding")
+            return response.status, (gzip.decompress(data) if response.getheader("Content-Encoding") else data).decode()
 
     def get(self, path):
         """Returns the content of the root element, or None for a 404."""

@@ -3,17 +3,20 @@
 import json
 import random
 import re
+from contextlib import suppress
 from xml.etree import ElementTree
 
 import pytest
 import redis
 from kazoo.client import KazooClient
 
-from clients.agent import start_cluster
+from clients.agent import Agent, start_cluster
 from clients.dns import query
 from programs.importing import EtcdClient, until
 from programs.outside import try_get
 from prove.client import list_all
+from prove.cluster import free_port
+from prove.logs import AGENT_OUTAGE_LOGS
 from prove.stubs import pb
 
 from .client import DIRTY_MS, Client, instance, registered_fields, start_agent
@@ -140,9 +143,62 @@ def test_protocols_see_each_others_instances(cluster, agents, client):
     assert len(client.get("apps/SHARED")["instance"]) == 2
     foreign = client.instances("vips/shared")["SHARED", "localhost:81"]
     assert (foreign["hostName"], foreign["port"]) == ("localhost", {"$": 81, "@enabled": "true"})
+    assert foreign["homePageUrl"] == "http://localhost:81/"
     assert foreign["securePort"]["@enabled"] == "false"
     assert client.heartbeat("apps/SHARED/localhost:81") == 404
     assert client.call("DELETE", "apps/SHARED/localhost:81")[0] == 403
+
+
+def test_only_port_counts_even_if_it_is_not_enabled(cluster, client):
+    info = instance("hertz", port={"$": 8888, "@enabled": "false"})
+    assert registered_fields(client.get(client.register(info))) == registered_fields(info)
+    assert [port.number for port in record(cluster, "hertz").ports] == [8888]
+    client.register(info | {"securePort": {"$": 443, "@enabled": "true"}})
+    assert [port.number for port in record(cluster, "hertz").ports] == [443]
+
+
+@pytest.mark.parametrize("path", ["apps", "apps/delta"])
+def test_lists_are_compressed_on_request(client, path):
+    client.register(instance("compressed"))
+    for accepted, expected in [("gzip", "gzip"), ("identity", None), ("br, GZIP;q=0.5", "gzip"), ("gzip; q=0", None)]:
+        assert "COMPRESSED" in client.call("GET", path, headers={"Accept-Encoding": accepted})[1]
+        assert client.last_encoding == expected
+
+
+def test_removal_precedes_a_successor_at_the_same_address(client):
+    def delta():
+        return [(name[1], it["actionType"]) for name, it in client.instances("apps/delta").items() if name[0] == "CART"]
+
+    paths = [client.register(instance("cart", "old")), client.register(instance("cart", "far", ipAddr="127.0.0.9"))]
+    assert len(delta()) == 2
+    client.register(instance("cart", "new"))
+    for path in paths:
+        client.write("DELETE", path)
+    assert delta() == [("old", "DELETED"), ("new", "ADDED"), ("far", "DELETED")]
+
+
+@pytest.mark.expected_logs(AGENT_OUTAGE_LOGS)
+def test_health_endpoint_of_spring_follows_readiness(harness, client):
+    assert client.call("GET", "/actuator/health") == (200, '{"status":"UP"}')
+    agent = Agent(harness, f"127.0.0.1:{free_port()}", eureka=True).start(wait=False)
+
+    def health():
+        with suppress(ConnectionRefusedError):
+            return Client(agent.address("eureka")).call("GET", "/actuator/health")
+
+    assert until("the agent listens", health) == (503, '{"status":"DOWN"}')
+
+
+def test_rejections_are_logged_with_their_cause(harness, cluster):
+    agent, client = start_agent(harness, cluster, name="host3")
+    assert client.heartbeat("apps/NONE/a") == 404
+    client.call("GET", "apps", headers={"Host": "discovery:8761"})
+    client.try_register(instance("odd", ipAddr="10.0.0.1:80"))
+    client.call("POST", "apps/BAD", "{}", {"Content-Type": "text/plain"})
+    client.call("POST", "peerreplication/batch/", "{}")
+    causes = ["--allowed-host discovery", "10.0.0.1:80", "invalid Content-Type", "peerreplication"]
+    until("the log has each cause", lambda: all(cause in agent.process.output() for cause in causes))
+    assert "NONE" not in agent.process.output()
 
 
 def test_deltas_of_either_agent_keep_copies_equal(client, other):

@@ -26,6 +26,7 @@ use crate::{
     },
     allowed_hosts::{AllowedHosts, requested_host},
     metrics::Page,
+    throttle::Throttle,
 };
 
 /// The idle timeout of a connection. The value is deliberately not a multiple of any common heartbeat interval, because
@@ -67,9 +68,14 @@ fn reserve_memory(response: Response<Vec<u8>>) -> Response<Body> {
 /// Returns an error response if the request is for an unknown host, which may be an attempt at DNS rebinding.
 /// With TLS, a browser has already checked the name against the certificate.
 pub(in crate::agent) fn reject_host(head: &Parts, is_tls: bool, allowed: &AllowedHosts) -> Option<Response<Vec<u8>>> {
+    static LOG: Throttle = Throttle::with_burst(Duration::from_secs(10), 5);
     match requested_host(head) {
         Ok(Some(host)) if !is_tls && !allowed.contains(&host) => {
             let advice = format!("use an IP address, or start the agent with --allowed-host {host}");
+            // Many clients only show the status.
+            if LOG.allow() {
+                tracing::warn!(target: "roster::agent", ?advice, "rejecting a request for an unknown host");
+            }
             Some(text_response(
                 StatusCode::FORBIDDEN,
                 format!("host {host:?} is not allowed: {advice}"),

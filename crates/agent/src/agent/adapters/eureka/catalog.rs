@@ -13,6 +13,7 @@ use std::{
 use imbl::ordmap::DiffItem;
 
 use super::{
+    encoding::Encoding,
     instance_info::{InstanceStatus, Name, SECURE_VIP, VIP},
     output::{self, Format, Item},
     record,
@@ -39,6 +40,13 @@ pub(super) enum Query {
     Instance(String),
     Vip(String),
     SecureVip(String),
+}
+
+impl Query {
+    /// Returns true if all clients repeat the query, and get the same response.
+    pub(super) fn is_shared(&self) -> bool {
+        matches!(self, Self::All | Self::Delta)
+    }
 }
 
 struct Entry {
@@ -70,7 +78,7 @@ pub(super) struct Catalog {
     written: BTreeMap<Name, Instant>,
     removed: BTreeMap<Name, (Instant, Arc<Instance>)>,
     /// The responses to the queries that all clients repeat.
-    cache: BTreeMap<(Query, Format), String>,
+    cache: BTreeMap<(Query, Format, Encoding), Vec<u8>>,
 }
 
 impl Catalog {
@@ -97,7 +105,7 @@ impl Catalog {
         self.written.retain(|_, time| now < *time + RETENTION);
         self.removed.retain(|_, (time, _)| now < *time + RETENTION);
         if self.written.len() + self.removed.len() < count {
-            self.cache.retain(|(query, _), _| *query != Query::Delta);
+            self.cache.retain(|(query, ..), _| *query != Query::Delta);
         }
     }
 
@@ -107,13 +115,25 @@ impl Catalog {
         &mut self,
         query: &Query,
         format: Format,
+        encoding: Encoding,
         policy: &Policy,
         access: &Access,
-    ) -> Result<Option<String>> {
-        let key = (query.clone(), format);
+    ) -> Result<Option<Vec<u8>>> {
+        let key = (query.clone(), format, encoding);
         if let Some(response) = self.cache.get(&key) {
             return Ok(Some(response.clone()));
         }
+        let Some(text) = self.render(query, format, policy, access)? else {
+            return Ok(None);
+        };
+        let response = encoding.encode(text);
+        if query.is_shared() && response.len() <= CACHED_RESPONSE_MAX_BYTES {
+            self.cache.insert(key, response.clone());
+        }
+        Ok(Some(response))
+    }
+
+    fn render(&self, query: &Query, format: Format, policy: &Policy, access: &Access) -> Result<Option<String>> {
         let may_read = |entry: &Entry| access.allows_instance(Role::Read, entry.record.key());
         let has_vip = |entry: &Entry, list: &str, vip: &str| {
             list.split(',').any(|other| other == vip) && policy.allows_vip(vip, entry.record.key()) && may_read(entry)
@@ -132,9 +152,6 @@ impl Catalog {
                 return Ok(found.map(|(_, entry)| output::instance(format, policy, &entry.record)));
             }
         };
-        if matches!(query, Query::All | Query::Delta) && response.len() <= CACHED_RESPONSE_MAX_BYTES {
-            self.cache.insert(key, response.clone());
-        }
         Ok(Some(response))
     }
 
@@ -172,7 +189,10 @@ impl Catalog {
             is_deleted: true,
         });
         // Removals come last, because Java's client adopts an unknown application with all that the delta lists in it.
-        let mut items = Vec::from_iter(written.map(item).chain(removed));
+        // But eureka-js-client matches instances by their address, so it would remove a successor at the same one.
+        let addresses = BTreeSet::from_iter(written.clone().map(|(_, entry)| address(&entry.record)));
+        let (replaced, removed): (Vec<_>, Vec<_>) = removed.partition(|it| addresses.contains(&address(it.record)));
+        let mut items = Vec::from_iter(replaced.into_iter().chain(written.map(item)).chain(removed));
         items.sort_by_key(|item| item.app);
         output::applications(format, policy, self.version, &hash_code(self.entries.values()), &items)
     }
@@ -184,6 +204,10 @@ fn item<'a>((name, entry): (&'a Name, &'a Entry)) -> Item<'a> {
         record: &entry.record,
         is_deleted: false,
     }
+}
+
+fn address(record: &Instance) -> (&str, Option<u16>) {
+    (record.spec.host(), record.spec.ports.first().map(|port| port.number))
 }
 
 /// Counts the instances by status, as in `DOWN_1_UP_5_`.
@@ -256,9 +280,10 @@ mod tests {
         for (periods, expected) in [(0, [1, 1]), (1, [0, 1]), (2, [0, 0])] {
             catalog.expire_changes(start + RETENTION * periods);
             let delta = catalog
-                .answer(&Query::Delta, Format::Xml, &OPEN, &Access::OF_AGENT)
+                .answer(&Query::Delta, Format::Xml, Encoding::Identity, &OPEN, &Access::OF_AGENT)
                 .unwrap()
                 .unwrap();
+            let delta = String::from_utf8(delta).unwrap();
             assert_eq!(
                 ["ADDED", "DELETED"].map(|action| delta.matches(action).count()),
                 expected

@@ -11,6 +11,7 @@ use crate::{
 };
 
 pub(super) const VIP: &str = "vipAddress";
+pub(super) const HOME_PAGE: &str = "homePageUrl";
 pub(super) const SECURE_VIP: &str = "secureVipAddress";
 /// The optional text fields, which are returned as they were registered.
 pub(super) const TEXT_FIELDS: [&str; 9] = [
@@ -19,7 +20,7 @@ pub(super) const TEXT_FIELDS: [&str; 9] = [
     "appGroupName",
     "asgName",
     "healthCheckUrl",
-    "homePageUrl",
+    HOME_PAGE,
     "secureHealthCheckUrl",
     "sid",
     "statusPageUrl",

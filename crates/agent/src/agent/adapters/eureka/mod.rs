@@ -5,6 +5,7 @@
 
 mod authorize;
 mod catalog;
+mod encoding;
 mod fuzz;
 mod input;
 mod instance_info;

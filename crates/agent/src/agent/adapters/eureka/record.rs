@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use roster_api::input::address::normalize_host;
+use roster_client::host_port;
 use serde_json::Value as Json;
 
 use super::{
     input::parse_instance,
-    instance_info::{InstanceInfo, InstanceStatus, Name, PortInfo, SECURE_VIP, VIP},
+    instance_info::{HOME_PAGE, InstanceInfo, InstanceStatus, Name, PortInfo, SECURE_VIP, VIP},
 };
 use crate::{
     agent::{
@@ -24,6 +25,7 @@ use crate::{
     },
     wire::{
         instance::{key_from_proto, key_to_proto, spec_from_proto, status_to_proto},
+        text::truncate,
         v1,
     },
 };
@@ -78,7 +80,7 @@ pub(super) fn to_record(namespace: &Namespace, info: &InstanceInfo) -> Result<v1
     let mut record = v1::Instance {
         key: Some(key_to_proto(&key)),
         address: normalize_host(&info.ip_address).into(),
-        ports: enabled_ports(info).map(to_port).collect(),
+        ports: recorded_ports(info).map(to_port).collect(),
         zone: zone
             .filter(|zone| is_recordable(zone, LABEL_MAX_BYTES))
             .cloned()
@@ -93,7 +95,8 @@ pub(super) fn to_record(namespace: &Namespace, info: &InstanceInfo) -> Result<v1
     record.metadata = recordable.take(METADATA_ENTRIES_MAX).collect();
     let annotation = serde_json::to_string(&rest).expect("all keys are strings");
     record.annotations.insert(ANNOTATION.into(), annotation);
-    spec_from_proto(record.clone()).map_err(|errors| format!("invalid instance: {errors}"))?;
+    spec_from_proto(record.clone())
+        .map_err(|errors| format!("invalid instance at {:?}: {errors}", truncate(&info.ip_address)))?;
     Ok(record)
 }
 
@@ -152,6 +155,10 @@ fn from_other_protocol(record: &Instance) -> InstanceInfo {
         info.metadata.insert(ZONE.into(), spec.zone.to_string());
     }
     apply_record(&mut info, spec);
+    let home_page = enabled_ports(&info)
+        .next()
+        .map(|(scheme, port)| format!("{scheme}://{}/", host_port(&info.host_name, port.into())));
+    info.texts.extend(home_page.map(|url| (HOME_PAGE.into(), url)));
     info
 }
 
@@ -161,7 +168,9 @@ fn apply_record(info: &mut InstanceInfo, spec: &InstanceSpec) {
     let secure = spec.ports.iter().find(|port| speaks(port, HTTPS));
     let others = spec.ports.iter().filter(|port| !speaks(port, HTTPS));
     let plain = others.min_by_key(|port| !speaks(port, HTTP));
-    if !enabled_ports(info).eq(spec.ports.iter().map(|port| (port.name.as_str(), port.number))) {
+    let actual = || spec.ports.iter().map(|port| (port.name.as_str(), port.number));
+    // Earlier releases only record the enabled ports.
+    if !recorded_ports(info).eq(actual()) && !enabled_ports(info).eq(actual()) {
         info.port = port_info(plain);
         info.secure_port = port_info(secure);
     }
@@ -197,6 +206,12 @@ fn enabled_ports<'a>(info: &InstanceInfo) -> impl Iterator<Item = (&'a str, u16)
     ports
         .filter(|(_, port)| port.is_enabled && port.number != 0)
         .map(|(name, port)| (name, port.number))
+}
+
+/// Some clients, such as hertz, state their port without marking any as enabled.
+fn recorded_ports<'a>(info: &InstanceInfo) -> impl Iterator<Item = (&'a str, u16)> {
+    let is_only_port = info.port.number != 0 && enabled_ports(info).next().is_none();
+    enabled_ports(info).chain(is_only_port.then_some((HTTP, info.port.number)))
 }
 
 fn record_status(status: InstanceStatus) -> Status {

@@ -1,6 +1,11 @@
 //! Maps HTTP requests to reads and writes, and their results to responses.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, request::Parts};
 use hyper::body::Incoming;
@@ -11,6 +16,7 @@ use tracing::Instrument as _;
 use super::{
     authorize::{check_request, log_hidden_vip, password},
     catalog::Query,
+    encoding::Encoding,
     input::parse_registration,
     instance_info::{InstanceStatus, Name},
     output::{self, Format},
@@ -33,6 +39,7 @@ use crate::{
     },
     model::Role,
     query::decode_pairs,
+    throttle::Throttle,
     wire::text::truncate,
 };
 
@@ -61,7 +68,11 @@ pub(in crate::agent) async fn serve(
             };
             let response = result.unwrap_or_else(|error| {
                 let method = format_args!("{} {}", head.method, head.uri.path());
-                audit(Protocol::Eureka, connection.peer, &access, method, &error);
+                let is_audited = audit(Protocol::Eureka, connection.peer, &access, method, &error);
+                // A 404 is how a client learns that it has to register again.
+                if !is_audited && head.uri.path() != "/readyz" && !matches!(error, Error::NotFound(_)) {
+                    log_rejection(&head, &error.to_string());
+                }
                 error_response(&error)
             });
             context.counts.eureka_responses.record(response.status());
@@ -93,6 +104,7 @@ async fn respond(
             .backend
             .ensure_ready()
             .map(|()| text_response(StatusCode::OK, "ready".into())),
+        ("GET", ["actuator", "health"]) => Ok(health_response(context.backend.ensure_ready().is_ok())),
         (method, ["eureka", "v2", path @ ..] | ["eureka", path @ ..]) => {
             if let Some(password) = password(head) {
                 *access = context.backend.log_in(&context.config.policy, &password).await?;
@@ -152,19 +164,24 @@ async fn read(
             let found = record::find(&snapshot, &context.config.namespace, &Name::new(app, id));
             let found = found.filter(|it| access.allows_instance(Role::Read, it.key()));
             let body = found.map(|it| output::instance(format, &context.config.policy, it));
-            return Ok(read_response(format, body));
+            return Ok(read_response(format, Encoding::Identity, body.map(Vec::from)));
         }
         ["instances", id] => Query::Instance(id.into()),
         ["vips", vip] => Query::Vip(vip.into()),
         ["svips", vip] => Query::SecureVip(vip.into()),
         _ => return Err(unsupported(head)),
     };
+    let encoding = if query.is_shared() {
+        Encoding::accepted_by(&header_text(head, &header::ACCEPT_ENCODING))
+    } else {
+        Encoding::Identity
+    };
     let access = access.clone();
     let body = with_catalog(context, state, move |catalog, policy| {
-        catalog.answer(&query, format, policy, &access)
+        catalog.answer(&query, format, encoding, policy, &access)
     })
     .await??;
-    Ok(read_response(format, body))
+    Ok(read_response(format, encoding, body))
 }
 
 async fn register(context: &Context, access: &Access, head: &Parts, app: &str, body: &[u8]) -> Result<Reply> {
@@ -178,6 +195,7 @@ async fn register(context: &Context, access: &Access, head: &Parts, app: &str, b
         Some("application/xml" | "text/xml") => Format::Xml,
         _ => {
             let reason = "invalid Content-Type: expected application/json or application/xml";
+            log_rejection(head, reason);
             return Ok(text_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason.into()));
         }
     };
@@ -253,12 +271,45 @@ fn unsupported(head: &Parts) -> Error {
     ))
 }
 
-fn read_response(format: Format, body: Option<String>) -> Reply {
+fn read_response(format: Format, encoding: Encoding, body: Option<Vec<u8>>) -> Reply {
     let Some(mut body) = body else {
         return empty_response(StatusCode::NOT_FOUND);
     };
     body.shrink_to_fit();
-    typed_response(format.content_type(), body.into())
+    let mut response = typed_response(format.content_type(), body);
+    if encoding == Encoding::Gzip {
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+    response
+}
+
+/// Answers like a Eureka server that runs on Spring Boot.
+fn health_response(is_ready: bool) -> Reply {
+    let (status, body) = if is_ready {
+        (StatusCode::OK, r#"{"status":"UP"}"#)
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"DOWN"}"#)
+    };
+    let mut response = typed_response(Format::Json.content_type(), body.into());
+    *response.status_mut() = status;
+    response
+}
+
+/// Java's clients only log the status.
+fn log_rejection(head: &Parts, reason: &str) {
+    static LOG: Throttle = Throttle::with_burst(Duration::from_secs(10), 20);
+    if let Some(omitted) = LOG.admit() {
+        tracing::warn!(
+            target: "roster::agent::eureka",
+            method = ?truncate(head.method.as_str()),
+            path = ?truncate(head.uri.path()),
+            ?reason,
+            omitted_before = (omitted > 0).then_some(omitted),
+            "rejecting a Eureka request"
+        );
+    }
 }
 
 fn empty_response(status: StatusCode) -> Reply {
@@ -282,7 +333,5 @@ fn error_response(error: &Error) -> Reply {
         _ if error.is_not_allowed() => StatusCode::FORBIDDEN,
         _ => StatusCode::BAD_REQUEST,
     };
-    // Java's clients only log the status.
-    tracing::debug!(target: "roster::agent::eureka", %error, "request failed");
     text_response(status, error.to_string())
 }
