@@ -25,6 +25,7 @@ ALWAYS_EXPECTED_LOGS = {
     "the agent is open": "most checks give an agent a token without closing it",
     "rejecting a Eureka request": "the checks see the status of each response",
     "rejecting a request for an unknown host": "the checks see the status of each response",
+    "closing a ZooKeeper connection after a bad request": "several checks send garbage to each port",
     "slow call": "calls wait for elections, and for a busy machine",
     "alarm raised kind=NO_QUORUM": "most checks stop or isolate nodes",
     "alarm raised kind=MEMBER_UNREACHABLE": "most checks stop or isolate nodes",

@@ -69,8 +69,8 @@ def test_consumer_discovers_providers_by_interface(deployment):
     providers, configurators, routers = (subscribe(consumer, it) for it in ("providers", "configurators", "routers"))
     assert providers() == configurators() == routers() == set()
     short = node_name("dubbo", A)
-    long = node_name("tri", B, methods=",".join(f"greetCustomer{number}" for number in range(160)))
-    assert len(long) > 3 * 1024
+    long = node_name("tri", B, methods=",".join(f"greetCustomer{number}" for number in range(600)))
+    assert len(long) > 10 * 1024
     paths = [register(provider, "providers", name) for name in (short, long)]
     wait_for("providers", providers, {short, long})
     deployment.wait_for_instances(INTERFACE, A, B)

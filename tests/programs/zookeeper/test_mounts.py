@@ -85,7 +85,8 @@ def test_limits(client):
                 transaction.create(f"/large/{number}")
 
     client.create("/large", bytes(1_000_000))
-    for write in (lambda: create_children(250), lambda: create_children(2000), lambda: client.create("/" + "x" * 5000)):
+    too_long = "/" + "x" * (16 << 10)
+    for write in (lambda: create_children(250), lambda: create_children(2000), lambda: client.create(too_long)):
         with pytest.raises(BadArgumentsError):
             write()
     create_children(249)

@@ -96,6 +96,16 @@ impl Error {
         }
     }
 
+    /// Returns true if a write was rejected because its lease, its namespace or the cluster holds too much.
+    pub(super) fn has_too_many_instances(&self) -> bool {
+        match (self, self.reason()) {
+            (Self::Call(error), None) => {
+                error.code() == Code::ResourceExhausted && error.to_string().contains("too many instances")
+            }
+            (_, reason) => reason == Some(Reason::TooManyInstances),
+        }
+    }
+
     /// Returns true if the same request may succeed later.
     pub(super) fn is_temporary(&self) -> bool {
         match self {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use prost::Message as _;
 use serde_json::json;
 use tokio::time::Instant;
@@ -9,6 +10,8 @@ use tokio::time::Instant;
 use super::{
     draft::Draft,
     fence::Fence,
+    long_paths::{stored_key, stored_value},
+    path::PATH_MAX_BYTES,
     reply::Event,
     store::NodeStore,
     stored::{CONTENTION_KEY, DATA_KEYS, EVENTS_KEY, PENDING, STATS_KEYS, Stats},
@@ -28,7 +31,6 @@ use crate::{
 
 /// Each node takes four elements of a transaction.
 pub(super) const NODES_MAX: usize = 250;
-const PATH_MAX_BYTES: usize = KEY_MAX_BYTES - DATA_KEYS.len();
 /// Leaves room for the request's id and the report of contention.
 const TXN_MAX_BYTES: usize = MESSAGE_MAX_BYTES - 2 * KEY_MAX_BYTES;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,8 +67,9 @@ impl Committer<'_> {
                 fence.prepare_write(self.store).await?;
             }
             let mut txn = transaction(&draft, self.fence, is_full)?;
+            let reports_contention = is_retry && !is_full && contended.len() <= KEY_MAX_BYTES;
             txn.failure
-                .extend((is_retry && !is_full).then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
+                .extend(reports_contention.then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
             let started_at = Instant::now();
             let response = match self.store.keys.on_behalf_of(self.author).run_once(txn).await {
                 // The agent's own puts may be all that doesn't fit.
@@ -87,11 +90,16 @@ impl Committer<'_> {
     }
 }
 
-/// Makes a full cluster a definite error. Closing the connection would make clients retry forever.
+/// Makes a full cluster or lease a definite error. Closing the connection would make clients retry forever.
 pub(super) fn explain_full(error: Error) -> Error {
     if error.is_full() {
         return Error::TooLarge(format!(
             "no room within total-key-bytes, the share of the agent's token, or the nodes' disks: {error}"
+        ));
+    }
+    if error.has_too_many_instances() {
+        return Error::TooLarge(format!(
+            "no room within instances-per-lease, or another limit of `roster cluster settings`: {error}"
         ));
     }
     error
@@ -112,11 +120,11 @@ fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Resul
         let [data_key, stats_key] = [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
         let before = draft.base.stored.entries.get(path);
         compares.push(compare_mod_revision(
-            &data_key,
+            &stored_key(&data_key),
             before.map_or(0, |node| node.data_revision),
         ));
         compares.push(compare_mod_revision(
-            &stats_key,
+            &stored_key(&stats_key),
             before.map_or(0, |node| node.stats_revision),
         ));
         if draft
@@ -128,23 +136,23 @@ fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Resul
             continue;
         }
         let Some(node) = draft.nodes.get(path) else {
-            writes.extend([data_key, stats_key].map(delete_operation));
+            writes.extend([data_key, stats_key].map(|key| delete_node_key(&key)));
             continue;
         };
         if node.data_revision == PENDING {
-            writes.push(put_operation(&data_key, node.data.clone(), node.lease));
+            writes.push(put_node_key(&data_key, node.data.clone(), node.lease));
         }
         let stats = Stats {
             children: node.children.len(),
             ..node.stats
         };
-        writes.push(put_operation(&stats_key, json!(stats).to_string(), node.lease));
+        writes.push(put_node_key(&stats_key, json!(stats).to_string().into(), node.lease));
     }
     if is_full && only_deletes(draft) {
         // Like the end of a session, this leaves the parents' stats alone. The order of the keys gives the events.
         let keys_of = |path| [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
         let keys = draft.events.iter().flat_map(|(_, path)| keys_of(path));
-        writes = keys.map(delete_operation).collect();
+        writes = keys.map(|key| delete_node_key(&key)).collect();
     } else if draft.events.len() > 1 {
         writes.push(put_operation(EVENTS_KEY, json!(draft.events).to_string(), 0));
     }
@@ -155,9 +163,13 @@ fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Resul
     Ok(txn)
 }
 
-fn delete_operation(key: String) -> RequestOp {
+fn put_node_key(key: &str, value: Bytes, lease: i64) -> RequestOp {
+    put_operation(&stored_key(key), stored_value(key, value), lease)
+}
+
+fn delete_node_key(key: &str) -> RequestOp {
     let delete = DeleteRangeRequest {
-        key: key.into(),
+        key: stored_key(key).into(),
         ..Default::default()
     };
     RequestOp {

@@ -17,12 +17,15 @@ use super::{
     wire::{Action, Credentials, Operation, Request, code, decode_request},
     writes::Writes,
 };
-use crate::agent::{
-    backend::Access,
-    error::{Error, Result},
-    limits::connection::Connection,
-    protocol::Protocol,
-    shared::{audit::audit, context::Context},
+use crate::{
+    agent::{
+        backend::Access,
+        error::{Error, Result},
+        limits::connection::Connection,
+        protocol::Protocol,
+        shared::{audit::audit, context::Context},
+    },
+    throttle::Throttle,
 };
 
 /// The maximum number of rejected requests to log per connection.
@@ -64,7 +67,7 @@ impl<'a> Handler<'a> {
         let mut deadline = Instant::now() + session.timeout;
         loop {
             let (xid, request) = tokio::select! {
-                request = connection.read(decode_request) => request?,
+                request = connection.read(decode_request) => request.inspect_err(log_unreadable)?,
                 result = self.position.advance() => {
                     result.map_err(io::Error::other)?;
                     // Otherwise the client's next ping is due, and the events precede the response to that.
@@ -311,6 +314,14 @@ fn encode_result(operation: &Operation, Written { path, stat }: &Written) -> (i3
         Action::SetData { .. } | Action::SetAcl { .. } => (code::SET_DATA, writer.stat(stat)),
         Action::Delete { .. } => (code::DELETE, writer),
         Action::Check { .. } | Action::Rejected(_) => (code::CHECK, writer),
+    }
+}
+
+/// The client only sees its connection close, and then sends the same request again.
+fn log_unreadable(reason: &io::Error) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    if reason.kind() == io::ErrorKind::InvalidData && LOG.allow() {
+        tracing::warn!(target: "roster::agent::zookeeper", %reason, "closing a ZooKeeper connection after a bad request");
     }
 }
 

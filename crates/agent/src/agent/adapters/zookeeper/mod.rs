@@ -15,6 +15,7 @@ mod fence;
 mod handler;
 mod imported;
 mod instances;
+mod long_paths;
 mod path;
 mod position;
 mod provisional;

@@ -3,6 +3,7 @@
 use std::iter;
 
 pub(super) const ROOT: &str = "/";
+pub(super) const PATH_MAX_BYTES: usize = 16 << 10;
 
 /// Returns the parent's path and the node's name.
 pub(super) fn split(path: &str) -> (&str, &str) {

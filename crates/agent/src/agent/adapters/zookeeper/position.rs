@@ -10,7 +10,7 @@ use super::{
     store::NodeStore,
     stored::StoredNodes,
     tree::{Tree, mounts_below},
-    watches::Watches,
+    watches::{Watches, out_of_memory},
     wire::{Action, Operation},
 };
 use crate::agent::{
@@ -151,7 +151,7 @@ impl<'a> Position<'a> {
             return Err(ErrorCode::NodeExists);
         } else {
             self.own_parents
-                .push(reserve_watch(path, self.own_parents.len()).ok_or(ErrorCode::BadArguments)?);
+                .push(reserve_watch(path, self.own_parents.len()).ok_or_else(out_of_memory)?);
             for path in path::self_and_ancestors(path) {
                 if stored.get(path).is_none() {
                     stored.insert(path, revision);

@@ -8,6 +8,7 @@ use super::{
     position::Position,
     reply::{ErrorCode, RequestResult, Writer},
     tree::Tree,
+    watches::out_of_memory,
     wire::{OPEN_ACL, Query, Read, RestoredWatch, WatchKind},
 };
 use crate::{
@@ -88,7 +89,7 @@ impl Position<'_> {
             // many children.
             tokio::task::yield_now().await;
         }
-        reservation.map(|_| Writer::default()).ok_or(ErrorCode::BadArguments)
+        reservation.map(|_| Writer::default()).ok_or_else(out_of_memory)
     }
 
     pub(super) async fn count_descendants(&mut self, access: Access, path: String) -> RequestResult<Writer> {

@@ -1,9 +1,11 @@
 //! Encodes ZooKeeper's responses and events.
 
+use std::{fmt::Display, time::Duration};
+
 use bytes::BufMut as _;
 use serde::{Deserialize, Serialize};
 
-use crate::agent::error::Error;
+use crate::{agent::error::Error, throttle::Throttle};
 
 /// The result of a request. A temporary outer error closes the connection, which is how ZooKeeper reports an unknown
 /// outcome.
@@ -26,6 +28,16 @@ pub(super) enum ErrorCode {
     InvalidAcl = -114,
     AuthFailed = -115,
     NoWatcher = -121,
+}
+
+/// Logs which limit a request exceeds, because clients may ignore the error, and never see a text.
+pub(super) fn limit_exceeded(limit: impl Display) -> ErrorCode {
+    static LOG: Throttle = Throttle::with_burst(Duration::from_secs(10), 5);
+    if let Some(omitted) = LOG.admit() {
+        let omitted_before = (omitted > 0).then_some(omitted);
+        tracing::warn!(target: "roster::agent::zookeeper", omitted_before, "a ZooKeeper request exceeds a limit: {limit}");
+    }
+    ErrorCode::BadArguments
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    long_paths::LongKeys,
     path::{self, ROOT},
     reply::{Event, Stat, to_version},
 };
@@ -101,6 +102,7 @@ pub(super) struct StoredNodes {
     pub(super) entries: OrdMap<Arc<str>, Arc<StoredNode>>,
     /// The values of the sessions' keys.
     pub(super) sessions: OrdMap<String, Bytes>,
+    long_keys: LongKeys,
 }
 
 impl StoredNodes {
@@ -171,6 +173,8 @@ impl StoredNodes {
 
     fn apply_key(&mut self, key: &KeyValue) -> Option<(Event, String)> {
         self.revision = self.revision.max(key.mod_revision);
+        let expanded = self.long_keys.expand(key);
+        let key = expanded.as_ref().unwrap_or(key);
         let name = str::from_utf8(&key.key).ok()?;
         let path_after = |prefix| name.strip_prefix(prefix).filter(|path| path::is_valid(path));
         if let Some(path) = path_after(DATA_KEYS) {

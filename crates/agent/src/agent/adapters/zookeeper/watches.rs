@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{
-    path::{self, self_and_ancestors},
-    reply::{ErrorCode, Event},
+    path::{self, PATH_MAX_BYTES, self_and_ancestors},
+    reply::{ErrorCode, Event, limit_exceeded},
     tree::Tree,
     wire::{RestoredWatch, WatchKind},
 };
@@ -16,8 +16,11 @@ use crate::{
     mount::Adapter,
 };
 
-const WATCHED_PATHS_MAX: usize = 10_000;
-const PATH_MAX_BYTES: usize = 16 << 10;
+const WATCHED_PATHS_MAX: usize = 500_000;
+
+pub(super) fn out_of_memory() -> ErrorCode {
+    limit_exceeded("the memory for the watches of this agent's clients is used up")
+}
 
 #[derive(Default)]
 pub(super) struct Watches {
@@ -32,15 +35,20 @@ impl Watches {
     }
 
     pub(super) fn add(&mut self, kind: WatchKind, path: &str) -> Result<(), ErrorCode> {
-        if path.len() > PATH_MAX_BYTES || (self.kinds.len() >= WATCHED_PATHS_MAX && !self.kinds.contains_key(path)) {
-            return Err(ErrorCode::BadArguments);
+        if path.len() > PATH_MAX_BYTES {
+            return Err(limit_exceeded(format_args!(
+                "a watched path may have {PATH_MAX_BYTES} bytes"
+            )));
+        }
+        if self.kinds.len() >= WATCHED_PATHS_MAX && !self.kinds.contains_key(path) {
+            return Err(limit_exceeded(format_args!(
+                "a connection may watch {WATCHED_PATHS_MAX} paths"
+            )));
         }
         let count = self.kinds.len();
         let (kinds, _) = match self.kinds.entry(path.into()) {
             Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                entry.insert((Vec::new(), reserve_watch(path, count).ok_or(ErrorCode::BadArguments)?))
-            }
+            Entry::Vacant(entry) => entry.insert((Vec::new(), reserve_watch(path, count).ok_or_else(out_of_memory)?)),
         };
         if !kinds.contains(&kind) {
             kinds.push(kind);
