@@ -5,7 +5,7 @@ use std::{iter, ptr, sync::Arc};
 use imbl::OrdMap;
 
 use crate::{
-    model::{Instance, InstanceKey, Revision},
+    model::{Instance, InstanceKey, LeaseId, Revision},
     mount::{Adapter, Mount, Mounts},
 };
 
@@ -18,6 +18,14 @@ pub(in crate::agent) const STORED_NODE_ANNOTATION: &str = "zookeeper.node";
 pub(in crate::agent) struct PathIndex {
     mounts: Option<Mounts>,
     adapters: Arc<[Adapter]>,
+    pub(in crate::agent) shown: Paths,
+    /// The ZooKeeper nodes that a drain hides from all sessions but their own.
+    drained: OrdMap<LeaseId, Paths>,
+}
+
+/// Records by mount and path.
+#[derive(Clone, Debug, Default)]
+pub(in crate::agent) struct Paths {
     records: OrdMap<Key, Arc<Instance>>,
 }
 
@@ -58,12 +66,13 @@ impl PathIndex {
         Self {
             mounts: Some(mounts),
             adapters: adapters.into_iter().collect(),
-            records: OrdMap::new(),
+            ..Self::default()
         }
     }
 
     pub(in crate::agent) fn clear(&mut self) {
-        self.records.clear();
+        self.shown.records.clear();
+        self.drained.clear();
     }
 
     pub(in crate::agent) fn update(&mut self, record: &Arc<Instance>, exists: bool) {
@@ -73,7 +82,14 @@ impl PathIndex {
         let stored_at = record.spec.annotations.get(STORED_NODE_ANNOTATION);
         let mounts = self.adapters.iter().flat_map(|adapter| mounts.for_adapter(*adapter));
         for mount in mounts.filter(|mount| mount.adapter() == Adapter::Zookeeper || mount.publishes()) {
-            let path = mount.path_of(&record.spec).filter(|_| mount.shows(record));
+            let is_node = mount.adapter() == Adapter::Zookeeper;
+            // The annotation has the data of a node that describes no instance any more.
+            let has_other_data = || is_node && record.spec.annotations.get(mount.adapter_annotation()).is_some();
+            let is_shown = mount.shows(record) || (!record.marks.drained && has_other_data());
+            let owner = record
+                .lease_id()
+                .filter(|_| is_node && !is_shown && record.marks.drained);
+            let path = mount.path_of(&record.spec).filter(|_| is_shown || owner.is_some());
             let Some(path) = path.filter(|path| stored_at.is_none_or(|stored_at| stored_at != path)) else {
                 continue;
             };
@@ -81,12 +97,34 @@ impl PathIndex {
                 rank: Some((record.mod_revision, record.key().clone())),
                 ..Key::before(mount, &path)
             };
+            let paths = match owner {
+                Some(owner) => self.drained.entry(owner).or_default(),
+                None => &mut self.shown,
+            };
             if exists {
-                self.records.insert(key, Arc::clone(record));
+                paths.records.insert(key, Arc::clone(record));
             } else {
-                self.records.remove(&key);
+                paths.records.remove(&key);
+            }
+            if let Some(owner) = owner.filter(|_| paths.records.is_empty()) {
+                self.drained.remove(&owner);
             }
         }
+    }
+
+    pub(in crate::agent) fn drained(&self, session: Option<LeaseId>) -> Option<&Paths> {
+        self.drained.get(&session?)
+    }
+
+    /// Returns the records that a ZooKeeper session sees, in their order of precedence.
+    pub(in crate::agent) fn seen_by(&self, session: Option<LeaseId>) -> impl Iterator<Item = &Paths> {
+        iter::once(&self.shown).chain(self.drained(session))
+    }
+}
+
+impl Paths {
+    pub(in crate::agent) fn paths(&self) -> impl Iterator<Item = &str> {
+        self.records.keys().map(|key| &*key.path)
     }
 
     /// Returns the record that clients see at `path`.

@@ -279,7 +279,7 @@ impl Snapshot {
             paths.extend(changed.filter(|path| is_wanted(path)));
         }
         let change_at = |path: String| {
-            let [before, after] = [older, self].map(|snapshot| snapshot.paths.visible(mount, &path).cloned());
+            let [before, after] = [older, self].map(|snapshot| snapshot.paths.shown.visible(mount, &path).cloned());
             (before != after).then_some(PathChange { path, before, after })
         };
         paths.into_iter().filter_map(change_at).collect()
@@ -487,7 +487,7 @@ mod tests {
                 snapshot = after_change_in(&snapshot, service, id, true);
             }
         }
-        let children = |parent| Vec::from_iter(snapshot.paths.children(mount, parent));
+        let children = |parent| Vec::from_iter(snapshot.paths.shown.children(mount, parent));
         assert_eq!(children(""), ["services"]);
         assert_eq!(children("/services"), ["a-b", "a", "a0", "b"]);
         assert_eq!(children("/services/a"), ["h:1"]);

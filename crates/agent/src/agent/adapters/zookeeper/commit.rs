@@ -60,6 +60,7 @@ impl Committer<'_> {
                 mounts: &self.context.config.mounts,
                 snapshot,
                 stored,
+                session: self.fence.map(|fence| fence.lease_id),
             };
             let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease));
             let result = edit(&mut draft);

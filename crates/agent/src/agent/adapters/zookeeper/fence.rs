@@ -31,7 +31,7 @@ pub(super) struct Fence {
     key: String,
     /// The cluster's id, and a random id of the connection.
     value: String,
-    lease_id: LeaseId,
+    pub(super) lease_id: LeaseId,
     is_stored: AtomicBool,
 }
 

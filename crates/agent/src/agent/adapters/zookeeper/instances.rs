@@ -1,8 +1,9 @@
 //! Writes the instances at the paths of a mount.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
+    other_data,
     reply::{ErrorCode, RequestResult, Written},
     store::NodeStore,
     tree::leaf,
@@ -16,6 +17,7 @@ use crate::{
     },
     model::{Grant, Instance, InstanceSpec, LeaseId, LeaseMode, Role, ServicePattern},
     mount::{Mount, annotate, etcd::lease_from_etcd},
+    throttle::Throttle,
 };
 
 /// Marks a copy that `roster import` has made, and that its program takes over with `create`.
@@ -27,6 +29,9 @@ pub(super) struct MountedNode<'a> {
     pub(super) access: &'a Access,
     pub(super) mount: &'a Mount,
     pub(super) path: &'a str,
+    pub(super) session: LeaseId,
+    /// True if the agent stores data that describes no instance.
+    pub(super) takes_any_data: bool,
 }
 
 fn lease_mode(lease_id: Option<LeaseId>) -> LeaseMode {
@@ -60,7 +65,9 @@ impl MountedNode<'_> {
     }
 
     fn visible(self, snapshot: &Snapshot) -> Option<&Instance> {
-        snapshot.paths.visible(self.mount, self.path).map(Arc::as_ref)
+        let mut seen = snapshot.paths.seen_by(Some(self.session));
+        seen.find_map(|paths| paths.visible(self.mount, self.path))
+            .map(Arc::as_ref)
     }
 
     async fn put(self, snapshot: &Snapshot, spec: &InstanceSpec, lease_id: Option<LeaseId>) -> RequestResult<Written> {
@@ -99,7 +106,16 @@ impl MountedNode<'_> {
             if let Err(code) = check_version(expected, version::of(current)) {
                 return Ok(Err(code));
             }
-            let mut spec = self.parse(data)?;
+            let mut spec = match self.parse(data) {
+                Err(reason)
+                    if self.takes_any_data
+                        && let Some(spec) = other_data::keep(self.mount, &current.spec, data.unwrap_or_default()) =>
+                {
+                    log_plain_node(&reason);
+                    spec
+                }
+                result => result?,
+            };
             if *current.key() != spec.key {
                 let (path, key) = (self.path, current.key());
                 return Err(Error::Invalid(format!(
@@ -168,5 +184,12 @@ impl MountedNode<'_> {
             }
         };
         self.backend.retry_on_conflict(attempt).await
+    }
+}
+
+pub(super) fn log_plain_node(reason: &Error) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    if LOG.allow() {
+        tracing::warn!(target: "roster::agent::zookeeper", %reason, "a ZooKeeper node in a mount is stored, but is no instance");
     }
 }

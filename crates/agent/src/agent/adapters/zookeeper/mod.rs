@@ -16,6 +16,7 @@ mod handler;
 mod imported;
 mod instances;
 mod long_paths;
+mod other_data;
 mod path;
 mod position;
 mod provisional;
@@ -97,7 +98,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
         session: &session,
         access: Access::anonymous(policy),
         digest_id: String::new(),
-        position: Position::new(&context, nodes).map_err(io::Error::other)?,
+        position: Position::new(&context, nodes, session.lease_id).map_err(io::Error::other)?,
     };
     let mut response = session.encode_connect_response();
     if session.is_provisional {

@@ -13,16 +13,20 @@ use super::{
     watches::{Watches, out_of_memory},
     wire::{Action, Operation},
 };
-use crate::agent::{
-    backend::{Cursor, Snapshot},
-    error::{Error, Result},
-    limits::memory::{Reservation, reserve_watch},
-    shared::context::Context,
+use crate::{
+    agent::{
+        backend::{Cursor, Snapshot},
+        error::{Error, Result},
+        limits::memory::{Reservation, reserve_watch},
+        shared::context::Context,
+    },
+    model::LeaseId,
 };
 
 pub(super) struct Position<'a> {
     context: &'a Context,
     nodes: Option<&'a NodeStore>,
+    session: LeaseId,
     pub(super) cursor: Cursor,
     /// Without `--keys`, these are the parents of instances that this connection has created.
     pub(super) stored: Arc<StoredNodes>,
@@ -32,10 +36,11 @@ pub(super) struct Position<'a> {
 }
 
 impl<'a> Position<'a> {
-    pub(super) fn new(context: &'a Context, nodes: Option<&'a NodeStore>) -> Result<Self> {
+    pub(super) fn new(context: &'a Context, nodes: Option<&'a NodeStore>, session: LeaseId) -> Result<Self> {
         Ok(Self {
             context,
             nodes,
+            session,
             cursor: context.backend.cursor()?,
             stored: Arc::default(),
             stored_changes: None,
@@ -49,6 +54,7 @@ impl<'a> Position<'a> {
             mounts: &self.context.config.mounts,
             snapshot: &self.cursor.snapshot,
             stored: &self.stored,
+            session: Some(self.session),
         };
         (tree, &mut self.watches)
     }

@@ -124,13 +124,15 @@ impl Position<'_> {
         &mut self,
         work: impl FnOnce(Tree<'_>) -> Result<Writer, ErrorCode> + Send + 'static,
     ) -> RequestResult<Writer> {
-        let mounts = self.tree_and_watches().0.mounts.clone();
+        let (tree, _) = self.tree_and_watches();
+        let (mounts, session) = (tree.mounts.clone(), tree.session);
         let (snapshot, stored) = (Arc::clone(&self.cursor.snapshot), Arc::clone(&self.stored));
         scan(move || {
             work(Tree {
                 mounts: &mounts,
                 snapshot: &snapshot,
                 stored: &stored,
+                session,
             })
         })
         .await

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
+    other_data,
     path::{self, ROOT},
     reply::{Stat, to_version},
     stored::StoredNodes,
@@ -12,7 +13,7 @@ use super::{
 };
 use crate::{
     agent::backend::Snapshot,
-    model::Instance,
+    model::{Instance, LeaseId},
     mount::{Adapter, Mount, Mounts},
 };
 
@@ -27,6 +28,8 @@ pub(super) struct Tree<'a> {
     pub(super) mounts: &'a Mounts,
     pub(super) snapshot: &'a Snapshot,
     pub(super) stored: &'a StoredNodes,
+    /// The reader, which also sees its own drained nodes.
+    pub(super) session: Option<LeaseId>,
 }
 
 /// Returns the mount in which `path` can be an instance.
@@ -53,12 +56,18 @@ fn is_literal(mount: &Mount, path: &str) -> bool {
 impl<'a> Tree<'a> {
     pub(super) fn instance(self, path: &str) -> Option<(&'a Mount, &'a Arc<Instance>)> {
         let mount = mount_at(self.mounts, path)?;
-        Some((mount, self.snapshot.paths.visible(mount, path)?))
+        let mut seen = self.snapshot.paths.seen_by(self.session);
+        Some((mount, seen.find_map(|paths| paths.visible(mount, path))?))
+    }
+
+    fn mounted_children(self, mount: &Mount, parent: &str) -> impl Iterator<Item = &'a str> {
+        let seen = self.snapshot.paths.seen_by(self.session);
+        seen.flat_map(move |paths| paths.children(mount, parent))
     }
 
     /// Returns true if the node exists without being stored: as an instance, above one, or as the root of a mount.
     pub(super) fn is_implied(self, path: &str) -> bool {
-        let is_in_use = |mount| is_literal(mount, path) || self.snapshot.paths.children(mount, path).next().is_some();
+        let is_in_use = |mount| is_literal(mount, path) || self.mounted_children(mount, path).next().is_some();
         path == ROOT || mounts_below(self.mounts, path).any(is_in_use) || self.instance(path).is_some()
     }
 
@@ -113,7 +122,7 @@ impl<'a> Tree<'a> {
             .into_iter()
             .flat_map(|node| &node.children);
         let mounted = mounts_below(self.mounts, path).flat_map(move |mount| {
-            let used = self.snapshot.paths.children(mount, path::as_prefix(path));
+            let used = self.mounted_children(mount, path::as_prefix(path));
             used.chain(literal_child(mount, path))
         });
         stored.map(Arc::as_ref).chain(mounted)
@@ -139,7 +148,7 @@ fn literal_child<'a>(mount: &'a Mount, path: &str) -> Option<&'a str> {
 }
 
 pub(super) fn leaf(mount: &Mount, instance: &Instance) -> Node {
-    let data = mount.value_of(instance);
+    let data = other_data::of(mount, &instance.spec).unwrap_or_else(|| mount.value_of(instance).into());
     let stat = Stat {
         created_zxid: instance.create_revision.as_i64(),
         modified_zxid: instance.mod_revision.as_i64(),

@@ -128,7 +128,7 @@ impl Watches {
             let mounts = tree.mounts.for_adapter(Adapter::Zookeeper);
             Vec::from_iter(mounts.flat_map(|mount| tree.snapshot.path_changes(older, mount, is_wanted)))
         };
-        let changes = if older.sequence + 1 == tree.snapshot.sequence {
+        let mut changes = if older.sequence + 1 == tree.snapshot.sequence {
             let shared = tree.snapshot.node_changes.get_or_init(|| find_changes(&|_| true));
             shared
                 .iter()
@@ -142,6 +142,7 @@ impl Watches {
             snapshot: older,
             ..tree
         };
+        adjust_for_own_drains(&mut changes, older, tree);
         let ancestors = changes
             .iter()
             .flat_map(|change| self_and_ancestors(&change.path).skip(1));
@@ -159,6 +160,23 @@ impl Watches {
         }
         for path in deleted.into_iter().rev() {
             self.fire(Event::Deleted, path);
+        }
+    }
+}
+
+/// Replaces the changes that others see at the session's drained nodes with those that the session sees.
+fn adjust_for_own_drains(changes: &mut Vec<PathChange>, older: Tree<'_>, newer: Tree<'_>) {
+    let drained = [older, newer].map(|tree| tree.snapshot.paths.drained(tree.session));
+    let mut paths = BTreeSet::new();
+    for drained in drained.into_iter().flatten() {
+        paths.extend(drained.paths());
+    }
+    changes.retain(|change| !paths.contains(change.path.as_str()));
+    for path in paths {
+        let [before, after] = [older, newer].map(|tree| Some(tree.instance(path)?.1.clone()));
+        if before != after {
+            let path = path.into();
+            changes.push(PathChange { path, before, after });
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Decides whether a write concerns an instance or stored nodes, and runs it.
 
-use std::{collections::BTreeSet, slice, time::Duration};
+use std::{collections::BTreeSet, slice};
 
 use super::{
     commit::{Committer, explain_full},
     draft::Draft,
-    instances::MountedNode,
+    instances::{MountedNode, log_plain_node},
     path,
     reply::{ErrorCode, RequestResult, Written},
     session::Session,
@@ -22,7 +22,6 @@ use crate::{
     },
     model::InstanceSpec,
     mount::Adapter,
-    throttle::Throttle,
 };
 
 #[derive(Clone, Copy)]
@@ -50,6 +49,8 @@ impl<'a> Writes<'a> {
             access: self.access,
             mount,
             path,
+            session: self.session.lease_id,
+            takes_any_data: self.nodes.is_some(),
         })
     }
 
@@ -189,12 +190,5 @@ impl<'a> Writes<'a> {
             }
         }
         Ok(result)
-    }
-}
-
-fn log_plain_node(reason: &Error) {
-    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
-    if LOG.allow() {
-        tracing::warn!(target: "roster::agent::zookeeper", %reason, "a ZooKeeper node in a mount is stored, but is no instance");
     }
 }
