@@ -123,6 +123,13 @@ impl PathIndex {
 }
 
 impl Paths {
+    /// Counts the records in a ZooKeeper mount.
+    pub(in crate::agent) fn count(&self, mount: &Mount) -> usize {
+        self.records
+            .range(Key::before(mount, "")..Key::after_descendants(mount, ""))
+            .count()
+    }
+
     pub(in crate::agent) fn paths(&self) -> impl Iterator<Item = &str> {
         self.records.keys().map(|key| &*key.path)
     }

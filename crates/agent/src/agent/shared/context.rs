@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::watch};
 
 use super::counts::Counts;
 use crate::{
     agent::{
-        backend::{Access, Backend},
+        backend::{Access, Backend, Snapshot},
         config::Config,
         error,
         limits::client_tls::ClientTls,
@@ -26,9 +26,25 @@ pub(in crate::agent) struct Context {
     /// The runtime that runs the tasks for the view and the local services.
     pub(in crate::agent) main_runtime: Handle,
     pub(in crate::agent) tls: Option<Arc<ClientTls>>,
+    /// False while the agent loads ZooKeeper's stored nodes for the first time.
+    pub(in crate::agent) are_nodes_loaded: watch::Sender<bool>,
 }
 
 impl Context {
+    pub(in crate::agent) fn ensure_ready(&self) -> error::Result<()> {
+        self.backend.ensure_ready()?;
+        let is_loaded = *self.are_nodes_loaded.borrow();
+        is_loaded
+            .then_some(())
+            .ok_or_else(|| error::Error::Failed("the agent is loading ZooKeeper's nodes".into()))
+    }
+
+    pub(in crate::agent) async fn wait_until_ready(&self) -> Arc<Snapshot> {
+        // The channel can't close, because `self` owns the sender.
+        let _ = self.are_nodes_loaded.subscribe().wait_for(|it| *it).await;
+        self.backend.wait_until_ready().await
+    }
+
     /// Returns true if tokens are in use, so that two spellings of a name may belong to different teams.
     pub(in crate::agent) fn has_teams(&self) -> bool {
         self.backend.has_token() || self.config.policy.is_closed()

@@ -19,7 +19,7 @@ fn gauges(context: &Context) -> Vec<(&'static str, &'static str, u64)> {
         (
             "agent_ready",
             "1 if the agent's copy of the registry is recent",
-            context.backend.ensure_ready().is_ok().into(),
+            context.ensure_ready().is_ok().into(),
         ),
         (
             "agent_cluster_full",

@@ -93,6 +93,7 @@ impl Agent {
             counts: Counts::new(runtimes),
             main_runtime: Handle::current(),
             tls,
+            are_nodes_loaded: Default::default(),
         });
         Ok(Self {
             client,
@@ -112,7 +113,7 @@ impl Agent {
     /// Returns a future that completes once the running agent has loaded the registry.
     pub fn ready(&self) -> impl Future<Output = ()> + use<> {
         let context = Arc::clone(&self.context);
-        async move { drop(context.backend.wait_until_ready().await) }
+        async move { drop(context.wait_until_ready().await) }
     }
 
     /// Serves clients until the future is dropped. The agent's instances then remain registered until their leases
@@ -152,7 +153,7 @@ async fn renew_leases(context: Arc<Context>, client: Client) -> Infallible {
 }
 
 async fn log_readiness(context: &Context) -> Infallible {
-    let revision = context.backend.wait_until_ready().await.revision;
+    let revision = context.wait_until_ready().await.revision;
     tracing::info!(target: "roster::agent", name = context.config.name, %revision, "ready");
     std::future::pending().await
 }

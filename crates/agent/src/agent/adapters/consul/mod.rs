@@ -162,10 +162,7 @@ impl Caller {
         match (&head.method, head.uri.path()) {
             (&Method::GET, "/metrics") => return Ok(metrics_response(context)),
             (&Method::GET, "/readyz") => {
-                return context
-                    .backend
-                    .ensure_ready()
-                    .map(|()| json_response(json!("ready").into()));
+                return context.ensure_ready().map(|()| json_response(json!("ready").into()));
             }
             _ => {}
         }

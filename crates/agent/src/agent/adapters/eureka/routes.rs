@@ -101,10 +101,9 @@ async fn respond(
     match (head.method.as_str(), &segments[..]) {
         ("GET", ["metrics"]) => Ok(metrics_response(context)),
         ("GET", ["readyz"]) => context
-            .backend
             .ensure_ready()
             .map(|()| text_response(StatusCode::OK, "ready".into())),
-        ("GET", ["actuator", "health"]) => Ok(health_response(context.backend.ensure_ready().is_ok())),
+        ("GET", ["actuator", "health"]) => Ok(health_response(context.ensure_ready().is_ok())),
         (method, ["eureka", "v2", path @ ..] | ["eureka", path @ ..]) => {
             if let Some(password) = password(head) {
                 *access = context.backend.log_in(&context.config.policy, &password).await?;

@@ -79,9 +79,13 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
     let nodes = state.nodes.as_ref();
     // A connection makes way for new ones until it has the token that it needs.
     let eviction_guard = connection.eviction_guard.take_if(|_| policy.anonymous.is_none());
-    let request = match timeout(READ_TIMEOUT, connection.read(decode_handshake)).await?? {
-        Handshake::Connect(request) => request.with_valid_password(),
-        Handshake::Command(command) => return connection.write(status::answer(&context, &command).as_bytes()).await,
+    let (has_read_only_flag, request) = match timeout(READ_TIMEOUT, connection.read(decode_handshake)).await?? {
+        Handshake::Connect(request) => (request.has_read_only_flag, request.with_valid_password()),
+        Handshake::Command(command) => {
+            return connection
+                .write(status::answer(&context, nodes, &command).as_bytes())
+                .await;
+        }
     };
     let session = match &request {
         Some(request) if policy.is_closed() => Box::pin(state.advances.open(backend, nodes, request)).await?,
@@ -89,7 +93,9 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
         None => None,
     };
     let (Some(request), Some(session)) = (request, session) else {
-        return connection.write(&encode_connect_response(0, 0, &[0; 16])).await;
+        return connection
+            .write(&encode_connect_response(0, 0, &[0; 16], has_read_only_flag))
+            .await;
     };
     let with_token;
     let mut handler = Handler {
@@ -100,7 +106,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
         digest_id: String::new(),
         position: Position::new(&context, nodes, session.lease_id).map_err(io::Error::other)?,
     };
-    let mut response = session.encode_connect_response();
+    let mut response = session.encode_connect_response(has_read_only_flag);
     if session.is_provisional {
         // A resumed session may have nodes, which it would lose without a token.
         let needs_token = policy.anonymous.is_none() || !request.is_new();
@@ -127,11 +133,16 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
 
 /// Maintains the stored nodes, if the agent serves them.
 pub(super) async fn run(context: &Context, state: &State) -> Infallible {
+    let report_loaded = || {
+        context.are_nodes_loaded.send_replace(true);
+    };
     let Some(store) = &state.nodes else {
+        report_loaded();
         return future::pending().await;
     };
+    context.backend.wait_until_loaded().await;
     tokio::select! {
-        never = store.run() => never,
+        never = store.run(report_loaded) => never,
         never = containers::run(Committer { context, store, fence: None, author: None }) => never,
     }
 }

@@ -162,10 +162,16 @@ pub(super) fn to_version(revisions: i64) -> i32 {
 }
 
 /// Encodes the response to a [`super::wire::Connect`]. A timeout of 0 means that the session has expired.
-pub(super) fn encode_connect_response(timeout_ms: i32, session_id: i64, password: &[u8]) -> Vec<u8> {
-    let (protocol_version, is_read_only) = (0, 0);
+pub(super) fn encode_connect_response(
+    timeout_ms: i32,
+    session_id: i64,
+    password: &[u8],
+    has_read_only_flag: bool,
+) -> Vec<u8> {
+    let protocol_version = 0;
+    let is_read_only = has_read_only_flag.then_some(0);
     let writer = Writer::default().int(protocol_version).int(timeout_ms).long(session_id);
-    writer.bytes(password).append(&[is_read_only]).into_frame()
+    writer.bytes(password).append(is_read_only.as_slice()).into_frame()
 }
 
 pub(super) fn encode_response(xid: i32, zxid: i64, result: Result<Writer, ErrorCode>) -> Vec<u8> {

@@ -30,8 +30,8 @@ use crate::{
     throttle::Throttle,
 };
 
-const TIMEOUT_MIN_MS: u64 = 4_000;
-const TIMEOUT_MAX_MS: u64 = 40_000;
+pub(super) const TIMEOUT_MIN_MS: u64 = 4_000;
+pub(super) const TIMEOUT_MAX_MS: u64 = 40_000;
 /// The time by which a lease outlasts its session's timeout. ZooKeeper rounds a session's end up by as much.
 const GRACE_MS: u64 = 2_000;
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -195,9 +195,9 @@ impl Session {
         })
     }
 
-    pub(super) fn encode_connect_response(&self) -> Vec<u8> {
+    pub(super) fn encode_connect_response(&self, has_read_only_flag: bool) -> Vec<u8> {
         let timeout_ms = self.timeout.as_millis().try_into().unwrap_or(i32::MAX);
-        encode_connect_response(timeout_ms, self.lease_id.as_i64(), &self.password)
+        encode_connect_response(timeout_ms, self.lease_id.as_i64(), &self.password, has_read_only_flag)
     }
 
     pub(super) fn track_ephemeral_node(&self) {

@@ -78,11 +78,13 @@ impl NodeStore {
         timeout(CATCH_UP_TIMEOUT, catch_up).await.map_err(|_| Error::Behind)
     }
 
-    /// Keeps the copy current.
-    pub(super) async fn run(&self) -> Infallible {
+    /// Keeps the copy current. Calls `report_loaded` after each attempt to load it, because an agent that may not read the
+    /// keys can still serve its other protocols.
+    pub(super) async fn run(&self, report_loaded: impl Fn()) -> Infallible {
         let warnings = Throttle::new(Duration::from_secs(30));
         loop {
-            let Err(error) = self.follow().await;
+            let Err(error) = self.follow(&report_loaded).await;
+            report_loaded();
             if !error.is_temporary() && warnings.allow() {
                 tracing::warn!(target: "roster::agent::zookeeper", %error, prefix = KEYS, "cannot read ZooKeeper's keys");
             }
@@ -91,13 +93,15 @@ impl NodeStore {
         }
     }
 
-    async fn follow(&self) -> Result<Infallible> {
+    async fn follow(&self, report_loaded: impl Fn()) -> Result<Infallible> {
         let range = KeyRange::with_prefix(KEYS.as_bytes());
         let (keys, revision) = self.keys.load(&range).await?;
         let mut nodes = tokio::task::spawn_blocking(move || StoredNodes::load(&keys, revision)).await?;
         nodes.sequence = self.nodes().sequence + 2;
         let watch = self.keys.watch(&range, revision + 1).await?;
         let mut watch = watch.with_progress_on_demand(Arc::clone(&self.wants_progress));
+        self.publish(&nodes);
+        report_loaded();
         loop {
             nodes.revision = watch.next_revision() - 1;
             self.publish(&nodes);

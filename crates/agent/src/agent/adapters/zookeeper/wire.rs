@@ -41,6 +41,8 @@ pub struct Connect {
     /// The session to resume, or 0 for a new one.
     pub(super) session_id: i64,
     pub(super) password: Bytes,
+    /// A client that doesn't send the flag doesn't expect it in the response either.
+    pub(super) has_read_only_flag: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -199,6 +201,7 @@ pub fn decode_handshake(buffer: &mut BytesMut) -> io::Result<Option<Handshake>> 
             timeout_ms: reader.int()?,
             session_id: reader.long()?,
             password: reader.bytes()?,
+            has_read_only_flag: reader.0.has_remaining(),
         }))
     })
 }
