@@ -70,7 +70,7 @@ impl AgentArgs {
             config = validate(address.to_string())?.with_detected_address(address);
         }
         file_limit::raise_limit();
-        let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;
+        let mut signals = Signals::interrupts()?;
         // Many agents are configured with the same endpoints, so start with a random node to spread the load.
         let options = Options {
             random_start: true,
@@ -78,9 +78,15 @@ impl AgentArgs {
         };
         let agent = Agent::start(config, Client::new(session.client.endpoints().clone(), options)).await;
         let agent = agent.map_err(|error| Failure::Other(error.to_string()))?;
+        let reload = agent.reloader();
+        let stop = async {
+            while signals.next().await == Signal::HUP {
+                reload();
+            }
+        };
         tokio::select! {
             never = agent.run() => match never {},
-            _ = signals.next() => tracing::info!("stopped"),
+            () = stop => tracing::info!("stopped"),
         }
         telemetry::flush();
         Ok(())

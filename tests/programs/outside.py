@@ -32,13 +32,13 @@ def program(name):
     return path
 
 
-def start_consul(harness, node="host1"):
+def start_consul(harness, node="host1", more_flags=()):
     """Starts a real Consul, and returns the addresses of its HTTP API and of its DNS."""
     ports = {name: free_port() for name in ("http", "dns", "server", "serf_lan")}
     config = harness.new_dir("consul") / "consul.json"
     config.write_text(json.dumps({"ports": {**ports, "serf_wan": -1, "grpc": -1}, "disable_update_check": True}))
     flags = ["-dev", f"-node={node}", "-bind=127.0.0.1", "-log-level=warn", f"-config-file={config}"]
-    harness.new_process("consul").spawn([program("consul"), "agent", *flags], child_env())
+    harness.new_process("consul").spawn([program("consul"), "agent", *flags, *more_flags], child_env())
     address = f"127.0.0.1:{ports['http']}"
     poll("Consul is ready", lambda: try_get(f"http://{address}/v1/health/node/{node}"), 60)
     return address, f"127.0.0.1:{ports['dns']}"

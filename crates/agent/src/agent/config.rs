@@ -77,6 +77,9 @@ pub struct Settings {
     /// Directory for persisting Consul registrations across restarts; created if missing
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
+    /// Register the services and checks in Consul's JSON and HCL files in this directory; SIGHUP reloads them
+    #[arg(long, value_name = "DIR")]
+    pub consul_config_dir: Option<PathBuf>,
     /// Serve TLS on all TCP ports, with tls.crt and tls.key from this directory; they are reloaded when they change
     #[arg(long, value_name = "DIR")]
     pub client_tls: Option<PathBuf>,
@@ -169,6 +172,7 @@ pub struct Config {
     /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
+    pub(super) consul_config_dir: Option<PathBuf>,
     pub(super) client_tls: Option<PathBuf>,
     pub(super) tls_optional: bool,
     pub(super) check_tls: Option<PathBuf>,
@@ -232,6 +236,7 @@ impl Settings {
             name: self.name.or(file.name),
             address: self.address.or(file.address),
             data_dir: self.data_dir.or(file.data_dir),
+            consul_config_dir: self.consul_config_dir.or(file.consul_config_dir),
             client_tls: self.client_tls.or(file.client_tls),
             tls_optional: self.tls_optional || file.tls_optional,
             anonymous: self.anonymous.or(file.anonymous),
@@ -312,6 +317,7 @@ impl Settings {
             ineffective,
             namespace,
             data_dir: self.data_dir,
+            consul_config_dir: self.consul_config_dir,
             client_tls: self.client_tls,
             tls_optional: self.tls_optional,
             check_tls: self.check_tls,
@@ -325,7 +331,11 @@ impl Settings {
 
     /// Returns true if `--address` isn't set and the agent needs an address for its node or its services.
     pub fn needs_default_address(&self) -> bool {
-        self.address.is_none() && (self.all || self.consul.is_some() || self.dns.is_some() || !self.services.is_empty())
+        self.address.is_none() && (self.all || self.consul.is_some() || self.dns.is_some() || self.has_services())
+    }
+
+    fn has_services(&self) -> bool {
+        !self.services.is_empty() || self.consul_config_dir.is_some()
     }
 
     /// Releases accept these combinations, so they only get a warning.
@@ -386,7 +396,7 @@ impl Settings {
             }
             listeners.push((protocol, address));
         }
-        if listeners.is_empty() && self.services.is_empty() {
+        if listeners.is_empty() && !self.has_services() {
             return Err(
                 "nothing to serve: pass --all, or one of --consul, --dns, --redis, --zookeeper and --eureka".into(),
             );

@@ -86,9 +86,11 @@ fn empty_snapshot(config: &Config) -> Snapshot {
         config.serves(Protocol::Redis).then_some(Adapter::RedisHash),
     ];
     let paths = PathIndex::new(config.mounts.clone(), adapters.into_iter().flatten());
-    // The data directory may have alias checks, which look up nodes.
+    // Both directories may have alias checks, which look up nodes.
     Snapshot::new(
         paths,
-        NodeIndex::new(config.serves_consul_or_dns() || config.data_dir.is_some()),
+        NodeIndex::new(
+            config.serves_consul_or_dns() || config.data_dir.is_some() || config.consul_config_dir.is_some(),
+        ),
     )
 }

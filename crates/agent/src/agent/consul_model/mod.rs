@@ -22,5 +22,5 @@ pub(super) use self::{
     entry::{Entry, NodeRef, agreed_node},
     identity::{CONSUL_SERVICE, Identity},
     names::{NODES_SERVICE, remote_host, service_name, unscoped_instance_id},
-    registration::{ALIAS_KIND, CheckKind, CheckSpec, Registration},
+    registration::{ALIAS_KIND, CheckKind, CheckSpec, Registration, ServiceFiles},
 };

@@ -82,3 +82,10 @@ pub(in crate::agent) struct Registration {
     pub(in crate::agent) checks: Vec<CheckSpec>,
     pub(in crate::agent) has_default_address: bool,
 }
+
+/// The contents of `--consul-config-dir`.
+#[derive(Default)]
+pub(in crate::agent) struct ServiceFiles {
+    pub(in crate::agent) services: Vec<Registration>,
+    pub(in crate::agent) node_checks: Vec<CheckSpec>,
+}

@@ -1,6 +1,10 @@
 //! The services and checks of one host, and the records that are derived from them.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Not,
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +31,9 @@ pub(in crate::agent) struct LocalService {
     pub(super) incarnation: i64,
     /// True if the service is from the configuration file.
     pub(super) is_configured: bool,
+    /// True if the service is from `--consul-config-dir`, and no client has registered it since.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(super) is_from_file: bool,
     /// Nonzero if the next write must rebuild the record from the definition, which discards an operator's edits. This
     /// is a counter and not a flag, so that a rewrite requested while a write is in flight isn't lost.
     pub(super) pending_rewrites: u64,
@@ -73,6 +80,7 @@ impl LocalService {
             maintenance: old.and_then(|old| old.maintenance.clone()),
             incarnation,
             is_configured: old.is_some_and(|old| old.is_configured),
+            is_from_file: false,
             cluster_id: old.and_then(|old| old.cluster_id.clone()),
             registrant: None,
         }
@@ -127,6 +135,9 @@ pub(in crate::agent) struct Host {
     pub(in crate::agent) checks: BTreeMap<String, Check>,
     /// The reason why the whole host is in maintenance mode, or `None` if it isn't.
     pub(in crate::agent) maintenance: Option<String>,
+    /// The ids of the checks from `--consul-config-dir`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) checks_from_files: BTreeSet<String>,
 }
 
 impl Host {
@@ -141,6 +152,7 @@ impl Host {
             services: selected.map(|(id, service)| (id.clone(), service.clone())).collect(),
             checks: self.checks.clone(),
             maintenance: self.maintenance.clone(),
+            ..Self::default()
         }
     }
 
@@ -268,6 +280,7 @@ impl Host {
     pub(super) fn remove_check(&mut self, id: &str) -> Option<Vec<String>> {
         let (_, affected) = self.find_check(id)?;
         self.checks.remove(id);
+        self.checks_from_files.remove(id);
         self.services
             .values_mut()
             .for_each(|service| drop(service.checks.remove(id)));

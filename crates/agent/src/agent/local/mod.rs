@@ -7,6 +7,7 @@ mod capacity;
 mod check;
 mod cutoff;
 mod dialers;
+mod files;
 mod host;
 mod reconcile;
 mod store;
@@ -45,7 +46,7 @@ pub(super) use super::consul_model::CheckStatus;
 use super::{
     backend::{Access, Backend},
     config::Config,
-    consul_model::{CheckKind, CheckSpec, Identity, Registration},
+    consul_model::{CheckKind, CheckSpec, Identity, Registration, ServiceFiles},
     error::{Error, Result, StartError},
 };
 use crate::{
@@ -116,7 +117,12 @@ fn check_imported(config: &Config, hosts: &BTreeMap<String, Host>) -> Result<(),
 impl LocalState {
     /// Loads the saved services. Services that came from the configuration file are replaced with the services that the
     /// file defines now.
-    pub(super) async fn open(config: &Config, backend: Arc<Backend>, dialers: Dialers) -> Result<Self, StartError> {
+    pub(super) async fn open(
+        config: &Config,
+        files: ServiceFiles,
+        backend: Arc<Backend>,
+        dialers: Dialers,
+    ) -> Result<Self, StartError> {
         let to_error = |error| {
             let path = config.data_dir.clone().unwrap_or_default();
             StartError::DataDir { path, error }
@@ -133,6 +139,8 @@ impl LocalState {
             );
             return Err(to_error(io::Error::other(reason)));
         }
+        // The records of obsolete services expire.
+        hosts.entry(config.name.clone()).or_default().follow_files(files);
         let script = hosts
             .values()
             .flat_map(Host::all_checks)
@@ -262,6 +270,7 @@ impl LocalState {
                     "CheckID: {check_id:?} is already in use: choose another, or deregister that check or its service"
                 )));
             }
+            host.checks_from_files.retain(|id| !new_checks.contains_key(id));
             let old = host.services.get(&id);
             let kept = old
                 .filter(|_| existing == ExistingChecks::Keep)

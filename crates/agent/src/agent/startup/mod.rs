@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::{listener::Listener, threads::BackgroundRuntime};
 use super::{
-    adapters::Adapters,
+    adapters::{Adapters, consul::config_dir},
     backend::Backend,
     config::Config,
     error::StartError,
@@ -41,6 +41,7 @@ impl Agent {
         for reason in &config.ineffective {
             tracing::warn!(target: "roster::agent", reason, "a setting has no effect");
         }
+        let files = config_dir::load(&config).map_err(StartError::InvalidService)?;
         let load_tls = |directory| ClientTls::load(directory, config.tls_optional).map(Arc::new);
         let tls = config
             .client_tls
@@ -77,7 +78,7 @@ impl Agent {
         let client = client.with_runtime(Handle::current());
         let backend = Arc::new(Backend::new(&config, client.clone()));
         let dialers = Dialers::new(&config, listeners.iter().map(|listener| listener.address).collect())?;
-        let local = LocalState::open(&config, Arc::clone(&backend), dialers).await?;
+        let local = LocalState::open(&config, files, Arc::clone(&backend), dialers).await?;
         let threads = listeners
             .iter()
             .map(|listener| &listener.threads)
@@ -116,6 +117,13 @@ impl Agent {
         async move { drop(context.wait_until_ready().await) }
     }
 
+    /// Returns a function that starts a reload of `--consul-config-dir`, whose result is logged.
+    #[doc(hidden)]
+    pub fn reloader(&self) -> impl Fn() + use<> {
+        let context = Arc::clone(&self.context);
+        move || drop(context.main_runtime.spawn(reload_and_log(Arc::clone(&context))))
+    }
+
     /// Serves clients until the future is dropped. The agent's instances then remain registered until their leases
     /// expire, so that they don't disappear while the agent restarts.
     pub async fn run(self) -> Infallible {
@@ -150,6 +158,12 @@ impl Agent {
 async fn renew_leases(context: Arc<Context>, client: Client) -> Infallible {
     let client = client.with_runtime(Handle::current());
     context.local.renew_leases(&client).await
+}
+
+async fn reload_and_log(context: Arc<Context>) {
+    if let Err(error) = config_dir::reload(&context).await {
+        tracing::warn!(target: "roster::agent", reason = ?error.to_string(), "cannot reload");
+    }
 }
 
 async fn log_readiness(context: &Context) -> Infallible {

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod catalog_write;
+pub(in crate::agent) mod config_dir;
 mod filter;
 mod fuzz;
 mod input;
@@ -267,6 +268,10 @@ impl Caller {
                 let (status, output) = input::parse_check_update(body).map_err(Error::Invalid)?;
                 local.update_check(id, status, &output).await?;
             }
+            ["agent", "reload"] => {
+                access.require_write_on_all()?;
+                config_dir::reload(context).await?;
+            }
             ["catalog", "register"] => {
                 let request = CatalogRegistration::parse(body).map_err(Error::Invalid)?;
                 topology.require_local(request.datacenter.as_deref())?;
@@ -383,7 +388,7 @@ fn wants_text(head: &Parts, params: &Params) -> bool {
 /// Returns an error with status 400, because clients interpret a 404 as a missing key or service.
 fn unsupported(method: &str, path: &str) -> Error {
     let advice = match segments(path)[..] {
-        ["agent", "leave" | "reload"] => "stop or restart the agent's process instead",
+        ["agent", "leave"] => "stop or restart the agent's process instead",
         ["agent", "monitor"] => "read the agent's log instead",
         ["snapshot"] => "use `roster snapshot` instead",
         ["operator", ..] | ["agent", "join" | "force-leave", ..] => "use `roster cluster` instead",

@@ -115,7 +115,7 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
         });
     }
     // As in Consul, these mean nothing for other kinds of checks.
-    object.discard(&["method", "tlsskipverify"]);
+    object.discard(&["method", "header", "shell", "tlsskipverify"]);
     if object.contains("grpcusetls") {
         return Err("GRPCUseTLS: needs GRPC".into());
     }

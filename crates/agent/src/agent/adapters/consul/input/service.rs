@@ -31,6 +31,9 @@ pub(in crate::agent::adapters::consul) fn parse_service(body: &[u8], address: &s
         } else {
             String::new()
         };
+        if check.take_text("serviceid")?.is_some_and(|other| other != *id) {
+            return Err("ServiceID: differs from the id of the check's service".into());
+        }
         let check_id = check.take_text("checkid")?.or(check.take_text("id")?);
         let check_name = check
             .take_text("name")?
