@@ -80,6 +80,12 @@ def test_claimed_author_must_be_a_name(node):
         node.registry.Deregister(request, metadata=(("roster-on-behalf-of", name),))
 
     assert "roster-on-behalf-of" in expect_error(lambda: deregister("a b"), "INVALID_ARGUMENT", "INVALID_FIELD").message
+    unrecorded = pb.RegisterRequest(instance=new_instance("unrecorded", "a"))
+    claim = (("roster-on-behalf-of", "a b"),)
+    error = expect_error(
+        lambda: node.registry.Register(unrecorded, metadata=claim), "INVALID_ARGUMENT", "INVALID_FIELD"
+    )
+    assert "roster-on-behalf-of" in error.message
     deregister("ann")
     assert api.story(node, "claimed") == [("DEREGISTERED", "ann via admin")]
 

@@ -70,6 +70,15 @@ def test_create_delete_and_bring_back(team, page):
     assert team.value(key) == MARKUP.encode()
 
 
+def test_rollback_skips_versions_with_the_current_value(team, page):
+    for value in (b"good", b"bad", b"bad"):
+        team.put("config/repeated", value)
+    open_key(team, page, "config/repeated")
+    page.get_by_role("button", name="Roll back").click()
+    confirm(page, "Roll back")
+    assert team.value("config/repeated") == b"good"
+
+
 def test_edits_keep_the_other_bytes(team, page):
     cases = [
         (b"a\r\nb\r\n", "a\nnew\nb\nend\n", b"a\r\nnew\r\nb\r\nend\r\n"),

@@ -131,11 +131,19 @@ def test_reloads_and_restarts_spare_all_else(harness, cluster, tmp_path):
 
 BAD_FILES = [
     ("z.json", '{\n"service": {"name": "a"\n"port": 1}}', "at line 3"),
-    ("z.json", '{"services": [\n{"name": "a", "port": 70000},\n{"name": "b"}]}', "65535, in the definition that ends at line 2"),
+    (
+        "z.json",
+        '{"services": [\n{"name": "a", "port": 70000},\n{"name": "b"}]}',
+        "65535, in the definition that ends at line 2",
+    ),
     ("z.json", '{"service": {"name": "new"}}', "is defined twice"),
     ("z.hcl", 'service {\n  name = "a"\n  token "secret"\n}', "at line 3"),
-    ("z.hcl", '# a\n\nservice {\n  name = a\n}', "starts at line 3"),
-    ("z.hcl", 'services = [\n{ name = "a" },\n{ name = "b", prot = 1 }]', "prot: unsupported field, in the definition that starts at line 3"),
+    ("z.hcl", "# a\n\nservice {\n  name = a\n}", "starts at line 3"),
+    (
+        "z.hcl",
+        'services = [\n{ name = "a" },\n{ name = "b", prot = 1 }]',
+        "prot: unsupported field, in the definition that starts at line 3",
+    ),
     ("z.hcl", 'check = { name = "a", args = ["true"], interval = "1s" }', "needs --enable-script-checks"),
     ("z.hcl", 'check = { name = "a", ttl = "1s", service_id = "none" }', "which no file defines"),
 ]
