@@ -206,10 +206,12 @@ impl Configurations {
 pub(super) fn check_unique_ids(machines: &[Machine]) -> Result<(), String> {
     let mut owners = BTreeMap::new();
     for machine in machines {
-        // An image of a data directory has its id too.
-        let mut ids: Vec<u64> = machine.replicas().iter().filter_map(|replica| replica.id).collect();
-        ids.dedup();
-        for id in ids {
+        for id in machine
+            .replicas()
+            .iter()
+            .filter(|it| !it.is_image)
+            .filter_map(|it| it.id)
+        {
             if let Some(other) = owners.insert(id, &machine.name) {
                 return Err(format!(
                     "M1: data directories of {other} and {} both got id {id}",

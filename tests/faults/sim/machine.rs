@@ -181,6 +181,7 @@ impl Machine {
         let dir = DataDir::open(&self.dir.join(format!("{}-{}", self.name, replicas.len())));
         replicas.push(Replica {
             id,
+            is_image: false,
             disk: self.disk.clone(),
             dir: dir.expect("the scratch directory is writable"),
             snapshots: None,
@@ -224,6 +225,7 @@ impl Machine {
                 .max(snapshot.map_or(0, |snapshot| snapshot.index)),
             replica: Replica {
                 id: self.id(),
+                is_image: true,
                 disk: self.disk.copy_contents(),
                 dir,
                 snapshots: None,

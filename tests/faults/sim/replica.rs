@@ -10,6 +10,8 @@ use super::disk::{Disk, DurableRecord};
 pub(super) struct Replica {
     /// The node's id, or `None` until it has joined.
     pub(super) id: Option<u64>,
+    /// True for a copy of another data directory, whose id it shares.
+    pub(super) is_image: bool,
     pub(super) disk: Disk,
     pub(super) dir: DataDir,
     /// The snapshot store, or `None` until a node has opened it.
