@@ -7,7 +7,7 @@ use roster_client::new_incarnation;
 
 use super::{Check, Host, LocalService, LocalState};
 use crate::agent::{
-    consul_model::{CheckSpec, ServiceFiles},
+    consul_model::{CheckKind, CheckSpec, ServiceFiles},
     error::Result,
 };
 
@@ -61,7 +61,12 @@ impl Host {
         }
         let start = |spec: CheckSpec| {
             let old = old_checks.get(&spec.id);
-            (spec.id.clone(), Check::start(spec, old))
+            let check = Check::start(spec, old);
+            // Unlike a saved status, the file's own must survive the agent's start.
+            if old.is_none() && matches!(check.spec.kind, CheckKind::Ttl(_)) {
+                check.update(check.spec.status, String::new());
+            }
+            (check.spec.id.clone(), check)
         };
         self.checks.extend(files.node_checks.into_iter().map(start));
 
