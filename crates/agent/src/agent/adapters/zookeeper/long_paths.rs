@@ -46,7 +46,7 @@ impl LongKeys {
             let (rest, value) = stored.value.split_at(end_of_text(&stored.value)?);
             let key = String::from_utf8([start, rest].concat()).ok();
             let key = key.filter(|key| stored.key == stored_key(key).as_bytes())?;
-            self.0.insert(stored.key.to_vec(), key.clone());
+            self.0.insert(stored.key.clone(), key.clone());
             (key, value[1..].to_vec())
         };
         Some(KeyValue {
