@@ -58,6 +58,7 @@ CONSUL = [
     (DENIED, "PUT", "agent/service/maintenance/red-web?enable=true"),
     (DENIED, "PUT", "agent/service/deregister/red-web"),
     (NEEDS_NAMESPACE, "PUT", "agent/maintenance?enable=false"),
+    (NEEDS_NAMESPACE, "PUT", "agent/reload"),
     (DENIED, "PUT", "catalog/register", {**EXTERNAL, "Service": {"Service": "red-other"}}),
     (DENIED, "PUT", "catalog/deregister", {"Node": "red-node", "ServiceID": "red-external"}),
     (DENIED, "GET", "kv/red/lock"),
@@ -79,6 +80,7 @@ CONSUL = [
 
 EUREKA = [
     (PUBLIC, "GET", "/readyz"),
+    (PUBLIC, "GET", "/actuator/health"),
     (PUBLIC, "GET", "/metrics"),
     (NEEDS_NAMESPACE, "GET", "apps"),
     (NEEDS_NAMESPACE, "GET", "v2/apps/delta"),
@@ -103,6 +105,7 @@ HASH, SET, SORTED, STRING = "service:red-db", "members:red-db", "services:red-db
 REDIS = [
     *[(PUBLIC, [name]) for name in ("quit", "reset")],
     *[(ALLOWED, [name]) for name in ("hello", "ping", "command", "info", "multi", "unsubscribe", "punsubscribe")],
+    *[(ALLOWED, [name]) for name in ("role", "time", "dbsize")],
     *[(ALLOWED, [name, "0"]) for name in ("echo", "select", "psubscribe")],
     (ALLOWED, ["client", "setname", "a"]),
     (ALLOWED, ["script", "exists", "0"]),

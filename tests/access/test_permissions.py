@@ -41,8 +41,8 @@ def teams(module_harness):
 
 
 @pytest.fixture(scope="module")
-def agent(teams):
-    agent = teams.agent(*CLOSED)
+def agent(module_harness, teams):
+    agent = teams.agent(*CLOSED, "--consul-config-dir", module_harness.new_dir("consul.d"))
     for name in ("red-web", "red-old"):
         agent.consul(teams.revoked, "PUT", "agent/service/register", {**permissions.SERVICE, "Name": name}).json()
     teams.revoke("revoked")
