@@ -115,14 +115,14 @@ impl InstanceCounts {
         let Some(key) = after.or(before).map(Instance::key) else {
             return;
         };
-        let sort_key = service_sort_key(key);
+        // Unlike a `SortKey`, interned names compare by their address first.
+        let service = key.service_key();
         let mut is_new = false;
-        let counts = match self.services.get_mut(&sort_key as &dyn SortKey) {
+        let counts = match self.services.get_mut(&service) {
             Some(counts) => counts,
             None => {
                 is_new = true;
-                let service = (key.namespace.clone(), key.service.clone());
-                self.services.entry(service).or_default()
+                self.services.entry(service.clone()).or_default()
             }
         };
         if let Some(before) = before {
@@ -139,7 +139,7 @@ impl InstanceCounts {
         counts.max_mod_revision.update(old, new);
         let is_empty = counts.by_status == [0; 4];
         if is_empty {
-            self.services.remove(&sort_key as &dyn SortKey);
+            self.services.remove(&service);
         }
         if before.is_some() == after.is_some() {
             return;
