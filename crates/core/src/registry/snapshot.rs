@@ -50,6 +50,22 @@ const REVISION_MAX: Revision = Revision(1 << 62);
 
 /// The number of revisions and lease ids that a restored cluster skips.
 pub const RESTORE_GAP: u64 = 1_000_000_000;
+/// Lua prints numbers with 14 digits, and rounds the revisions from this one on.
+const ROUNDED_IN_LUA: u64 = 100_000_000_000_000;
+/// The start of 2020, in Unix microseconds.
+const RESTORE_EPOCH_US: u64 = 1_577_836_800_000_000;
+const MICROSECONDS_PER_REVISION: u64 = 10;
+
+/// Returns the first revision of a restored cluster. The clock keeps it above those of earlier restores.
+fn restored_revision(backup: Revision, wall_us: u64) -> Revision {
+    // Such a backup stems from a release whose restores counted microseconds.
+    let clock = if backup.0 >= ROUNDED_IN_LUA {
+        wall_us
+    } else {
+        wall_us.saturating_sub(RESTORE_EPOCH_US) / MICROSECONDS_PER_REVISION
+    };
+    Revision((backup.0 + RESTORE_GAP).max(clock))
+}
 
 /// An item of a snapshot. The variants are in the canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,7 +173,7 @@ impl State {
     /// ahead, so that clients can't confuse new values with those from the old cluster. Every lease is reset to its
     /// full TTL, so that its owner has time to reconnect.
     ///
-    /// The revision and the next lease id are raised to at least `wall_us`, the wall-clock time in microseconds.
+    /// The revision and the next lease id also grow with `wall_us`, the wall-clock time in microseconds.
     /// Otherwise, restoring the same backup twice would reuse fencing tokens and lease ids.
     pub fn for_new_cluster(&self, wall_us: u64) -> Result<Self, InvalidSnapshot> {
         Self::from_items(self.items().map(|mut item| {
@@ -167,7 +183,7 @@ impl State {
                     next_lease_id,
                     ..
                 } => {
-                    revision.0 = (revision.0 + RESTORE_GAP).max(wall_us);
+                    *revision = restored_revision(*revision, wall_us);
                     next_lease_id.0 = (next_lease_id.0 + RESTORE_GAP).max(wall_us);
                 }
                 SnapshotItem::Lease {

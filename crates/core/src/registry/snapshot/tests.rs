@@ -336,3 +336,13 @@ fn too_many_tombstones_are_rejected() {
     });
     assert!(restore(items).is_err_and(|InvalidSnapshot(message)| message.contains("more than 1 tombstones")));
 }
+
+#[test]
+fn restored_revisions_grow_with_time_and_keep_14_digits() {
+    let year_us = |year: u64| (year - 1970) * 31_557_600_000_000;
+    let restore = |revision, year| super::restored_revision(Revision(revision), year_us(year)).0;
+    let first = restore(5, 2027);
+    assert!(first > 5 + super::RESTORE_GAP && first < restore(5, 2028));
+    assert!(restore(first, 2050) < 10_u64.pow(14));
+    assert_eq!(restore(year_us(2026), 2027), year_us(2027));
+}
