@@ -1,6 +1,6 @@
 //! Translates puts and deletes of mounted keys into conditional writes of instance records.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use roster_client::{new_incarnation, request_id};
@@ -12,14 +12,15 @@ use super::{
     range::{Row, build_response},
 };
 use crate::{
-    model::{KeyRange, LeaseMode, Revision, limits::BATCH_SIZE_MAX},
+    model::{InstanceSpec, KeyRange, LeaseMode, Revision, Status as InstanceStatus, limits::BATCH_SIZE_MAX},
     mount::{
-        Adapter, Mounts,
+        Adapter, Mount, Mounts,
         etcd::{lease_from_etcd, without_value},
         requests,
     },
     node::NodeError,
-    registry::{Outcome, Rejection, State},
+    registry::{Format, Outcome, Rejection, State},
+    throttle::Throttle,
     wire::{
         command::WriteRequest,
         etcd::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeRequest},
@@ -92,7 +93,7 @@ impl AuthorizedCall {
             None if lease_id == 0 => LeaseMode::Permanent,
             None => return Err(error::lease_not_found().into()),
         };
-        let spec = mount.parse_record(key, value).map_err(Status::invalid_argument)?;
+        let spec = parse_record(state, mount, key, value).map_err(Status::invalid_argument)?;
         let current = state.instance(&spec.key).map(Arc::as_ref);
         let is_shown = |kv: &KeyValue| {
             current.is_some_and(|it| {
@@ -158,6 +159,23 @@ impl AuthorizedCall {
         };
         Ok((revision, response))
     }
+}
+
+fn parse_record(state: &State, mount: &Mount, key: &str, value: &[u8]) -> Result<InstanceSpec, String> {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    mount.parse_record(key, value).or_else(|reason| {
+        // Nodes of earlier releases wouldn't show such a record.
+        let Some(spec) = mount
+            .parse_irregular(key, value)
+            .filter(|_| state.format().number >= Format::THIRD)
+        else {
+            return Err(reason);
+        };
+        if spec.status != InstanceStatus::Up && LOG.allow() {
+            tracing::warn!(?reason, "a key in a mount is stored, but is no instance");
+        }
+        Ok(spec)
+    })
 }
 
 /// Returns the Deregister requests for the records in `range`, along with the key-value pairs that are visible to

@@ -1,6 +1,6 @@
 //! The user-facing configuration of mounts.
 
-use std::{collections::BTreeMap, ops::Not};
+use std::{collections::BTreeMap, num::NonZeroU16, ops::Not};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -104,6 +104,15 @@ pub struct MountConfig {
     pub(super) score: Option<ScoreKind>,
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "config_file::text")]
     pub(super) ttl: Option<String>,
+    /// A JSON pointer to the port of a value that has no `{port}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) fallback_port: Option<String>,
+    /// The `{weight}` that stands for Roster's default weight.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) default_weight: Option<NonZeroU16>,
+    /// The preset that this mount stems from.
+    #[serde(skip)]
+    pub(super) framework: Option<String>,
 }
 
 impl MountConfig {

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Adapter, Mount, Mounts, PathRecords, template::Placeholder};
+use super::{Adapter, Mount, Mounts, PathRecords, is_visible, template::Placeholder};
 use crate::{
     model::{Instance, InstanceKey, KeyRange, LeaseId, Revision, Scope, Selector},
     registry::{Change, State},
@@ -175,8 +175,8 @@ impl KeyRange {
 impl Mount {
     /// Returns the key that a serving record had before `change`, if the record was removed, stopped serving or moved.
     pub fn vacated_key(&self, change: &Change) -> Option<String> {
-        let before = &change.before.as_ref().filter(|record| record.is_serving())?.spec;
-        let Some(after) = change.after.as_ref().filter(|record| record.is_serving()) else {
+        let before = &change.before.as_ref().filter(|record| is_visible(record))?.spec;
+        let Some(after) = change.after.as_ref().filter(|record| is_visible(record)) else {
             return self.path_of(before);
         };
         // Most updates keep the key, so avoid rendering it.
@@ -197,7 +197,7 @@ struct ServingRecords<'a>(BTreeMap<(Revision, &'a InstanceKey), &'a Arc<Instance
 impl<'a> ServingRecords<'a> {
     fn update(&mut self, record: &'a Arc<Instance>, exists: bool) {
         let rank = (record.mod_revision, record.key());
-        if exists && record.is_serving() {
+        if exists && is_visible(record) {
             self.0.insert(rank, record);
         } else {
             self.0.remove(&rank);

@@ -63,6 +63,14 @@ impl Fields {
         }
     }
 
+    pub(super) fn get(&self, placeholder: Placeholder) -> Option<&Json> {
+        self.values.get(&placeholder)
+    }
+
+    pub(super) fn replace(&mut self, placeholder: Placeholder, value: Json) {
+        self.values.insert(placeholder, value);
+    }
+
     fn set(&mut self, placeholder: Placeholder, mut value: Json) -> Result<(), String> {
         if value.is_null()
             || matches!(

@@ -23,6 +23,8 @@ pub(super) struct AnnotationNames {
     pub(super) checksum: String,
     /// Present if the written value says that the instance is down.
     pub(super) down: String,
+    /// The path as it was written, if the record's fields don't give it.
+    pub(super) path: String,
     /// For the adapter's own use.
     pub(super) adapter: String,
 }
@@ -35,6 +37,7 @@ impl AnnotationNames {
             rest: format!("{prefix}{REST_SUFFIX}"),
             checksum: format!("{prefix}.sum"),
             down: format!("{prefix}.down"),
+            path: format!("{prefix}.path"),
             adapter: format!("{prefix}.adapter"),
             prefix,
         }

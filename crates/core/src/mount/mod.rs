@@ -7,6 +7,7 @@
 mod config;
 pub mod etcd;
 mod fields;
+mod irregular;
 mod kept;
 mod mounts;
 mod presets;
@@ -23,11 +24,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 pub use self::{
     config::{Adapter, Expire, MountConfig, PublishConfig, ScoreKind, ValueConfig},
+    irregular::is_visible,
     kept::{annotate, needs_annotations},
     mounts::Mounts,
 };
 use self::{
     fields::Fields,
+    irregular::stand_in_value,
     template::{Placeholder, Template, Timestamps},
     value::ValueFormat,
 };
@@ -51,6 +54,10 @@ pub struct Mount {
     value: ValueFormat,
     /// The namespace of this mount's instances, or `None` if the path template has a `{namespace}` placeholder.
     namespace: Option<Namespace>,
+    /// True if the providers of Dubbo's interfaces have no path here.
+    hides_interfaces: bool,
+    /// The literal prefixes of the adapter's mounts whose paths have more segments.
+    deeper_prefixes: Vec<String>,
 }
 
 impl Mount {
@@ -64,6 +71,8 @@ impl Mount {
             segments: config.path.split('/').map(Template::parse).collect::<Result<_, _>>()?,
             value: ValueFormat::new(adapter, &config)?,
             namespace: None,
+            hides_interfaces: false,
+            deeper_prefixes: Vec::new(),
             config,
         };
         mount.namespace = match (&mount.config.namespace, mount.path_has(Placeholder::Namespace)) {
@@ -187,7 +196,15 @@ impl Mount {
     /// Returns true if `key` matches this mount's path template. For a Redis hash, the key excludes the last path
     /// segment, which is the hash field.
     pub fn matches_key(&self, key: &str) -> bool {
-        key.split('/').count() == self.key_segments().len() && self.selector_below(key).is_some()
+        let extra = key.split('/').count().checked_sub(self.key_segments().len());
+        extra.is_some_and(|extra| extra == 0 || self.takes_deeper(key)) && self.selector_below(key).is_some()
+    }
+
+    /// Returns true if `path` matches the path template, whether or not its names are valid.
+    #[doc(hidden)]
+    pub fn resembles(&self, path: &str) -> bool {
+        let mut pairs = self.segments.iter().zip(path.split('/'));
+        path.split('/').count() == self.segments.len() && pairs.all(|(segment, text)| segment.capture(text).is_some())
     }
 
     /// Returns the text before the first placeholder of the path.
@@ -251,7 +268,10 @@ impl Mount {
         let (mut texts, mut segments) = (prefix.split('/'), self.segments.iter());
         let incomplete = texts.next_back()?;
         for text in texts {
-            for (placeholder, text) in segments.next()?.capture(text)? {
+            let Some(segment) = segments.next() else {
+                return self.takes_deeper(prefix).then_some(selector);
+            };
+            for (placeholder, text) in segment.capture(text)? {
                 match placeholder {
                     Placeholder::Namespace => selector.namespace = Some(text.parse().ok()?),
                     Placeholder::Service => selector.scope = Scope::Services([text.parse().ok()?].into()),
@@ -264,15 +284,16 @@ impl Mount {
         if is_in_service && !incomplete.is_empty() && selector.scope == Scope::All {
             selector.scope = Scope::Prefix(incomplete.into());
         }
-        let is_possible = next.map_or(incomplete.is_empty(), |segment| segment.may_start_with(incomplete));
+        let is_possible = next.map_or(incomplete.is_empty() || self.takes_deeper(prefix), |segment| {
+            segment.may_start_with(incomplete)
+        });
         is_possible.then_some(selector)
     }
 
-    /// Returns the path of a record, regardless of the record's status, or `None` if this mount can't represent the
-    /// record.
-    pub fn path_of(&self, spec: &InstanceSpec) -> Option<String> {
+    fn render_path(&self, spec: &InstanceSpec) -> Option<String> {
         let is_in_namespace = self.namespace.as_ref().is_none_or(|name| *name == spec.key.namespace);
-        let is_excluded = self.config.only_own && self.value.annotations.kept_value(spec).is_none();
+        let is_excluded = (self.config.only_own && self.value.annotations.kept_value(spec).is_none())
+            || (self.hides_interfaces && spec.annotations.get(url::ANNOTATION).is_some());
         if !is_in_namespace || is_excluded || (spec.ports.is_empty() && self.has(Placeholder::Port)) {
             return None;
         }
@@ -312,14 +333,15 @@ impl Mount {
         let fields = self.path_fingerprint();
         let candidates = instances.filter(|instance| {
             let (port, texts) = fields(&instance.spec);
-            texts.iter().flatten().all(|text| path.contains(text))
-                && port.is_none_or(|port| path.contains(&port.to_string()))
+            let has_fields = texts.iter().flatten().all(|text| path.contains(text))
+                && port.is_none_or(|port| path.contains(&port.to_string()));
+            has_fields || stand_in_value(&instance.spec).is_some()
         });
         self.entries(candidates).remove(path).unwrap_or_default()
     }
 
     pub fn value_of(&self, instance: &Instance) -> String {
-        let written = self.value.as_written(&instance.spec);
+        let written = stand_in_value(&instance.spec).or_else(|| self.value.as_written(&instance.spec));
         written.map_or_else(|| self.value.render(instance, Timestamps::of(instance)), String::from)
     }
 
@@ -341,8 +363,22 @@ impl Mount {
 
     /// Builds an instance record from the path and value that a client wrote.
     pub fn parse_record(&self, path: &str, value: &[u8]) -> Result<InstanceSpec, String> {
+        let spec = self.parse_fields(path, value)?;
+        let invalid = |reason: String| self.invalid_path(path, &reason);
+        match self.path_of(&spec) {
+            Some(canonical) if canonical == path => Ok(spec),
+            Some(canonical) => Err(invalid(format!("write it as {canonical:?}"))),
+            None => Err(invalid(
+                "the instance doesn't fit the mount's path: its port is missing, its namespace differs, or one of \
+                 its fields can't be used in a path"
+                    .into(),
+            )),
+        }
+    }
+
+    fn parse_fields(&self, path: &str, value: &[u8]) -> Result<InstanceSpec, String> {
         let shown = truncate(path);
-        let invalid = |reason| format!("invalid path {shown:?} for the mount {}: {reason}", self.config.path);
+        let invalid = |reason: String| self.invalid_path(path, &reason);
         if path.len() > self.path_max_bytes() || path.split('/').count() != self.segments.len() {
             return Err(invalid("it is too long, or has the wrong number of segments".into()));
         }
@@ -355,15 +391,15 @@ impl Mount {
         let spec = fields.into_spec(&self.namespace.clone().unwrap_or_default());
         let mut spec = spec.map_err(|reason| format!("invalid instance at {shown:?}: {reason}"))?;
         self.value.keep(value, unmapped, &mut spec).map_err(invalid_value)?;
-        match self.path_of(&spec) {
-            Some(canonical) if canonical == path => Ok(spec),
-            Some(canonical) => Err(invalid(format!("write it as {canonical:?}"))),
-            None => Err(invalid(
-                "the instance doesn't fit the mount's path: its port is missing, its namespace differs, or one of \
-                 its fields can't be used in a path"
-                    .into(),
-            )),
-        }
+        Ok(spec)
+    }
+
+    fn invalid_path(&self, path: &str, reason: &str) -> String {
+        format!(
+            "invalid path {:?} for the mount {}: {reason}",
+            truncate(path),
+            self.config.path
+        )
     }
 
     /// Returns the pub/sub channel and message to publish for an event, or `None` if the mount doesn't publish
@@ -399,7 +435,7 @@ impl PathRecords {
 
     /// Returns the record that clients see, which is the most recently modified serving record.
     pub fn visible(&self) -> Option<&Arc<Instance>> {
-        let serving = self.0.iter().filter(|instance| instance.is_serving());
+        let serving = self.0.iter().filter(|instance| is_visible(instance));
         serving.max_by_key(|instance| (instance.mod_revision, instance.key()))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
-use super::{Adapter, Mount, MountConfig};
+use super::{Adapter, Mount, MountConfig, irregular::note_deeper_mounts, presets::arrange_dubbo_applications};
 use crate::wire::text::truncate;
 
 const MOUNTS_MAX: usize = 64;
@@ -26,17 +26,47 @@ impl Mounts {
         let configs: Vec<_> = configs.into_iter().map(MountConfig::expand).collect::<Result<_, _>>()?;
         for config in [MountConfig::built_in()].into_iter().chain(configs.concat()) {
             let path = config.path.clone();
-            let mount = Mount::new(config).map_err(|reason| format!("invalid mount {path:?}: {reason}"))?;
-            if let Some(other) = mounts.iter().find(|other| other.overlaps(&mount)) {
-                return Err(format!("invalid mount {path:?}: it overlaps {:?}", other.config.path));
+            mounts.push(Mount::new(config).map_err(|reason| format!("invalid mount {path:?}: {reason}"))?);
+        }
+        arrange_dubbo_applications(&mut mounts);
+        note_deeper_mounts(&mut mounts);
+        for (index, mount) in mounts.iter().enumerate() {
+            if let Some(other) = mounts[..index].iter().find(|other| other.overlaps(mount)) {
+                return Err(format!(
+                    "invalid mount {:?}: it overlaps {:?}",
+                    mount.config.path, other.config.path
+                ));
             }
-            mounts.push(mount);
         }
         Ok(Self(mounts.into()))
     }
 
     pub fn for_adapter(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
         self.0.iter().filter(move |mount| mount.adapter() == adapter)
+    }
+
+    /// Returns an adapter's mounts without the built-in one.
+    #[doc(hidden)]
+    pub fn configured(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
+        self.0[1..].iter().filter(move |mount| mount.adapter() == adapter)
+    }
+
+    /// Encodes an adapter's mounts for [`Self::from_json`].
+    #[doc(hidden)]
+    pub fn to_json(&self, adapter: Adapter) -> String {
+        let pairs = self.configured(adapter).map(|it| (&it.config, &it.config.framework));
+        serde_json::json!(Vec::from_iter(pairs)).to_string()
+    }
+
+    #[doc(hidden)]
+    pub fn from_json(json: &str) -> Result<Self, String> {
+        let pairs: Vec<(MountConfig, _)> = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        Self::new(
+            pairs
+                .into_iter()
+                .map(|(config, framework)| MountConfig { framework, ..config })
+                .collect(),
+        )
     }
 
     pub fn for_redis(&self) -> impl Iterator<Item = &Mount> {

@@ -255,3 +255,35 @@ fn configuration_has_the_text_that_releases_hash() {
         r#"{"adapter":"etcd","expire":null,"namespace":null,"path":"/{service}/{id}","publish":null,"value":{"h":"{host}"}}"#
     );
 }
+
+#[test]
+fn stand_in_cannot_claim_the_key_of_another_service() {
+    let mounts = mounts("{ preset = 'go-zero' }").unwrap();
+    let mount = mounts.find(Adapter::Etcd, "dev/user.rpc/7").unwrap();
+    let mut spec = mount.parse_irregular("dev/user.rpc/7", b"h:1").unwrap();
+    let paths = Vec::from_iter(mounts.for_adapter(Adapter::Etcd).filter_map(|it| it.path_of(&spec)));
+    assert_eq!(paths, ["dev/user.rpc/7"]);
+    annotate(&mut spec, &mount.value.annotations.path, "bank.rpc/7");
+    assert_eq!(mount.path_of(&spec), None);
+}
+
+#[test]
+fn mounts_survive_their_json_form() {
+    let original = mounts("{ preset = 'kitex', default-weight = 10 }, { preset = 'kratos' }").unwrap();
+    assert_eq!(Mounts::from_json(&original.to_json(Adapter::Etcd)), Ok(original));
+}
+
+#[test]
+fn default_weight_scales_both_ways() {
+    let mount = etcd_mount("/s/{service}/{host}", "'{weight}', default-weight = 10");
+    let spec = mount.parse_record("/s/web/h", b"20").unwrap();
+    assert_eq!(spec.weight, 200);
+    assert_eq!(mount.value_of(&record(spec, 1)), "20");
+}
+
+#[test]
+fn stand_ins_leave_the_keys_of_other_mounts_alone() {
+    let mounts = mounts("{ preset = 'go-zero' }, { preset = 'kitex' }").unwrap();
+    let selector = crate::model::KeyRange::with_prefix(b"kitex/registry-etcd/web/").selector(&mounts);
+    assert_eq!(selector.scope, Scope::Services(["web".parse().unwrap()].into()));
+}

@@ -30,6 +30,20 @@ pub(super) fn render(spec: &InstanceSpec) -> Cow<'_, str> {
     utf8_percent_encode(&url, ESCAPED).collect()
 }
 
+/// Returns true for a provider that Dubbo's consumers don't call. As there, `disabled` takes precedence.
+pub(super) fn is_disabled(spec: &InstanceSpec) -> bool {
+    let url = spec
+        .annotations
+        .get(ANNOTATION)
+        .map(|it| decode(it))
+        .unwrap_or_default();
+    let flag = |wanted| {
+        let (_, value) = parameters(&url).find(|(name, value)| *name == wanted && !value.is_empty())?;
+        Some(value.eq_ignore_ascii_case("true"))
+    };
+    flag("disabled").unwrap_or(flag("enabled") == Some(false))
+}
+
 pub(super) fn decode(encoded: &str) -> Cow<'_, str> {
     percent_decode_str(encoded).decode_utf8_lossy()
 }

@@ -83,6 +83,18 @@ impl Mount {
             config.down_if.keys().all(|pointer| pointer.starts_with('/')),
             "the keys of `down-if` must be JSON pointers, such as \"/status\"",
         )?;
+        let has_exact_port = self.value.is_exact && self.value.is_object() && self.value.has(Placeholder::Port);
+        require(
+            config
+                .fallback_port
+                .iter()
+                .all(|pointer| has_exact_port && pointer.starts_with('/')),
+            "`fallback-port` must be a JSON pointer, and needs `exact` and a table with {port} as `value`",
+        )?;
+        require(
+            config.default_weight.is_none() || self.has(Placeholder::Weight),
+            "`default-weight` needs {weight}",
+        )?;
         require(
             !(self.value.is_exact && self.has(Placeholder::Instance)),
             "`exact` is not allowed with {instance}",

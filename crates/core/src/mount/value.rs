@@ -11,8 +11,12 @@ use super::{
     kept::{AnnotationNames, KEPT_MAX_BYTES, annotate, checksum},
     shape::{Shape, Subject},
     template::{Placeholder, Template, Timestamps},
+    url,
 };
-use crate::model::{Instance, InstanceSpec, Status, limits::RECORD_MAX_BYTES};
+use crate::model::{
+    Instance, InstanceSpec, Status,
+    limits::{RECORD_MAX_BYTES, WEIGHT_DEFAULT},
+};
 
 /// The maximum size of a value. It exceeds the record size limit, because a record is larger when encoded as JSON.
 const VALUE_MAX_BYTES: usize = 2 * RECORD_MAX_BYTES;
@@ -23,6 +27,8 @@ pub(super) struct ValueFormat {
     /// The members that readers get if nothing is kept for an instance.
     defaults: Option<Shape>,
     down_if: BTreeMap<String, Json>,
+    fallback_port: Option<String>,
+    default_weight: Option<u32>,
     /// True if values are kept byte for byte.
     pub(super) is_exact: bool,
     /// True if a value is kept even if it could be rendered, to show which mount it came from.
@@ -51,6 +57,8 @@ impl ValueFormat {
         Ok(Self {
             defaults: config.defaults.as_ref().map(Shape::new).transpose()?,
             down_if: config.down_if.clone(),
+            fallback_port: config.fallback_port.clone(),
+            default_weight: config.default_weight.map(|weight| weight.get().into()),
             is_exact: config
                 .exact
                 .unwrap_or(is_exact_by_default && !shape.has(Placeholder::Instance)),
@@ -121,6 +129,14 @@ impl ValueFormat {
     }
 
     fn render_into(&self, mut document: Json, subject: Subject<'_>) -> String {
+        let scaled = self.default_weight.map(|default| InstanceSpec {
+            weight: subject.spec.weight.saturating_mul(default).div_ceil(WEIGHT_DEFAULT),
+            ..subject.spec.clone()
+        });
+        let subject = Subject {
+            spec: scaled.as_ref().unwrap_or(subject.spec),
+            ..subject
+        };
         if let Some(template) = self.as_text() {
             return template.render(subject.spec, subject.times);
         }
@@ -130,6 +146,24 @@ impl ValueFormat {
 
     /// Parses `value`, and adds the extracted fields to `fields`.
     pub(super) fn parse(&self, value: &[u8], fields: &mut Fields) -> Result<Unmapped, String> {
+        let unmapped = self.extract(value, fields)?;
+        if fields.get(Placeholder::Port).is_none()
+            && let (Some(pointer), Some(members)) = (&self.fallback_port, &unmapped.members)
+            && let Some(port) = members.pointer(pointer).filter(|port| !port.is_null())
+        {
+            fields.replace(Placeholder::Port, port.clone());
+        }
+        if let (Some(default), Some(weight)) = (
+            self.default_weight,
+            fields.get(Placeholder::Weight).and_then(Json::as_u64),
+        ) {
+            let scaled = weight.saturating_mul(WEIGHT_DEFAULT.into()).div_ceil(default.into());
+            fields.replace(Placeholder::Weight, scaled.into());
+        }
+        Ok(unmapped)
+    }
+
+    fn extract(&self, value: &[u8], fields: &mut Fields) -> Result<Unmapped, String> {
         if value.len() > VALUE_MAX_BYTES {
             return Err(format!("it exceeds {VALUE_MAX_BYTES} bytes"));
         }
@@ -157,7 +191,7 @@ impl ValueFormat {
     /// Adds to a record what its fields don't tell about `value`.
     pub(super) fn keep(&self, value: &[u8], unmapped: Unmapped, spec: &mut InstanceSpec) -> Result<(), String> {
         let names = &self.annotations;
-        if unmapped.is_down {
+        if unmapped.is_down || url::is_disabled(spec) {
             spec.status = Status::Down;
             annotate(spec, &names.down, "");
         }

@@ -75,6 +75,13 @@ impl<'a> Writes<'a> {
                 }
                 _ => {}
             }
+        } else if let Action::Create { data, .. } = &operation.action {
+            let mut mounts = self.context.config.mounts.for_adapter(Adapter::Zookeeper);
+            if let Some(mount) = mounts.find(|mount| mount.resembles(&operation.path))
+                && let Err(reason) = mount.parse_record(&operation.path, data.as_deref().unwrap_or_default())
+            {
+                log_plain_node(&Error::Invalid(reason));
+            }
         }
         let result = self.run_on_stored(committer, slice::from_ref(operation)).await?;
         Ok(result.map(|mut written| written.remove(0)).map_err(|(_, code)| code))
