@@ -77,3 +77,14 @@ def test_long_paths_behave_like_others(harness, cluster, agent, name):
             with pytest.raises(NoNodeError):
                 reader.delete(parent)
             assert reader.get_children("/") == ["services", sibling[1:]]
+
+
+def test_session_has_6000_ephemeral_nodes(agent):
+    with connect(agent, timeout_s=40) as client:
+        client.create("/items")
+        for start in range(0, 6_000, 200):
+            batch = client.transaction()
+            for number in range(start, start + 200):
+                batch.create(f"/items/{number}", ephemeral=True)
+            batch.commit()
+        assert len(client.get_children("/items")) == 6_000

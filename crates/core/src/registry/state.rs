@@ -238,6 +238,14 @@ impl State {
         self
     }
 
+    /// Only for the initial state of a cluster, before it is replicated.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_max_instances_per_lease(mut self, limit: u64) -> Self {
+        self.settings.max_instances_per_lease = limit;
+        self
+    }
+
     /// Drops the parts that lists and watches don't need.
     #[must_use]
     pub fn trim_for_listing(self) -> Self {
