@@ -59,6 +59,7 @@ CONSUL = [
     (DENIED, "PUT", "agent/service/deregister/red-web"),
     (NEEDS_NAMESPACE, "PUT", "agent/maintenance?enable=false"),
     (NEEDS_NAMESPACE, "PUT", "agent/reload"),
+    (NEEDS_NAMESPACE, "PUT", "agent/force-leave/red-node"),
     (DENIED, "PUT", "catalog/register", {**EXTERNAL, "Service": {"Service": "red-other"}}),
     (DENIED, "PUT", "catalog/deregister", {"Node": "red-node", "ServiceID": "red-external"}),
     (DENIED, "GET", "kv/red/lock"),

@@ -45,6 +45,14 @@ def tls_backend(module_harness, tmp_path):
         yield server
 
 
+@pytest.mark.full
+def test_tcp_check_with_tls_needs_a_handshake(harness, tls_backend):
+    api, _ = start_system(harness, "roster")
+    check = {"TCP": tls_backend.address, "Interval": "1s", "TCPUseTLS": True}
+    api.register("tls", Checks=[{**check, "TLSSkipVerify": True}, {**check, "Status": "passing"}])
+    eventually(lambda: api.statuses("checks/tls"), {"service:tls:1": "passing", "service:tls:2": "critical"})
+
+
 def test_https_check_sends_its_request(apis, tls_backend):
     api, _ = apis
     check = {

@@ -36,9 +36,9 @@ mod shared;
 mod startup;
 
 #[doc(hidden)]
-pub use self::adapters::consul::instance_from_consul;
+pub use self::adapters::consul::{instance_from_consul, instance_to_consul};
 #[doc(hidden)]
-pub use self::consul_model::consul_token_name;
+pub use self::consul_model::{AGENT_NODE_ID, NODES_SERVICE, consul_token_name};
 pub use self::{
     adapters::{consul, dns, eureka, redis, zookeeper},
     config::{Config, Settings},

@@ -25,7 +25,7 @@ use tokio::{
 pub(crate) use self::{
     connection::Dialer,
     credentials::Credentials,
-    probe::{GrpcTls, Probe},
+    probe::{Probe, ProbeTls},
     reach::Reach,
     tls::validate_server_name,
     tracker::FLAPPING_REASON,
@@ -110,11 +110,17 @@ impl HealthCheck {
 
     /// Probes the instance, starting immediately, and calls `on_change` whenever its health changes.
     pub async fn run(&self, on_change: impl FnMut(&Health)) -> Infallible {
-        self.run_with(&Dialer::default(), on_change).await
+        self.run_with(&Dialer::default(), true, on_change).await
     }
 
-    pub(crate) async fn run_with(&self, dialer: &Dialer, mut on_change: impl FnMut(&Health)) -> Infallible {
+    pub(crate) async fn run_with(
+        &self,
+        dialer: &Dialer,
+        is_damped: bool,
+        mut on_change: impl FnMut(&Health),
+    ) -> Infallible {
         let mut tracker = Tracker::new(self.fall, self.rise);
+        tracker.is_damped = is_damped;
         let mut reported = tracker.health().clone();
         let mut startup_interval = STARTUP_INTERVAL;
         loop {

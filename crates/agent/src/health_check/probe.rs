@@ -116,6 +116,8 @@ impl ProbeSpec {
 pub enum Probe {
     /// Succeeds if the address accepts a connection.
     Tcp { address: String },
+    /// Succeeds if the address completes a TLS handshake.
+    Tls { address: String, tls: ProbeTls },
     /// Succeeds if the request returns a 2xx status.
     Http {
         address: String,
@@ -128,7 +130,7 @@ pub enum Probe {
         address: String,
         service: String,
         #[serde(default)]
-        tls: Option<GrpcTls>,
+        tls: Option<ProbeTls>,
     },
     /// Succeeds if the shell command exits with 0.
     Exec { command: String },
@@ -137,16 +139,31 @@ pub enum Probe {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GrpcTls {
+pub struct ProbeTls {
     pub(crate) skip_verify: bool,
     /// The name that the certificate must have, which is the probe's host by default.
     pub(crate) server_name: Option<String>,
 }
 
+impl ProbeTls {
+    fn handshake<'a>(&'a self, address: &'a str, is_http2: bool) -> Handshake<'a> {
+        let (host, _) = address.rsplit_once(':').unwrap_or_default();
+        Handshake {
+            server_name: self.server_name.as_deref().unwrap_or(host.trim_matches(['[', ']'])),
+            skip_verify: self.skip_verify,
+            presents_certificate: true,
+            is_http2,
+        }
+    }
+}
+
 impl Probe {
     /// Makes a probe of the host `old` go to `new`.
     pub(crate) fn replace_host(&mut self, old: &str, new: &str) {
-        if let Self::Tcp { address } | Self::Http { address, .. } | Self::Grpc { address, .. } = self
+        if let Self::Tcp { address }
+        | Self::Tls { address, .. }
+        | Self::Http { address, .. }
+        | Self::Grpc { address, .. } = self
             && let Some(port) = address.rsplit(':').next().and_then(|port| port.parse().ok())
             && *address == host_port(old, port)
         {
@@ -168,6 +185,12 @@ impl Probe {
         let probe = async {
             match self {
                 Self::Tcp { address } => dialer.connect(address, Effect::Read).await.map(drop),
+                Self::Tls { address, tls } => {
+                    let stream = limit_input(dialer.connect(address, Effect::Read).await?);
+                    Box::pin(dialer.handshake(stream, tls.handshake(address, false)))
+                        .await
+                        .map(drop)
+                }
                 Self::Http { address, path, options } => http_probe::run(dialer, address, path, options).await,
                 Self::Grpc { address, service, tls } => grpc_check(dialer, address, service, tls.as_ref()).await,
                 Self::Exec { command } => exec(Command::new("sh").args(["-c", command])).await,
@@ -180,21 +203,14 @@ impl Probe {
     }
 }
 
-async fn grpc_check(dialer: &Dialer, address: &str, service: &str, tls: Option<&GrpcTls>) -> Result<(), String> {
+async fn grpc_check(dialer: &Dialer, address: &str, service: &str, tls: Option<&ProbeTls>) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(log_and_map_error("invalid address"))?;
     let mut endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
     let stream = dialer.connect(address, Effect::Read).await?;
     stream.set_nodelay(true).map_err(log_and_map_error("cannot connect"))?;
     let mut stream: Box<dyn ByteStream> = Box::new(limit_input(stream));
     if let Some(tls) = tls {
-        let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']);
-        let handshake = Handshake {
-            server_name: tls.server_name.as_deref().unwrap_or(host),
-            skip_verify: tls.skip_verify,
-            presents_certificate: true,
-            is_http2: true,
-        };
-        stream = Box::new(Box::pin(dialer.handshake(stream, handshake)).await?);
+        stream = Box::new(Box::pin(dialer.handshake(stream, tls.handshake(address, true))).await?);
         let origin = format!("https://{address}").parse::<Uri>();
         endpoint = endpoint.origin(origin.map_err(log_and_map_error("invalid address"))?);
     }

@@ -21,6 +21,8 @@ pub(crate) const FLAPPING_REASON: &str = "flapping";
 pub(super) struct Tracker {
     fall: u32,
     rise: u32,
+    /// False to never hold a flapping instance down.
+    pub(super) is_damped: bool,
     /// The number of consecutive failures. Either this or `successes` is 0.
     failures: u32,
     successes: u32,
@@ -40,6 +42,7 @@ impl Tracker {
         Self {
             fall,
             rise,
+            is_damped: true,
             failures: 0,
             successes: 0,
             probed: Health::Starting(None),
@@ -59,7 +62,7 @@ impl Tracker {
 
     /// Records the result of a probe. Returns true if the reported health has changed.
     pub(super) fn record(&mut self, result: Result<(), String>, now: Instant) -> bool {
-        if self.update_probed(result) && !self.is_in_hold_down(now) {
+        if self.update_probed(result) && self.is_damped && !self.is_in_hold_down(now) {
             self.record_change(now);
         }
         let health = if self.is_in_hold_down(now) {

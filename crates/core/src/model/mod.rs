@@ -3,6 +3,8 @@
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
 
+#[doc(hidden)]
+pub mod annotations;
 mod author;
 pub mod datacenter;
 mod deprecated;

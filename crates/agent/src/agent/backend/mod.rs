@@ -90,7 +90,10 @@ fn empty_snapshot(config: &Config) -> Snapshot {
     Snapshot::new(
         paths,
         NodeIndex::new(
-            config.serves_consul_or_dns() || config.data_dir.is_some() || config.consul_config_dir.is_some(),
+            config.serves_consul_or_dns()
+                || config.consul_defaults
+                || config.data_dir.is_some()
+                || config.consul_config_dir.is_some(),
         ),
     )
 }

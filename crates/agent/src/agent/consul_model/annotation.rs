@@ -70,13 +70,22 @@ pub(in crate::agent) struct CheckState<'a> {
 impl<'a> CheckState<'a> {
     pub(super) const MAINTENANCE_KIND: &'static str = "maintenance";
 
-    /// Returns the check that Consul reports for each live node. It always passes, because the services of a dead host
-    /// expire.
-    pub(in crate::agent) fn serf_health() -> Self {
+    /// Returns the check that Consul reports for each node with an agent.
+    pub(in crate::agent) fn serf_health(has_failed: bool) -> Self {
         Self {
             id: "serfHealth".into(),
             name: "Serf Health Status".into(),
-            status: CheckStatus::Passing,
+            status: if has_failed {
+                CheckStatus::Critical
+            } else {
+                CheckStatus::Passing
+            },
+            output: if has_failed {
+                "the agent has stopped renewing its leases"
+            } else {
+                ""
+            }
+            .into(),
             is_node_check: true,
             ..Self::default()
         }
@@ -187,6 +196,15 @@ pub(in crate::agent) struct Locality {
     pub(in crate::agent) zone: String,
 }
 
+/// An element of a service's `Ports`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(in crate::agent) struct NamedPort {
+    pub(in crate::agent) name: String,
+    pub(in crate::agent) port: u16,
+    pub(in crate::agent) default: bool,
+}
+
 /// The fields of a service that only Consul's clients see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -200,6 +218,8 @@ pub(in crate::agent) struct Extras {
     pub(in crate::agent) enable_tag_override: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::agent) locality: Option<Locality>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(in crate::agent) ports: Vec<NamedPort>,
     /// The address as it was registered, if it has brackets or a final dot, which the record lacks.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::agent) spelled_address: Option<String>,

@@ -52,6 +52,21 @@ impl ServiceDefinition {
         key_from_proto(Some(self.key_to_proto(namespace, host))).expect("any text maps to a valid name")
     }
 
+    /// Returns the ports, of which the default comes first.
+    fn ports(&self) -> Vec<v1::Port> {
+        let port = |name: &str, number: u16| v1::Port {
+            name: name.into(),
+            number: number.into(),
+            ..Default::default()
+        };
+        let mut named = Vec::from_iter(&self.extras.ports);
+        if named.is_empty() {
+            return Vec::from_iter(self.port.map(|number| port("", number)));
+        }
+        named.sort_by_key(|it| !it.default);
+        named.iter().map(|it| port(&it.name, it.port)).collect()
+    }
+
     /// Returns a record that has the fields unchanged, and may therefore be invalid.
     fn to_plain_record(&self, namespace: &Namespace, host: &str) -> v1::Instance {
         v1::Instance {
@@ -61,10 +76,7 @@ impl ServiceDefinition {
                 id: format!("{}:{host}", self.id),
             }),
             address: self.address.clone(),
-            ports: Vec::from_iter(self.port.map(|number| v1::Port {
-                number: number.into(),
-                ..Default::default()
-            })),
+            ports: self.ports(),
             weight: self.weight,
             tags: self.tags.clone(),
             metadata: self.metadata.clone(),
@@ -103,6 +115,7 @@ impl ServiceDefinition {
     /// Returns true if the service must not be registered in a cluster that can't store annotations.
     pub(in crate::agent) fn requires_annotation(&self, namespace: &Namespace, host: &str) -> bool {
         !self.extras.tagged_addresses.is_empty()
+            || !self.extras.ports.is_empty()
             || self.extras.locality.is_some()
             || self.extras.weights.is_some_and(Weights::exceeds_record)
             || self.validate_plain(namespace, host).is_err()

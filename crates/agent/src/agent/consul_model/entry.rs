@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{
     annotation::{Annotation, CheckState, CheckStatus, Extras, Node, Weights},
-    names::NODES_SERVICE,
+    names::{AGENT_NODE_ID, NODES_SERVICE},
 };
 use crate::{
     health_check::REASON_KEY,
-    model::{Instance, Status, Text},
+    model::{Instance, Status, Text, annotations::EXPIRED},
 };
 
 /// A borrowed [`Node`].
@@ -104,7 +104,32 @@ impl<'a> Entry<'a> {
 
     /// Returns true if the record stands for a node, and not for a service.
     pub(in crate::agent) fn is_node(self) -> bool {
-        self.is_external() && self.name() == NODES_SERVICE
+        self.annotation
+            .is_some_and(|it| it.name == NODES_SERVICE && (it.is_external || it.id == AGENT_NODE_ID))
+    }
+
+    /// Returns true if the record has outlived its agent.
+    pub(in crate::agent) fn is_expired(self) -> bool {
+        self.instance.spec.annotations.get(EXPIRED).is_some()
+    }
+
+    /// Returns true if two versions of a record differ at most in their health.
+    pub(in crate::agent) fn is_same_in_catalog(self, other: Self) -> bool {
+        let fields = |entry: Self| {
+            let spec = &entry.instance.spec;
+            let annotation = entry
+                .annotation
+                .map(|it| (&it.name, &it.node, &it.extras, it.uses_node_address));
+            (
+                &spec.address,
+                &spec.ports,
+                spec.weight,
+                entry.tags(),
+                entry.metadata(),
+                annotation,
+            )
+        };
+        fields(self) == fields(other)
     }
 
     pub(in crate::agent) fn extras(self) -> Option<&'a Extras> {
@@ -187,7 +212,7 @@ impl<'a> Entry<'a> {
     /// Returns the checks of the node and of the service. One is critical exactly if the instance isn't serving.
     pub(in crate::agent) fn checks(self) -> Vec<CheckState<'a>> {
         let mut checks = Vec::new();
-        checks.extend((!self.is_external()).then(CheckState::serf_health));
+        checks.extend((!self.is_external()).then(|| CheckState::serf_health(self.is_expired())));
         for mut check in self.stored_checks().map(CheckState::borrowed) {
             if check.status == CheckStatus::Critical && self.instance.is_serving() {
                 check.status = CheckStatus::Passing;
@@ -251,4 +276,12 @@ pub(in crate::agent) fn agreed_node<'a>(entries: &[Entry<'a>]) -> Option<NodeRef
         .iter()
         .all(|entry| entry.node().address == node.address)
         .then_some(node)
+}
+
+/// Returns true if the agent of the entries' node is dead.
+pub(in crate::agent) fn has_failed(entries: &[Entry<'_>]) -> bool {
+    let of_agent = entries.iter().filter(|it| it.annotation.is_some() && !it.is_external());
+    of_agent
+        .max_by_key(|it| (it.is_node(), !it.is_expired()))
+        .is_some_and(|it| it.is_expired())
 }

@@ -1,8 +1,9 @@
 //! The agent as Consul's clients see it.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, net::IpAddr};
 
 use roster_client::Latest;
+use sha2::{Digest as _, Sha256};
 
 use super::{
     annotation::{Annotation, Node},
@@ -30,6 +31,31 @@ pub(in crate::agent) struct Identity {
 struct Record {
     instance: Instance,
     annotation: Annotation,
+}
+
+impl Node {
+    /// Adds what a node of Consul has: an id, which follows from the name, and tagged addresses.
+    pub(in crate::agent) fn with_details(self) -> Self {
+        let hex = format!("{:x}", Sha256::digest(&self.name));
+        let family = match self.address.parse() {
+            Ok(IpAddr::V4(_)) => "_ipv4",
+            Ok(IpAddr::V6(_)) => "_ipv6",
+            Err(_) => "",
+        };
+        let tags = [
+            "lan".into(),
+            "wan".into(),
+            format!("lan{family}"),
+            format!("wan{family}"),
+        ];
+        Self {
+            id: [0..8, 8..12, 12..16, 16..20, 20..32]
+                .map(|digits| &hex[digits])
+                .join("-"),
+            tagged_addresses: tags.map(|tag| (tag, self.address.clone())).into(),
+            ..self
+        }
+    }
 }
 
 impl Record {
@@ -63,6 +89,7 @@ impl Identity {
             address,
             ..self.node().clone()
         };
+        let node = if node.id.is_empty() { node } else { node.with_details() };
         self.record.set(Record::new(&self.namespace, &node, self.port));
     }
 

@@ -11,16 +11,19 @@ mod identity;
 mod names;
 mod registration;
 
-pub use self::annotation::consul_token_name;
+pub use self::{
+    annotation::consul_token_name,
+    names::{AGENT_NODE_ID, NODES_SERVICE},
+};
 pub(super) use self::{
     annotation::{
-        Annotation, CheckState, CheckStatus, Extras, Locality, Node, OUTPUT_MAX_BYTES, TaggedAddress, Weights,
-        has_annotation, is_recordable,
+        Annotation, CheckState, CheckStatus, Extras, Locality, NamedPort, Node, OUTPUT_MAX_BYTES, TaggedAddress,
+        Weights, has_annotation, is_recordable,
     },
     check_definition::CheckDefinition,
     definition::ServiceDefinition,
-    entry::{Entry, NodeRef, agreed_node},
+    entry::{Entry, NodeRef, agreed_node, has_failed},
     identity::{CONSUL_SERVICE, Identity},
-    names::{NODES_SERVICE, remote_host, service_name, unscoped_instance_id},
-    registration::{ALIAS_KIND, CheckKind, CheckSpec, Registration, ServiceFiles},
+    names::{remote_host, service_name, unscoped_instance_id},
+    registration::{ALIAS_KIND, CheckKind, CheckSpec, Inheritance, Registration, ServiceFiles},
 };

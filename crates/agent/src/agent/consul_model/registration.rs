@@ -29,7 +29,7 @@ impl CheckKind {
             Self::Ttl(_) => "ttl",
             Self::Alias { .. } => ALIAS_KIND,
             Self::Probe(check) => match check.probe {
-                Probe::Tcp { .. } => "tcp",
+                Probe::Tcp { .. } | Probe::Tls { .. } => "tcp",
                 Probe::Http { .. } => "http",
                 Probe::Grpc { .. } => "grpc",
                 Probe::Exec { .. } | Probe::Script { .. } => "script",
@@ -58,6 +58,9 @@ pub(in crate::agent) struct CheckSpec {
     /// True if a caller on another host has registered the check, which limits what its probes may reach.
     #[serde(default)]
     pub(in crate::agent) is_remote: bool,
+    /// True if the check has no `FailuresBeforeCritical`.
+    #[serde(default)]
+    pub(in crate::agent) has_default_fall: bool,
 }
 
 impl CheckSpec {
@@ -71,6 +74,7 @@ impl CheckSpec {
             deregister_after: None,
             output_max_bytes: None,
             is_remote: false,
+            has_default_fall: false,
         }
     }
 }
@@ -88,4 +92,12 @@ pub(in crate::agent) struct Registration {
 pub(in crate::agent) struct ServiceFiles {
     pub(in crate::agent) services: Vec<Registration>,
     pub(in crate::agent) node_checks: Vec<CheckSpec>,
+}
+
+/// The contents of `--consul-data-dir`. Checks and reasons for maintenance come with the id of their service, if any.
+#[derive(Default)]
+pub(in crate::agent) struct Inheritance {
+    pub(in crate::agent) services: Vec<Registration>,
+    pub(in crate::agent) checks: Vec<(Option<String>, CheckSpec)>,
+    pub(in crate::agent) maintenance: Vec<(Option<String>, String)>,
 }

@@ -49,8 +49,9 @@ impl ServiceInstances {
         })
     }
 
-    /// Updates the annotations and `nodes` for a change that is about to be applied to the instances.
-    fn index_change(&mut self, key: &InstanceKey, change: &Change, nodes: &mut NodeIndex) {
+    /// Updates the annotations and `nodes` for a change that is about to be applied to the instances. Returns true
+    /// if it changes more than the health.
+    fn index_change(&mut self, key: &InstanceKey, change: &Change, nodes: &mut NodeIndex) -> bool {
         let instance = match change {
             Change::Put(instance) => Some(instance),
             Change::Remove(_) => None,
@@ -60,11 +61,16 @@ impl ServiceInstances {
             instance,
             annotation: annotation.as_ref(),
         });
-        nodes.update(key, self.consul_entry(&key.id), after);
+        let before = self.consul_entry(&key.id);
+        nodes.update(key, before, after);
+        let changes_catalog = before
+            .zip(after)
+            .is_none_or(|(before, after)| !before.is_same_in_catalog(after));
         match annotation {
             Some(annotation) => self.annotations.insert(key.id.clone(), Arc::new(annotation)),
             None => self.annotations.remove(&key.id),
         };
+        changes_catalog
     }
 }
 
@@ -86,6 +92,8 @@ pub struct Snapshot {
     by_folded_name: OrdMap<(String, String), OrdSet<ServiceKey>>,
     /// An upper bound on the most recent revision at which any instance changed.
     pub(in crate::agent) changed_at: Revision,
+    /// Like `changed_at`, without the changes that only concern health.
+    pub(in crate::agent) catalog_changed_at: Revision,
     /// An upper bound on the most recent revision at which any service became empty.
     emptied_at: Revision,
     /// The last time at which the snapshot is known to have been current.
@@ -315,7 +323,9 @@ impl Snapshot {
             let service = self.services.entry(key.service_key()).or_default();
             let was_empty = service.instances.is_empty();
             service.changed_at = revision;
-            service.index_change(key, &change, &mut self.nodes);
+            if service.index_change(key, &change, &mut self.nodes) {
+                self.catalog_changed_at = revision;
+            }
             let before = match &change {
                 Change::Put(instance) => service.instances.insert(key.id.clone(), Arc::clone(instance)),
                 Change::Remove(_) => service.instances.remove(&key.id),
@@ -367,7 +377,7 @@ impl Snapshot {
             self.by_folded_name.clear();
             self.paths.clear();
             self.nodes.clear();
-            self.emptied_at = self.revision;
+            (self.emptied_at, self.catalog_changed_at) = (self.revision, self.revision);
         }
         self.apply_changes(changes, self.revision);
     }

@@ -70,9 +70,11 @@ impl From<Check> for CheckSpec {
     }
 }
 
-async fn run_probes(check: HealthCheck, dialer: Arc<Dialer>, state: watch::Sender<State>) {
+async fn run_probes(check: HealthCheck, dialer: Arc<Dialer>, is_damped: bool, state: watch::Sender<State>) {
     match check
-        .run_with(&dialer, |health| state.send_modify(|state| state.set_health(health)))
+        .run_with(&dialer, is_damped, |health| {
+            state.send_modify(|state| state.set_health(health))
+        })
         .await {}
 }
 
@@ -111,9 +113,19 @@ impl Check {
     }
 
     /// Starts the probes, unless the check has none, or they are already running.
-    pub(super) fn start_probes(&self, dialer: &Arc<Dialer>) {
+    pub(super) fn start_probes(&self, dialer: &Arc<Dialer>, is_damped: bool) {
         if let CheckKind::Probe(check) = &self.spec.kind {
-            let probes = run_probes(check.clone(), Arc::clone(dialer), self.state.clone());
+            let fall = if self.spec.has_default_fall && !is_damped {
+                1
+            } else {
+                check.fall
+            };
+            let probes = run_probes(
+                HealthCheck { fall, ..check.clone() },
+                Arc::clone(dialer),
+                is_damped,
+                self.state.clone(),
+            );
             self.probes.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(probes)));
         }
     }

@@ -12,6 +12,7 @@ use crate::{
 
 pub(in crate::agent) struct Dialers {
     own_host: String,
+    is_damped: bool,
     local: Arc<Dialer>,
     remote: Arc<Dialer>,
     _reload_task: Option<AbortOnDropHandle<Infallible>>,
@@ -31,6 +32,7 @@ impl Dialers {
         let reload = credentials.clone().map(Credentials::reload_periodically);
         Ok(Self {
             own_host: config.name.clone(),
+            is_damped: !config.consul_defaults,
             local: dialer(Reach::Anywhere),
             remote: dialer(remote_reach),
             _reload_task: reload.map(tokio::spawn).map(AbortOnDropHandle::new),
@@ -42,7 +44,7 @@ impl Dialers {
         for check in checks {
             // For a check that an earlier release has saved, only the host tells.
             let is_remote = check.spec.is_remote || host != self.own_host;
-            check.start_probes(if is_remote { &self.remote } else { &self.local });
+            check.start_probes(if is_remote { &self.remote } else { &self.local }, self.is_damped);
         }
     }
 }

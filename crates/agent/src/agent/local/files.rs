@@ -32,12 +32,12 @@ impl LocalState {
                 .iter()
                 .map(|it| (it.definition.key(&self.namespace, &name), it.incarnation)),
         );
-        // A record that can't be removed expires, because nobody renews its lease.
-        join_all(
-            keys.iter()
-                .map(|(key, incarnation)| self.remove_record(key, *incarnation, None)),
-        )
-        .await;
+        let removals = keys
+            .iter()
+            .map(|(key, incarnation)| self.remove_record(key, *incarnation, None));
+        if let Some(error) = join_all(removals).await.into_iter().find_map(Result::err) {
+            tracing::warn!(target: "roster::agent::local", %error, "cannot remove a service, so it will expire");
+        }
         Ok(saved?)
     }
 }

@@ -12,7 +12,7 @@ use super::check::Check;
 use crate::{
     agent::consul_model::{Annotation, CheckSpec, CheckState, Entry, Node, ServiceDefinition},
     health_check::{Health, REASON_KEY, apply_health},
-    model::{Instance, LeaseId, Namespace, Status, Ttl},
+    model::{Instance, LeaseId, Namespace, Status, Ttl, annotations::LINGER},
     wire::{instance::spec_to_proto, v1},
 };
 
@@ -125,6 +125,8 @@ pub(super) struct Destination<'a> {
     pub(super) node: &'a Node,
     /// False while the cluster is known to be in a log format without annotations.
     pub(super) has_annotations: bool,
+    /// True if the records stay listed when the agent dies.
+    pub(super) lingers: bool,
 }
 
 /// The registrations of one caller: the agent's own host, or a remote address.
@@ -138,11 +140,14 @@ pub(in crate::agent) struct Host {
     /// The ids of the checks from `--consul-config-dir`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) checks_from_files: BTreeSet<String>,
+    /// The kind and id of all that was taken from `--consul-data-dir`, so that it is only taken once.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) inherited: BTreeSet<String>,
 }
 
 impl Host {
     pub(super) fn is_empty(&self) -> bool {
-        self.services.is_empty() && self.checks.is_empty() && self.maintenance.is_none()
+        self.services.is_empty() && self.checks.is_empty() && self.maintenance.is_none() && self.inherited.is_empty()
     }
 
     /// Returns a copy that has only some of the services.
@@ -308,10 +313,15 @@ impl Host {
         let is_draining = service.maintenance.is_some() || self.maintenance.is_some();
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
         let stored = own.and(entry).and_then(|entry| entry.annotation);
-        let is_described = stored.map_or(!to.has_annotations, |it| self.is_described_by(it, service, to.node));
+        let lingers = own.is_some_and(|record| record.spec.annotations.get(LINGER).is_some());
+        let is_described = stored.map_or(!to.has_annotations, |it| {
+            lingers == to.lingers && self.is_described_by(it, service, to.node)
+        });
+        let is_serving_copy = entry.is_some_and(|it| it.is_imported() && it.instance.is_serving());
         let current = match own {
             // A restarted agent must not take an instance out of service before the instance has been probed.
             Some(_) if checks().any(Check::is_pending) && !is_draining => return None,
+            None if is_serving_copy && health != Health::Up && checks().any(Check::is_pending) => return None,
             // Fast path: most services are healthy and need no write, so skip the conversion to protobuf.
             Some(record) if health == Health::Up && !is_draining && is_healthy(record) && is_described => return None,
             own => own.map(|record| spec_to_proto(&record.spec)),
@@ -330,6 +340,10 @@ impl Host {
         }
         let is_required = service.definition.requires_annotation(to.namespace, &to.node.name);
         if to.has_annotations || is_required || stored.is_some() {
+            wanted.annotations.remove(LINGER);
+            wanted
+                .annotations
+                .extend(to.lingers.then(|| (LINGER.into(), String::new())));
             let mut annotation = stored.cloned().unwrap_or(new_annotation);
             annotation.node = to.node.clone();
             annotation.token = service.token_name().map(String::from);

@@ -9,6 +9,7 @@ mod cutoff;
 mod dialers;
 mod files;
 mod host;
+mod node;
 mod reconcile;
 mod store;
 mod takeover;
@@ -46,7 +47,7 @@ pub(super) use super::consul_model::CheckStatus;
 use super::{
     backend::{Access, Backend},
     config::Config,
-    consul_model::{CheckKind, CheckSpec, Identity, Registration, ServiceFiles},
+    consul_model::{CheckKind, CheckSpec, Identity, Inheritance, Registration, ServiceFiles},
     error::{Error, Result, StartError},
 };
 use crate::{
@@ -80,6 +81,8 @@ pub(super) struct LocalState {
     backend: Arc<Backend>,
     identity: Arc<Identity>,
     namespace: Namespace,
+    /// True if the agent's node has a record, and it and its services stay listed when the agent dies.
+    lists_node: bool,
     /// The last time at which the cluster turned out to be in a log format without annotations.
     old_format_seen_at: Mutex<Option<Instant>>,
     hosts: Mutex<BTreeMap<String, Host>>,
@@ -120,6 +123,7 @@ impl LocalState {
     pub(super) async fn open(
         config: &Config,
         files: ServiceFiles,
+        inheritance: Inheritance,
         backend: Arc<Backend>,
         dialers: Dialers,
     ) -> Result<Self, StartError> {
@@ -140,7 +144,9 @@ impl LocalState {
             return Err(to_error(io::Error::other(reason)));
         }
         // The records of obsolete services expire.
-        hosts.entry(config.name.clone()).or_default().follow_files(files);
+        let own = hosts.entry(config.name.clone()).or_default();
+        own.follow_files(files);
+        own.inherit(inheritance);
         let script = hosts
             .values()
             .flat_map(Host::all_checks)
@@ -184,6 +190,7 @@ impl LocalState {
         let services = Self {
             backend,
             identity: Arc::clone(&config.identity),
+            lists_node: config.consul_defaults,
             old_format_seen_at: Mutex::default(),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),

@@ -22,7 +22,7 @@ use crate::{
         error::{Error, Result},
     },
     health_check::REASON_KEY,
-    model::{InstanceKey, LeaseMode},
+    model::{InstanceKey, LeaseId, LeaseMode},
     mount::requests,
     throttle::Throttle,
     wire::{Reason, v1::renew_result::Outcome},
@@ -48,22 +48,28 @@ impl LocalState {
         // of that service's checks.
         let expired = self.filter_map_services(|snapshot, _, _, service, key| {
             snapshot
-                .instance(key)
-                .is_none()
+                .consul_entry(key)
+                .is_none_or(Entry::is_expired)
                 .then(|| service.checks.values().cloned().collect::<Vec<_>>())
         });
         expired.iter().flatten().for_each(Check::discard_saved_status);
         // A single record may be missing simply because its service is new. Host-level checks therefore keep their
         // saved status as long as at least one of the host's services is registered.
-        let registered =
-            self.filter_map_services(|snapshot, name, _, _, key| snapshot.instance(key).map(|_| name.to_owned()));
+        let registered = self.filter_map_services(|snapshot, name, _, _, key| {
+            snapshot
+                .consul_entry(key)
+                .filter(|it| !it.is_expired())
+                .map(|_| name.to_owned())
+        });
         let registered = BTreeSet::from_iter(registered);
         for (name, host) in self.hosts.lock().iter() {
             if !host.services.is_empty() && !registered.contains(name) {
                 host.checks.values().for_each(Check::discard_saved_status);
             }
         }
+        self.continue_from_copies();
         tokio::select! {
+            never = self.keep_node_listed(), if self.lists_node => never,
             never = self.reconcile_periodically() => never,
             never = self.apply_cutoffs_periodically() => never,
         }
@@ -74,9 +80,10 @@ impl LocalState {
         let client = client.with_timeout(RENEW_INTERVAL);
         let warnings = Throttle::new(WARNING_INTERVAL);
         loop {
-            let lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
+            let mut lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
                 Some(service.lease_if_owner(snapshot.instance(key)?)?.as_i64())
             });
+            lease_ids.extend(self.node_lease().map(LeaseId::as_i64));
             let error = match renew(&client, lease_ids, &warnings).await {
                 Ok(is_confirmed) => (!is_confirmed).then(|| "no quorum has confirmed the renewals".into()),
                 Err(error) => Some(error.to_string()),
@@ -210,6 +217,7 @@ impl LocalState {
         let destination = Destination {
             namespace: &self.namespace,
             node: &self.identity.node_of(name),
+            lingers: self.lists_node && name == self.identity.node().name,
             has_annotations: old_format_seen_at.is_none_or(|time| time.elapsed() > FORMAT_RETRY_INTERVAL),
         };
         host.plan(service, &destination, entry)
@@ -225,7 +233,9 @@ impl LocalState {
             match self.plan(&snapshot, host, id) {
                 Some((key, Action::Register(record))) => {
                     let current = snapshot.instance(&key).map(Arc::as_ref);
-                    if current.is_none() && self.apply_cutoff_locked(host, id).await? {
+                    if snapshot.consul_entry(&key).is_none_or(Entry::is_expired)
+                        && self.apply_cutoff_locked(host, id).await?
+                    {
                         return Ok(());
                     }
                     let (status, reason) = (record.status().as_str_name(), record.metadata.get(REASON_KEY).cloned());

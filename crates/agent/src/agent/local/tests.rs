@@ -46,6 +46,7 @@ fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
             name: "host".into(),
             ..Node::default()
         },
+        lingers: false,
         has_annotations: true,
     };
     Host::default().plan(service, &destination, entry)

@@ -11,7 +11,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::{listener::Listener, threads::BackgroundRuntime};
 use super::{
-    adapters::{Adapters, consul::config_dir},
+    adapters::{
+        Adapters,
+        consul::{config_dir, data_dir},
+    },
     backend::Backend,
     config::Config,
     error::StartError,
@@ -42,6 +45,7 @@ impl Agent {
             tracing::warn!(target: "roster::agent", reason, "a setting has no effect");
         }
         let files = config_dir::load(&config).map_err(StartError::InvalidService)?;
+        let inheritance = data_dir::load(&config).map_err(StartError::InvalidService)?;
         let load_tls = |directory| ClientTls::load(directory, config.tls_optional).map(Arc::new);
         let tls = config
             .client_tls
@@ -78,7 +82,7 @@ impl Agent {
         let client = client.with_runtime(Handle::current());
         let backend = Arc::new(Backend::new(&config, client.clone()));
         let dialers = Dialers::new(&config, listeners.iter().map(|listener| listener.address).collect())?;
-        let local = LocalState::open(&config, files, Arc::clone(&backend), dialers).await?;
+        let local = LocalState::open(&config, files, inheritance, Arc::clone(&backend), dialers).await?;
         let threads = listeners
             .iter()
             .map(|listener| &listener.threads)

@@ -9,6 +9,7 @@ mod drains;
 mod history;
 mod instances;
 mod leases;
+mod linger;
 mod requests;
 mod settings;
 mod txn;
@@ -233,6 +234,9 @@ impl<'a> Applier<'a> {
         let Some(before) = self.state.remove(key) else {
             return;
         };
+        if reason == RemoveReason::Expired && self.may_linger(&before) {
+            return self.linger(before);
+        }
         let was_last = self.state.summaries.services.len() < services;
         self.record_event(
             ServiceEventKind::Removed { reason, was_last },

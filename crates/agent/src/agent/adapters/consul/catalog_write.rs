@@ -210,7 +210,7 @@ impl<'a> NodeEdit<'a> {
         let entries: Vec<_> = snapshot.on_node(namespace, name).collect();
         let node = entries
             .iter()
-            .find(|entry| entry.is_node())
+            .find(|entry| entry.is_node() && entry.is_external())
             .and_then(|entry| Draft::load(*entry).ok());
         Self {
             snapshot,

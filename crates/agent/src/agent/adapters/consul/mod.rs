@@ -3,6 +3,7 @@
 mod catalog;
 mod catalog_write;
 pub(in crate::agent) mod config_dir;
+pub(in crate::agent) mod data_dir;
 mod filter;
 mod fuzz;
 mod input;
@@ -10,6 +11,7 @@ mod json_writer;
 pub(super) mod kv;
 mod local_read;
 mod local_write;
+mod members;
 mod output;
 mod params;
 mod query;
@@ -28,11 +30,10 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value as Json, json};
 use tracing::Instrument as _;
 
-#[doc(hidden)]
-pub use self::catalog_write::instance_from_consul;
 pub use self::fuzz::fuzz_parsers;
+#[doc(hidden)]
+pub use self::{catalog_write::instance_from_consul, output::instance_to_consul};
 use self::{
-    filter::{Filter, Shape},
     input::{CatalogDeregistration, CatalogRegistration},
     kv::keeper::SessionKeeper,
     local_read::{HealthOf, LocalRead},
@@ -45,7 +46,7 @@ use self::{
 use crate::{
     agent::{
         backend,
-        consul_model::{CheckStatus, remote_host},
+        consul_model::{CheckStatus, NodeRef, remote_host},
         error::{Error, Result},
         limits::{
             budgets::CONSUL_WRITES,
@@ -268,6 +269,7 @@ impl Caller {
                 let (status, output) = input::parse_check_update(body).map_err(Error::Invalid)?;
                 local.update_check(id, status, &output).await?;
             }
+            ["agent", "force-leave", name] => members::force_leave(context, access, name).await?,
             ["agent", "reload"] => {
                 access.require_write_on_all()?;
                 config_dir::reload(context).await?;
@@ -316,11 +318,7 @@ impl Caller {
                 ..JsonResponse::default()
             }),
             ["agent", "metrics"] => Ok(metrics::consul_summary(context).into()),
-            ["agent", "members"] => {
-                let filter = Filter::parse(params.first("filter"), Shape::MEMBER)?;
-                let member = Some(self.member(params.flag("wan")?)).filter(|member| filter.accepts(member));
-                Ok(Json::from_iter(member).into())
-            }
+            ["agent", "members"] => Ok(members::list(context, &local.access, self.node(), params)?.into()),
             _ if path == "/" => Ok(json!("Roster agent, serving Consul's API under /v1/").into()),
             ["agent", "services"] => local.services(params).await,
             ["agent", "checks"] => local.checks(params).await,
@@ -341,13 +339,12 @@ impl Caller {
         self.context.backend.topology().local.to_string()
     }
 
-    fn member(&self, with_datacenter: bool) -> Json {
-        let name = if with_datacenter {
-            format!("{}.{}", self.host, self.datacenter())
-        } else {
-            self.host.clone()
-        };
-        json!({ "Name": name, "Addr": self.address, "Port": 0, "Status": 1, "Tags": { "dc": self.datacenter() } })
+    fn node(&self) -> NodeRef<'_> {
+        let own = self.context.config.identity.node();
+        NodeRef {
+            id: if own.name == self.host { &own.id } else { "" },
+            ..NodeRef::new(&self.host, &self.address)
+        }
     }
 
     async fn describe_agent(&self) -> Json {
@@ -358,9 +355,10 @@ impl Caller {
         json!({
             "Config": {
                 "Datacenter": self.datacenter(), "PrimaryDatacenter": self.datacenter(), "NodeName": self.host,
-                "NodeID": "", "Server": false, "Version": VERSION, "Revision": "roster",
+                "NodeID": self.node().id, "Server": false, "Version": VERSION, "Revision": "roster",
             },
-            "Member": self.member(false), "Stats": { "consul": { "leader_addr": leader } },
+            "Member": members::describe(&self.context, self.node(), members::ALIVE),
+            "Stats": { "consul": { "leader_addr": leader } },
             "Meta": metadata, "DebugConfig": {}, "Coord": {}, "xDS": null,
         })
     }
@@ -391,7 +389,7 @@ fn unsupported(method: &str, path: &str) -> Error {
         ["agent", "leave"] => "stop or restart the agent's process instead",
         ["agent", "monitor"] => "read the agent's log instead",
         ["snapshot"] => "use `roster snapshot` instead",
-        ["operator", ..] | ["agent", "join" | "force-leave", ..] => "use `roster cluster` instead",
+        ["operator", ..] | ["agent", "join", ..] => "use `roster cluster` instead",
         _ => "docs/use/consul.md lists the parts of Consul's API that Roster has",
     };
     Error::Invalid(format!("{method} {} is not supported: {advice}", truncate(path)))

@@ -4,14 +4,17 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use http::StatusCode;
 use serde::{Serialize, Serializer};
-use serde_json::{Map, Value as Json};
+use serde_json::{Map, Value as Json, json};
 
 use crate::{
     agent::{
-        consul_model::{CheckState, CheckStatus, Entry, Locality, NodeRef, ServiceDefinition, TaggedAddress, Weights},
+        consul_model::{
+            Annotation, CheckState, CheckStatus, Entry, Locality, NamedPort, NodeRef, ServiceDefinition, TaggedAddress,
+            Weights,
+        },
         local::LocalService,
     },
-    model::Revision,
+    model::{Instance, Revision},
 };
 
 /// The index of an object whose changes aren't tracked.
@@ -56,6 +59,8 @@ pub(super) struct Service<'a> {
     #[serde(serialize_with = "as_map")]
     meta: Vec<(&'a str, &'a str)>,
     port: u16,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    ports: &'a [NamedPort],
     weights: Weights,
     enable_tag_override: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,6 +94,8 @@ pub(super) struct CatalogEntry<'a> {
     #[serde(serialize_with = "as_map")]
     service_meta: Vec<(&'a str, &'a str)>,
     service_port: u16,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    service_ports: &'a [NamedPort],
     service_weights: Weights,
     service_enable_tag_override: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -155,6 +162,7 @@ pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
         tagged_addresses: extras.map(|it| &it.tagged_addresses).filter(|it| !it.is_empty()),
         meta: entry.metadata(),
         port: instance.spec.ports.first().map_or(0, |port| port.number),
+        ports: extras.map_or(&[], |it| &it.ports),
         weights: entry.weights(),
         enable_tag_override: extras.is_some_and(|it| it.enable_tag_override),
         locality: extras.and_then(|it| it.locality.as_ref()),
@@ -164,6 +172,21 @@ pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
             modify_index: instance.mod_revision,
         }),
     }
+}
+
+/// Returns the node, the service and its status, for `roster import --copy-back`.
+pub fn instance_to_consul(instance: &Instance) -> Json {
+    let annotation = Annotation::read(&instance.spec);
+    let entry = Entry {
+        instance,
+        annotation: annotation.as_ref(),
+    };
+    let service = Service {
+        address: instance.spec.host(),
+        indexes: None,
+        ..service(entry)
+    };
+    json!({ "Node": node(entry.node(), ""), "Service": service, "Status": entry.status() })
 }
 
 /// Formats a service for the responses under `/v1/agent`. `overridden` is its record, if that determines the tags.
@@ -197,6 +220,7 @@ pub(super) fn local_service<'a>(
             .map(|(key, value)| (key.as_str(), value.as_str()))
             .collect(),
         port: port.unwrap_or(0),
+        ports: &extras.ports,
         weights: Weights::of_record(weight.unwrap_or(0), extras.weights),
         enable_tag_override: extras.enable_tag_override,
         locality: extras.locality.as_ref(),
@@ -222,6 +246,7 @@ pub(super) fn catalog_entry<'a>(entry: Entry<'a>, datacenter: &'a str) -> Catalo
         service_tagged_addresses: service.tagged_addresses,
         service_meta: service.meta,
         service_port: service.port,
+        service_ports: service.ports,
         service_weights: service.weights,
         service_enable_tag_override: service.enable_tag_override,
         service_locality: service.locality,

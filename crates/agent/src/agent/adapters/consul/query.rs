@@ -114,8 +114,10 @@ impl Query {
     /// Returns Consul's blocking-query index for the result: the revision of its last change, plus one. Clients
     /// busy-loop on index 0. Clamping to 1 would hide the first registration, because two revisions would share an index.
     pub(super) fn index(&self, context: &Context, snapshot: &Snapshot) -> u64 {
+        let shows_health = self.only_passing || matches!(self.results, Results::AllChecks(_));
         let revision = match &self.scope {
             Scope::Service(name) => snapshot.service_changed_at(&context.config.namespace, name),
+            Scope::All | Scope::Node(_) if !shows_health => snapshot.catalog_changed_at,
             Scope::All | Scope::Node(_) | Scope::Nothing => snapshot.changed_at,
         };
         revision.0 + 1

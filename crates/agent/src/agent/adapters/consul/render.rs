@@ -13,7 +13,7 @@ use super::{
 use crate::{
     agent::{
         backend::Source,
-        consul_model::{CheckState, CheckStatus, Entry},
+        consul_model::{CheckState, CheckStatus, Entry, has_failed},
         error::Result,
         local::{Check, Host},
         shared::context::Context,
@@ -193,7 +193,7 @@ impl Renderer<'_> {
     /// Returns the checks of a node. For a host of this agent, they are known even if it has no services.
     fn node_checks<'e>(&self, name: &str, entries: &[Entry<'e>]) -> Vec<CheckState<'e>> {
         let has_agent = entries.is_empty() || entries.iter().any(|entry| !entry.is_external());
-        let mut checks = Vec::from_iter(has_agent.then(CheckState::serf_health));
+        let mut checks = Vec::from_iter(has_agent.then(|| CheckState::serf_health(has_failed(entries))));
         self.read_host(name, |host| {
             checks.extend(
                 host.into_iter()

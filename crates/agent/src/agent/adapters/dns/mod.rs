@@ -184,7 +184,13 @@ fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> O
         is_udp,
         rejects_ambiguity: context.has_teams(),
     };
-    responder.respond_as(&config.identity, &sources, request)
+    let response = responder.respond_as(&config.identity, &sources, request)?;
+    let mut response = Message::from_octets(response).ok()?;
+    // Clients that can't fall back to TCP drop a truncated answer.
+    if config.consul_defaults && response.header_counts().ancount() > 0 {
+        response.header_mut().set_tc(false);
+    }
+    Some(response.into_octets())
 }
 
 impl Responder<'_> {

@@ -17,7 +17,7 @@ mod write;
 mod xml;
 
 #[doc(hidden)]
-pub use self::{fuzz::fuzz_parsers, record::instance_from_eureka};
+pub use self::{fuzz::fuzz_parsers, output::instance_to_eureka, record::instance_from_eureka};
 pub(super) use self::{
     routes::serve,
     state::{State, run},

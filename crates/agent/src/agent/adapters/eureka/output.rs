@@ -74,6 +74,12 @@ pub(super) fn instance(format: Format, policy: &Policy, record: &Instance) -> St
     output + format.choose("}", "")
 }
 
+/// Returns an element of the list of instances, for `roster import --copy-back`.
+pub fn instance_to_eureka(record: &Instance) -> Json {
+    let open = Policy::parse(None, &[], &[]).expect("the defaults are valid");
+    describe(Format::Json, &open, record)
+}
+
 fn write_application(
     output: &mut String,
     format: Format,

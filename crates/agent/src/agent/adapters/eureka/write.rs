@@ -14,7 +14,7 @@ use crate::{
         error::{Error, Result},
         shared::context::Context,
     },
-    model::{Instance, LeaseMode},
+    model::{Instance, LeaseMode, annotations::IMPORTED},
     mount::requests,
     wire::{instance::spec_to_proto, v1},
 };
@@ -188,7 +188,7 @@ impl Edit {
 
 /// Returns true for a copy from `roster import` that its program hasn't taken over yet.
 fn is_imported(record: &Instance) -> bool {
-    record.spec.incarnation.0 == 0
+    record.spec.incarnation.0 == 0 || record.spec.annotations.get(IMPORTED).is_some()
 }
 
 fn not_found() -> Error {

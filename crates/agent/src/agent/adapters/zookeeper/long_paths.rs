@@ -17,14 +17,14 @@ fn cut(key: &str) -> Option<(&str, &str)> {
     (key.len() > KEY_MAX_BYTES).then(|| key.split_at(key.floor_char_boundary(KEY_MAX_BYTES - HASH_DIGITS - 1)))
 }
 
-pub(super) fn stored_key(key: &str) -> String {
+pub fn stored_key(key: &str) -> String {
     match cut(key) {
         Some((start, _)) => format!("{start}{}{:x}", char::from(SEPARATOR), Sha256::digest(key)),
         None => key.into(),
     }
 }
 
-pub(super) fn stored_value(key: &str, value: Bytes) -> Bytes {
+pub fn stored_value(key: &str, value: Bytes) -> Bytes {
     match cut(key) {
         Some((_, rest)) => [rest.as_bytes(), &[SEPARATOR], &value].concat().into(),
         None => value,

@@ -37,6 +37,8 @@ use std::{convert::Infallible, future, io, sync::Arc};
 
 use tokio::time::timeout;
 
+#[doc(hidden)]
+pub use self::long_paths::{stored_key, stored_value};
 pub use self::wire::{decode_handshake, decode_request};
 use self::{
     commit::Committer,

@@ -4,6 +4,7 @@
 mod deregister;
 mod history;
 mod leases;
+mod linger;
 mod register;
 mod update;
 

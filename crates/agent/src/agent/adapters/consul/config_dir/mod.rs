@@ -51,7 +51,7 @@ pub(in crate::agent) fn load(config: &Config) -> Result<ServiceFiles, String> {
 }
 
 /// Like Consul, follows links, and leaves out subdirectories.
-fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
     let mut paths: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
     paths.retain(|path| !path.is_dir());

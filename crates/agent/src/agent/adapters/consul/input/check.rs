@@ -11,7 +11,8 @@ use crate::{
         consul_model::{CheckKind, CheckSpec, OUTPUT_MAX_BYTES},
         local::CheckStatus,
     },
-    health_check::{GrpcTls, HealthCheck, Probe, ProbeSpec, validate_server_name},
+    health_check::{HealthCheck, Probe, ProbeSpec, ProbeTls, validate_server_name},
+    throttle::Throttle,
     wire::text::parse_digits,
 };
 
@@ -48,6 +49,7 @@ pub(in crate::agent::adapters::consul) fn parse_check_update(body: &[u8]) -> Res
 }
 
 pub(super) fn parse_check_spec(mut object: Object, id: String, name: String, address: &str) -> Result<CheckSpec> {
+    let has_default_fall = !object.contains("failuresbeforecritical");
     let kind = take_kind(&mut object, address)?;
     let deregister_after = object.take_duration("deregistercriticalserviceafter")?;
     let spec = CheckSpec {
@@ -59,6 +61,7 @@ pub(super) fn parse_check_spec(mut object: Object, id: String, name: String, add
         deregister_after: deregister_after.map(|duration| duration.max(DEREGISTER_AFTER_MIN)),
         output_max_bytes: object.take("outputmaxsize")?.filter(|bytes| *bytes < OUTPUT_MAX_BYTES),
         is_remote: false,
+        has_default_fall,
     };
     object.finish().map(|()| spec)
 }
@@ -102,8 +105,10 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
         probes.push(take_http_probe(object, &url, address)?);
     }
     if let Some(target) = object.take_text("tcp")? {
-        probes.push(Probe::Tcp {
-            address: parse_socket_address("TCP", &target, address)?,
+        let address = parse_socket_address("TCP", &target, address)?;
+        probes.push(match take_tls(object, "tcpusetls")? {
+            Some(tls) => Probe::Tls { address, tls },
+            None => Probe::Tcp { address },
         });
     }
     if let Some(target) = object.take_text("grpc")? {
@@ -111,13 +116,23 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
         probes.push(Probe::Grpc {
             address: parse_socket_address("GRPC", target, address)?,
             service: service.into(),
-            tls: take_grpc_tls(object)?,
+            tls: take_tls(object, "grpcusetls")?,
         });
     }
     // As in Consul, these mean nothing for other kinds of checks.
+    static LOG: Throttle = Throttle::new(Duration::from_secs(10));
+    if let Some(field) = ["header", "shell"]
+        .into_iter()
+        .find(|field| object.contains(field) && LOG.allow())
+    {
+        tracing::warn!(target: "roster::agent::consul", field, "ignoring a field that this kind of check doesn't use");
+    }
     object.discard(&["method", "header", "shell", "tlsskipverify"]);
     if object.contains("grpcusetls") {
         return Err("GRPCUseTLS: needs GRPC".into());
+    }
+    if object.contains("tcpusetls") {
+        return Err("TCPUseTLS: needs TCP".into());
     }
     let command: Vec<String> = object.take("args")?.or(object.take("scriptargs")?).unwrap_or_default();
     if command.join(" ").len() > SCRIPT_MAX_BYTES {
@@ -135,14 +150,14 @@ fn take_probe(object: &mut Object, address: &str) -> Result<Option<Probe>> {
     Ok(probes.pop())
 }
 
-fn take_grpc_tls(object: &mut Object) -> Result<Option<GrpcTls>> {
-    if !object.take_flag("grpcusetls")? {
+fn take_tls(object: &mut Object, flag: &str) -> Result<Option<ProbeTls>> {
+    if !object.take_flag(flag)? {
         return Ok(None);
     }
     let server_name = object.take_text("tlsservername")?;
     server_name.as_deref().map_or(Ok(()), validate_server_name)?;
     let skip_verify = object.take_flag("tlsskipverify")?;
-    Ok(Some(GrpcTls {
+    Ok(Some(ProbeTls {
         skip_verify,
         server_name,
     }))

@@ -10,7 +10,7 @@ use super::{
     object::{Object, Result},
 };
 use crate::{
-    agent::consul_model::{Extras, Locality, Registration, ServiceDefinition, TaggedAddress, Weights},
+    agent::consul_model::{Extras, Locality, NamedPort, Registration, ServiceDefinition, TaggedAddress, Weights},
     wire::text::parse_digits,
 };
 
@@ -82,11 +82,16 @@ pub(super) fn take_definition(object: &mut Object, name: String, default_address
     let locality = object.take("locality")?.map(parse_locality).transpose();
     let address = object.take_text("address")?;
     let metadata: BTreeMap<String, Option<String>> = object.take("meta")?.unwrap_or_default();
+    let ports = take_named_ports(object).map_err(|error| format!("Ports: {error}"))?;
+    let port = match (take_port(object)?, ports.iter().find(|it| it.default).map(|it| it.port)) {
+        (Some(port), Some(default)) if port != default => return Err("Port: differs from the default in Ports".into()),
+        (port, default) => port.or(default),
+    };
     Ok(ServiceDefinition {
         id: object.take_name("id")?.unwrap_or_else(|| name.clone()),
         name,
         address: normalize_host(address.as_deref().unwrap_or(default_address)).into(),
-        port: take_port(object)?,
+        port,
         weight: weights.map(Weights::record_weight),
         tags: object.take("tags")?.unwrap_or_default(),
         metadata: metadata
@@ -96,6 +101,7 @@ pub(super) fn take_definition(object: &mut Object, name: String, default_address
         extras: Extras {
             weights: weights.filter(|weights| *weights != Weights::of_record(weights.record_weight(), None)),
             tagged_addresses,
+            ports,
             spelled_address: address.filter(|address| normalize_host(address) != address),
             enable_tag_override: object.take_flag("enabletagoverride")?,
             locality: locality.map_err(|error| format!("Locality: {error}"))?,
@@ -109,6 +115,23 @@ fn take_port(object: &mut Object) -> Result<Option<u16>> {
     };
     let port = parse_digits(json.as_str().unwrap_or(&json.to_string()));
     Ok(Some(port.ok_or("Port: expected a number from 1 to 65535")?))
+}
+
+fn take_named_ports(object: &mut Object) -> Result<Vec<NamedPort>> {
+    let mut ports = Vec::new();
+    for json in object.take::<Vec<Json>>("ports")?.unwrap_or_default() {
+        let mut port = Object::new(json)?;
+        ports.push(NamedPort {
+            name: port.take_name("name")?.ok_or("Name: is required")?,
+            port: take_port(&mut port)?.ok_or("Port: is required")?,
+            default: port.take_flag("default")?,
+        });
+        port.finish()?;
+    }
+    if !ports.is_empty() && ports.iter().filter(|it| it.default).count() != 1 {
+        return Err("exactly one must be the Default".into());
+    }
+    Ok(ports)
 }
 
 fn parse_weights(json: Json) -> Result<Option<Weights>> {

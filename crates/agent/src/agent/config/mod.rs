@@ -1,19 +1,18 @@
-//! The settings of the agent: flags, environment variables and a TOML file, in order of precedence.
+//! Validates the settings of the agent.
+
+mod settings;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::{Path, PathBuf},
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
-use roster_api::input::{
-    address::{Address, Scheme, is_wildcard},
-    text_file,
-};
-use serde::{Deserialize, Deserializer, de::Error as _};
+use roster_api::input::address::is_wildcard;
 
+pub use self::settings::Settings;
 use super::{
     consul_model::{Identity, Node, Registration},
     import::Import,
@@ -25,7 +24,7 @@ use crate::{
     allowed_hosts::AllowedHosts,
     model::{Namespace, NodeName, ServicePattern, Text},
     mount::{MountConfig, Mounts},
-    wire::{config_file, text::parse_duration},
+    wire::text::parse_duration,
 };
 
 /// The usual host names of a Consul agent. Nobody can register them in the public DNS, which DNS rebinding would need.
@@ -35,126 +34,6 @@ const EUREKA_HOSTS: [&str; 2] = ["eureka", "eureka-server"];
 const DNS_LABEL_MAX_BYTES: usize = 63;
 /// The maximum size of `--node-meta`, which is copied into the record of each local service.
 const NODE_META_MAX_BYTES: usize = 4 << 10;
-
-/// The settings as given by the user. Any field may be unset.
-#[derive(Clone, Debug, Default, clap::Args, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct Settings {
-    /// Serve Consul's HTTP API on this address, usually port 8500
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
-    #[serde(deserialize_with = "listen_address")]
-    pub consul: Option<SocketAddr>,
-    /// Serve DNS on this address, usually port 8600
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
-    #[serde(deserialize_with = "listen_address")]
-    pub dns: Option<SocketAddr>,
-    /// Serve the Redis protocol on this address, usually port 6379
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
-    #[serde(deserialize_with = "listen_address")]
-    pub redis: Option<SocketAddr>,
-    /// Serve the ZooKeeper protocol on this address, usually port 2181
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
-    #[serde(deserialize_with = "listen_address")]
-    pub zookeeper: Option<SocketAddr>,
-    /// Serve Eureka's REST API on this address, usually port 8761
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
-    #[serde(deserialize_with = "listen_address")]
-    pub eureka: Option<SocketAddr>,
-    /// Serve Consul, DNS, Redis and ZooKeeper, by default on 127.0.0.1 and their usual ports
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub all: bool,
-    /// Let Consul's clients use the cluster's keys, sessions and locks, and ZooKeeper's store nodes outside the mounts
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub keys: bool,
-    /// This agent's name, which must be unique among the agents [default: the host name]
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Address for local services that don't specify an address [default: the local address used to reach the cluster]
-    #[arg(long, value_name = "HOST")]
-    pub address: Option<String>,
-    /// Directory for persisting Consul registrations across restarts; created if missing
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Register the services and checks in Consul's JSON and HCL files in this directory; SIGHUP reloads them
-    #[arg(long, value_name = "DIR")]
-    pub consul_config_dir: Option<PathBuf>,
-    /// Serve TLS on all TCP ports, with tls.crt and tls.key from this directory; they are reloaded when they change
-    #[arg(long, value_name = "DIR")]
-    pub client_tls: Option<PathBuf>,
-    /// With --client-tls, also accept plain text on the same ports, for a migration
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub tls_optional: bool,
-    /// Access for callers without a token: write, read or none [default: write, or none with --client-tls]
-    #[arg(long, value_name = "ROLE")]
-    pub anonymous: Option<String>,
-    /// Only show these services in DNS, which has no tokens: NAME or PREFIX*, optionally after NAMESPACE/; can be repeated
-    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
-    #[serde(deserialize_with = "config_file::list")]
-    pub dns_allow: Vec<String>,
-    /// Let these services appear under a Eureka VIP other than their name; can be repeated
-    #[arg(long, value_name = "VIP=PATTERN")]
-    #[serde(deserialize_with = "config_file::list")]
-    pub eureka_vip: Vec<String>,
-    /// Directory with a CA that health checks trust (ca.crt), and a certificate that they present (tls.crt, tls.key)
-    #[arg(long, value_name = "DIR")]
-    pub check_tls: Option<PathBuf>,
-    /// Allow non-loopback addresses without --client-tls; traffic is not encrypted
-    #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub insecure: Option<bool>,
-    /// Host names that Consul and Eureka clients may use, besides localhost, consul, eureka and the agent's name
-    #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
-    #[serde(deserialize_with = "config_file::list")]
-    pub allowed_host: Vec<String>,
-    /// Name of the datacenter in Consul's API and in DNS, if the nodes have none [default: that of the nodes]
-    #[arg(long, value_name = "NAME")]
-    pub datacenter: Option<String>,
-    /// Only load and serve these services: NAME or PREFIX*, optionally after NAMESPACE/ [default: *]
-    #[arg(long, value_name = "PATTERN")]
-    pub import: Option<String>,
-    /// Don't load or serve the services of other datacenters
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub no_remotes: bool,
-    /// Never fail over to members that aren't in --endpoints, for example to stay on replicas
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub only_endpoints: bool,
-    /// Metadata of this agent's node in Consul's API; can be repeated
-    #[arg(long, value_name = "KEY=VALUE")]
-    #[serde(deserialize_with = "config_file::list")]
-    pub node_meta: Vec<String>,
-    /// Put the Consul services of all callers on this agent's node, instead of on one node for each address
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub shared_node: bool,
-    /// Let Consul clients on this host register checks that run any program as the agent's user
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub enable_script_checks: bool,
-    /// Time for which DNS answers may be cached [default: 0s]
-    #[arg(long, value_name = "DURATION")]
-    #[serde(deserialize_with = "config_file::text")]
-    pub dns_ttl: Option<String>,
-    /// Answer DNS queries with SERVFAIL after this long without contact with the cluster [default: no limit]
-    #[arg(long, value_name = "DURATION")]
-    #[serde(deserialize_with = "config_file::text")]
-    pub dns_max_age: Option<String>,
-    /// Log level (error, warn, info or debug), or a filter such as info,roster::agent=debug
-    #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
-    pub log: Option<String>,
-    /// Log one JSON object per line
-    #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub log_json: Option<bool>,
-    #[arg(skip)]
-    pub mounts: Option<Vec<MountConfig>>,
-    #[arg(skip)]
-    pub services: Vec<ServiceSettings>,
-}
 
 /// A validated configuration.
 #[derive(Debug)]
@@ -173,6 +52,8 @@ pub struct Config {
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) consul_config_dir: Option<PathBuf>,
+    pub(super) consul_data_dir: Option<PathBuf>,
+    pub(super) consul_defaults: bool,
     pub(super) client_tls: Option<PathBuf>,
     pub(super) tls_optional: bool,
     pub(super) check_tls: Option<PathBuf>,
@@ -220,47 +101,6 @@ impl Config {
 }
 
 impl Settings {
-    /// Fills in the missing settings from a TOML file.
-    pub fn with_file(self, path: &Path) -> Result<Self, String> {
-        let text = text_file::read(path).map_err(|error| error.to_string());
-        let file = text.and_then(|text| config_file::parse::<Self>(&text));
-        let file = file.map_err(|error| format!("--config {}: {error}", path.display()))?;
-        Ok(Self {
-            consul: self.consul.or(file.consul),
-            dns: self.dns.or(file.dns),
-            redis: self.redis.or(file.redis),
-            zookeeper: self.zookeeper.or(file.zookeeper),
-            eureka: self.eureka.or(file.eureka),
-            all: self.all || file.all,
-            keys: self.keys || file.keys,
-            name: self.name.or(file.name),
-            address: self.address.or(file.address),
-            data_dir: self.data_dir.or(file.data_dir),
-            consul_config_dir: self.consul_config_dir.or(file.consul_config_dir),
-            client_tls: self.client_tls.or(file.client_tls),
-            tls_optional: self.tls_optional || file.tls_optional,
-            anonymous: self.anonymous.or(file.anonymous),
-            dns_allow: [self.dns_allow, file.dns_allow].concat(),
-            eureka_vip: [self.eureka_vip, file.eureka_vip].concat(),
-            check_tls: self.check_tls.or(file.check_tls),
-            insecure: self.insecure.or(file.insecure),
-            allowed_host: [self.allowed_host, file.allowed_host].concat(),
-            datacenter: self.datacenter.or(file.datacenter),
-            import: self.import.or(file.import),
-            no_remotes: self.no_remotes || file.no_remotes,
-            only_endpoints: self.only_endpoints || file.only_endpoints,
-            node_meta: [file.node_meta, self.node_meta].concat(),
-            shared_node: self.shared_node || file.shared_node,
-            enable_script_checks: self.enable_script_checks || file.enable_script_checks,
-            dns_ttl: self.dns_ttl.or(file.dns_ttl),
-            dns_max_age: self.dns_max_age.or(file.dns_max_age),
-            log: self.log.or(file.log),
-            log_json: self.log_json.or(file.log_json),
-            mounts: file.mounts,
-            services: file.services,
-        })
-    }
-
     /// Validates the settings and fills in defaults. `default_address` is used if `--address` isn't set.
     pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
         let listeners = self.listeners()?;
@@ -297,6 +137,11 @@ impl Settings {
             metadata: parse_node_meta(&self.node_meta)?,
             ..Node::default()
         };
+        let node = if self.consul_defaults {
+            node.with_details()
+        } else {
+            node
+        };
         let import = ServicePattern::parse(self.import.as_deref().unwrap_or("*"));
         let consul = listeners.iter().find(|(protocol, _)| *protocol == Protocol::Consul);
         let consul_port = consul.map(|(_, address)| address.port());
@@ -318,6 +163,8 @@ impl Settings {
             namespace,
             data_dir: self.data_dir,
             consul_config_dir: self.consul_config_dir,
+            consul_data_dir: self.consul_data_dir,
+            consul_defaults: self.consul_defaults,
             client_tls: self.client_tls,
             tls_optional: self.tls_optional,
             check_tls: self.check_tls,
@@ -335,7 +182,7 @@ impl Settings {
     }
 
     fn has_services(&self) -> bool {
-        !self.services.is_empty() || self.consul_config_dir.is_some()
+        !self.services.is_empty() || self.consul_config_dir.is_some() || self.consul_data_dir.is_some()
     }
 
     /// Releases accept these combinations, so they only get a warning.
@@ -370,6 +217,10 @@ impl Settings {
             "--dns-allow: needs --dns or --all"
         } else if self.eureka.is_none() && !self.eureka_vip.is_empty() {
             "--eureka-vip: needs --eureka"
+        } else if self.consul_data_dir.is_some() && self.data_dir.is_none() {
+            "--consul-data-dir: needs --data-dir, or each start would bring back the services that have left"
+        } else if self.consul_defaults && !(serves_dns || self.consul.is_some() || self.has_services()) {
+            "--consul-defaults: needs --consul, --dns or --all"
         } else {
             return Ok(policy);
         };
@@ -431,34 +282,10 @@ fn parse_node_meta(entries: &[String]) -> Result<BTreeMap<String, String>, Strin
     entries.iter().map(parse).collect()
 }
 
-/// Parses the address of a listener. Without a host, it stands for all interfaces.
-fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
-    // Only this parser knows the scope ids of IPv6.
-    if let Ok(address) = text.parse() {
-        return Ok(address);
-    }
-    let invalid = |reason: &str| format!("invalid address {text:?}: {reason}");
-    let address = Address::parse(text).map_err(|error| invalid(&error.to_string()))?;
-    if address.scheme == Some(Scheme::Https) {
-        return Err(invalid("leave out https://, and turn on TLS with --client-tls"));
-    }
-    let ip: Option<IpAddr> = match address.host {
-        None => Some(Ipv4Addr::UNSPECIFIED.into()),
-        Some("localhost") => Some(Ipv4Addr::LOCALHOST.into()),
-        Some(host) => host.parse().ok(),
-    };
-    let address = ip.zip(address.port).map(SocketAddr::from);
-    address.ok_or_else(|| invalid("expected IP:PORT"))
-}
-
-fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
-    let text: String = config_file::text(deserializer)?;
-    parse_listen_address(&text).map(Some).map_err(D::Error::custom)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::config_file;
 
     #[test]
     fn file_accepts_the_values_of_flags() {
