@@ -167,3 +167,10 @@ def test_later_import_leaves_a_lock_with_its_holder(harness, source, cluster, jo
         job.run()
         job.run("--overwrite")
         assert not client.Lock("/lock").acquire(blocking=False)
+
+
+def test_long_path_moves(harness, address, source, cluster):
+    path = source.create("/" + "x" * 9_000, b"data")
+    Import(harness, cluster, "zookeeper", address).run()
+    with connect(Agent(harness, cluster.endpoints, "--keys").start().address("zookeeper")) as client:
+        assert dump(client, path) == dump(source, path)

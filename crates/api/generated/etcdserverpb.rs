@@ -451,6 +451,9 @@ pub struct TxnRequest {
     /// An addition: as in Roster's own API, a retry with the same id gets the outcome of the first attempt.
     #[prost(string, tag = "1001")]
     pub request_id: ::prost::alloc::string::String,
+    /// An addition for imports, which needs admin access and log format 3. It only goes with `min_revision`.
+    #[prost(message, optional, tag = "1002")]
+    pub history_gap: ::core::option::Option<HistoryGap>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnResponse {
@@ -464,6 +467,26 @@ pub struct TxnResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactionRequest {
     #[prost(int64, tag = "1")]
+    pub revision: i64,
+}
+/// An addition: the part of another cluster's history that an import hasn't copied.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryGap {
+    /// Identifies the import. A gap replaces the one with the same id.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Reads of these ranges fail as compacted if they ask for a revision before that of the transaction.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<GapRange>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GapRange {
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub range_end: ::prost::alloc::vec::Vec<u8>,
+    /// A watch of any of these keys fails as compacted if it starts at this revision or earlier.
+    #[prost(int64, tag = "3")]
     pub revision: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -738,7 +761,11 @@ pub struct AlarmResponse {
     pub alarms: ::prost::alloc::vec::Vec<AlarmMember>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusRequest {}
+pub struct StatusRequest {
+    /// An addition for imports, which needs admin access.
+    #[prost(bool, tag = "1000")]
+    pub with_mounts: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusResponse {
     #[prost(message, optional, tag = "1")]
@@ -761,6 +788,9 @@ pub struct StatusResponse {
     pub db_size_in_use: i64,
     #[prost(bool, tag = "10")]
     pub is_learner: bool,
+    /// An addition: with `with_mounts`, the mounts of the node, in an internal format.
+    #[prost(string, tag = "1000")]
+    pub mounts: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashRequest {}

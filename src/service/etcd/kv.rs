@@ -75,7 +75,13 @@ impl Kv for EtcdApi {
         }
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
+    async fn txn(&self, mut request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
+        if let Some(gap) = request.get_mut().history_gap.take() {
+            let (call, deadline) = (self.authorize_any(&request, Role::Admin)?, deadline(request.metadata()));
+            return Box::pin(call.record_gap(gap, request.into_inner(), deadline))
+                .await
+                .map(Response::new);
+        }
         let call = self.authorize_any(&request, Role::Read)?;
         let (deadline, request) = (deadline(request.metadata()), request.into_inner());
         let ranges = validate(&request)?;
@@ -148,9 +154,11 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
             Some(Operation::RequestPut(put)) => (Role::Write, KeyRange::new(&put.key, &[])),
             Some(Operation::RequestRange(read)) => (Role::Read, KeyRange::new(&read.key, &read.range_end)),
             Some(Operation::RequestDeleteRange(delete)) => (Role::Write, KeyRange::new(&delete.key, &delete.range_end)),
-            Some(Operation::RequestTxn(nested)) if nested.min_revision != 0 || !nested.request_id.is_empty() => {
+            Some(Operation::RequestTxn(nested))
+                if nested.min_revision != 0 || !nested.request_id.is_empty() || nested.history_gap.is_some() =>
+            {
                 return Err(Status::invalid_argument(
-                    "a nested transaction must not have a min_revision or a request_id",
+                    "a nested transaction must not have a min_revision, a request_id or a history_gap",
                 ));
             }
             Some(Operation::RequestTxn(_)) => continue,

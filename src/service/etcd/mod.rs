@@ -7,6 +7,7 @@ mod concurrency;
 mod encoded_events;
 mod error;
 mod events;
+mod gaps;
 mod kv;
 mod large_revision;
 mod lease;
@@ -36,6 +37,7 @@ use super::{
 };
 use crate::{
     model::{Instance, Revision, Role, Selector, limits::MESSAGE_MAX_BYTES},
+    mount::Adapter,
     node::{Node, NodeError, Shortage},
     registry::{Outcome, State},
     wire::{
@@ -257,16 +259,20 @@ impl Maintenance for EtcdApi {
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusResponse> {
-        let call = self.authorize_any(&request, Role::Read)?;
+        let with_mounts = request.get_ref().with_mounts;
+        let call = self.authorize_any(&request, if with_mounts { Role::Admin } else { Role::Read })?;
+        let mounts = with_mounts.then(|| call.node.mounts().to_json(Adapter::Etcd));
         let alarm = call.no_space_alarm().await;
         let no_space = alarm.map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
         let (status, members) = (call.node.status(), call.node.raft().members());
         let leader = status.leader.map(|leader| leader.node_id.0);
         let no_leader = leader.is_none().then(|| error::no_leader().message().into());
-        let db_size = call.node.state().keys().size_bytes().cast_signed();
+        // `etcdctl endpoint status` divides by it.
+        let db_size = call.node.state().keys().size_bytes().max(1).cast_signed();
         Ok(Response::new(StatusResponse {
             header: call.header(call.node.revision()),
             version: VERSION.into(),
+            mounts: mounts.unwrap_or_default(),
             db_size,
             db_size_in_use: db_size,
             leader: leader.unwrap_or(0),

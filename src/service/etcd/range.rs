@@ -143,6 +143,13 @@ impl AuthorizedCall {
             Revision(0) => Ok(None),
             requested if requested > current => Err(error::future_revision()),
             requested if requested < self.compact_revision() => Err(error::compacted()),
+            requested
+                if self
+                    .gap_after(requested, &KeyRange::new(&request.key, &request.range_end))
+                    .is_some() =>
+            {
+                Err(error::compacted())
+            }
             requested => Ok(Some(requested)),
         }
     }

@@ -217,11 +217,12 @@ impl WatchSession {
         };
         let watch = Watcher::new(&request, filter, instance_watch, share, revision);
         let position = watch.position;
+        let gap = self.call.gap_after(position, &watch.filter.range);
         self.watches.insert(id, watch);
         // Clients resume from this revision, inclusive. In log format 1, a cluster starts at revision 0, which clients
         // would interpret as "from now", so send at least 1.
         self.send(revision.max(Revision(1)), id, response).await?;
-        let oldest = self.call.compact_revision();
+        let oldest = self.call.compact_revision().max(gap.unwrap_or_default().next());
         if position.next() < oldest {
             return self.cancel_compacted(id, oldest).await;
         }

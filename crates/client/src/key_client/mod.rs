@@ -20,7 +20,8 @@ use roster_api::{
         rpc::{
             CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
             LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
-            TxnRequest, TxnResponse, kv_client::KvClient, lease_client::LeaseClient,
+            StatusRequest, StatusResponse, TxnRequest, TxnResponse, kv_client::KvClient, lease_client::LeaseClient,
+            maintenance_client::MaintenanceClient,
         },
     },
 };
@@ -85,6 +86,11 @@ impl<'a> KeyClient<'a> {
     /// Grants a lease. If the request has no id, a retry may leave an unused lease behind.
     pub async fn grant(self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Error> {
         let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
+        self.call_idempotent(request, send).await
+    }
+
+    pub async fn status(self, request: StatusRequest) -> Result<StatusResponse, Error> {
+        let send = |channel, request| async move { MaintenanceClient::new(channel).status(request).await };
         self.call_idempotent(request, send).await
     }
 

@@ -6,7 +6,8 @@ use super::{
     journal::{Journal, Kind},
     leases::Leases,
     report::{Progress, Report},
-    source::Source,
+    source::{Change, Source},
+    swapped_hosts::SwappedHosts,
     target::Target,
     verdict::Verdict,
 };
@@ -27,6 +28,15 @@ pub(super) struct Copier<'a> {
     pub(super) writes: usize,
     /// The keys and instances whose last change wasn't copied, each with the reason.
     pub(super) skipped: BTreeMap<(Kind, Vec<u8>), (Verdict, String)>,
+    /// The last change of each key whose verdict may change when a lease in Roster ends or is renewed.
+    pub(super) waiting: BTreeMap<Vec<u8>, Change>,
+    /// True if a program that has left Roster may register at the source again.
+    pub(super) expects_returns: bool,
+    /// True if a service is registered with both a Consul agent and a Roster agent, which may have stopped.
+    pub(super) awaits_return: bool,
+    /// The digests of the source's entries whose programs have moved to Roster.
+    pub(super) left_behind: BTreeMap<Vec<u8>, u64>,
+    pub(super) swapped_hosts: SwappedHosts,
 }
 
 impl Copier<'_> {

@@ -1,6 +1,7 @@
 //! Copies and compares the instances of a source that has services.
 //!
 //! A copy has no incarnation. Any registration by the program itself therefore replaces it, and fences the import.
+//! Only the copy of a program that has returned to the source needs one, to get past that fence.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,21 +13,22 @@ use roster_client::{Client, Error};
 use super::{
     copier::Copier,
     journal::Kind,
+    owners::is_abandoned,
     report::Report,
-    source::Snapshot,
-    target::{is_rejection, rejection_reason},
+    source::{Snapshot, zookeeper},
+    target::{ALL_NAMESPACES, all_services, is_rejection, rejection_reason},
     verdict::{Current, Entry, Verdict, Version, decide, digest},
 };
 use crate::{
+    agent::NODES_SERVICE,
     cli::{etcd::etcd_lease_id, failure::Failure},
+    model::annotations::{IMPORTED, LINGER},
     wire::{
         instance::{spec_from_proto, spec_to_proto},
-        v1::{self, register_request::Hold, selector::Scope},
+        v1::{self, register_request::Hold},
     },
 };
 
-/// Stands for the namespace if the source chooses it for each instance.
-pub(super) const ALL_NAMESPACES: &str = "*";
 const CONCURRENT_WRITES: usize = 32;
 
 /// An instance on both sides.
@@ -37,6 +39,10 @@ struct Pair {
     is_permanent: bool,
     /// True if a program has registered `current`.
     has_owner: bool,
+    /// True if the program may have left Roster, and registered at the source again.
+    may_have_returned: bool,
+    /// True if its host has a Consul agent again, and its Roster agent has stopped.
+    is_abandoned: bool,
 }
 
 impl Copier<'_> {
@@ -93,25 +99,21 @@ impl Copier<'_> {
         Ok(())
     }
 
-    async fn pairs(&self, snapshot: &Snapshot, namespace: &str) -> Result<BTreeMap<Vec<u8>, Pair>, Failure> {
+    async fn pairs(&mut self, snapshot: &Snapshot, namespace: &str) -> Result<BTreeMap<Vec<u8>, Pair>, Failure> {
         let all_namespaces = namespace == ALL_NAMESPACES;
-        let selector = v1::Selector {
-            namespace: if all_namespaces { "" } else { namespace }.into(),
-            all_namespaces,
-            scope: Some(Scope::AllServices(true)),
-            ..Default::default()
-        };
-        let request = v1::ListRequest {
-            selector: Some(selector),
-            ..Default::default()
-        };
+        let in_roster = self.target.instances(all_services(namespace)).await?;
+        self.swapped_hosts.find_agents(&in_roster);
         let prefix = format!("{namespace}/");
         let known = self
             .journal
             .entries(Kind::Instance)
             .filter(|(name, _)| all_namespaces || name.starts_with(prefix.as_bytes()));
-        let mut pairs = BTreeMap::from_iter(known.map(|(name, _)| (name.clone(), Pair::default())));
-        for instance in self.target.client.list_all(request).await?.instances {
+        let known = known
+            .map(|(name, _)| name)
+            .chain(self.swapped_hosts.names())
+            .chain(self.left_behind.keys());
+        let mut pairs = BTreeMap::from_iter(known.map(|name| (name.clone(), Pair::default())));
+        for instance in in_roster.into_iter().filter(|it| !is_node(it)) {
             let pair = pairs.entry(name_of(&instance)).or_default();
             pair.has_owner = has_owner(&instance, snapshot);
             pair.current = Some(instance);
@@ -126,7 +128,37 @@ impl Copier<'_> {
                 ..instance.clone()
             });
         }
+        self.awaits_return = false;
+        for (name, pair) in &mut pairs {
+            self.track_move(name, pair, snapshot);
+            if let Some(current) = pair.current.as_ref().filter(|_| pair.may_have_returned) {
+                self.awaits_return |= current.annotations.contains_key(LINGER);
+                pair.is_abandoned = is_abandoned(&self.target.client, current).await?;
+            }
+        }
         Ok(pairs)
+    }
+
+    fn track_move(&mut self, name: &[u8], pair: &mut Pair, snapshot: &Snapshot) {
+        let serving = pair
+            .source
+            .as_ref()
+            .filter(|it| it.status() != v1::instance::Status::Down);
+        let digest = || serving.map(|it| version(it).digest);
+        if pair.has_owner && self.journal.entry(Kind::Instance, name).is_some() {
+            self.left_behind.extend(digest().map(|digest| (name.into(), digest)));
+        } else if self.left_behind.get(name).is_some_and(|left| Some(*left) != digest()) {
+            self.left_behind.remove(name);
+        }
+        pair.may_have_returned = self.expects_returns && serving.is_some() && !self.left_behind.contains_key(name);
+        let hosts = &mut self.swapped_hosts;
+        if pair.has_owner {
+            hosts.forget(name);
+        } else if let Some(kept) =
+            hosts.substitute(name, pair.source.as_ref(), pair.current.is_some(), &snapshot.live_hosts)
+        {
+            pair.source = Some(kept);
+        }
     }
 
     fn decide_instance(&mut self, name: &[u8], pair: &Pair) -> Verdict {
@@ -135,7 +167,11 @@ impl Copier<'_> {
             self.journal.set(Kind::Instance, name, None);
         }
         if pair.has_owner && pair.source.is_some() {
-            return Verdict::Moved;
+            return if pair.is_abandoned {
+                Verdict::Update
+            } else {
+                Verdict::Moved
+            };
         }
         let current = pair.current.as_ref().map(|it| Current {
             digest: version(it).digest,
@@ -203,18 +239,46 @@ impl Pair {
                 ttl: Some(duration_to_proto(ttl)),
             })
         };
-        let request = v1::RegisterRequest {
+        let mut request = v1::RegisterRequest {
             instance: self.source.clone(),
             hold: Some(hold),
             expected_mod_revision,
             ..Default::default()
         };
+        let result = client.register(request.clone()).await;
+        let may_pass_fence = self.may_have_returned || (self.current.is_some() && !self.has_owner);
+        let fence = result
+            .as_ref()
+            .err()
+            .and_then(|error| error.detail()?.fencing_incarnation());
+        let Some(fence) = fence.filter(|_| may_pass_fence) else {
+            return Ok(result?.instance);
+        };
+        let copy = request.instance.get_or_insert_default();
+        copy.incarnation = self
+            .current
+            .as_ref()
+            .map_or(fence.saturating_add(1), |it| it.incarnation);
+        copy.annotations.insert(IMPORTED.into(), String::new());
         Ok(client.register(request).await?.instance)
     }
 }
 
+pub(super) fn is_node(instance: &v1::Instance) -> bool {
+    instance.key.as_ref().is_some_and(|key| key.service == NODES_SERVICE)
+}
+
+/// Returns true if an import has written the record, whether or not the journal knows it.
+pub(super) fn is_copy(instance: &v1::Instance) -> bool {
+    let has = |name| instance.annotations.contains_key(name);
+    has(IMPORTED)
+        || has(zookeeper::IMPORTED)
+        || (instance.incarnation == 0 && instance.lease_id != 0 && (has("consul") || has("eureka")))
+}
+
 fn has_owner(current: &v1::Instance, snapshot: &Snapshot) -> bool {
     match snapshot.copy_annotation {
+        _ if current.annotations.contains_key(IMPORTED) => false,
         _ if current.incarnation != 0 => true,
         Some(annotation) => !current.annotations.contains_key(annotation),
         // A registration through Consul's catalog keeps the incarnation, but removes the lease.
@@ -230,8 +294,12 @@ fn name_of(instance: &v1::Instance) -> Vec<u8> {
 /// Hashes the fields that an owner sets, in the form in which Roster stores them.
 fn version(instance: &v1::Instance) -> Version {
     let stored = spec_from_proto(instance.clone()).map(|spec| spec_to_proto(&spec));
+    let mut stored = stored.unwrap_or_else(|_| instance.clone());
+    if stored.annotations.remove(IMPORTED).is_some() {
+        stored.incarnation = 0;
+    }
     Version {
-        digest: digest(&[&stored.as_ref().unwrap_or(instance).encode_to_vec()]),
+        digest: digest(&[&stored.encode_to_vec()]),
         ..Version::default()
     }
 }

@@ -1,6 +1,8 @@
 //! Copies and compares keys.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::seq::IteratorRandom as _;
 
 use super::{
     copier::Copier,
@@ -23,12 +25,15 @@ use crate::{
 const BATCH_MAX_BYTES: usize = 768 << 10;
 /// The number of times that a batch is read again because its keys have changed in Roster.
 const ATTEMPTS_MAX: usize = 16;
+/// The number of waiting changes that are tried again at a time.
+const RETRIES_MAX: usize = 64;
 /// The prefixes of Roster's own keys: the mount that shows all instances, and the sessions of agents.
 const OWN_PREFIXES: [&[u8]; 2] = [b"/roster/", b"/consul/sessions/"];
 
 impl Copier<'_> {
     /// Copies the keys of a snapshot, and deletes the earlier copies that it lacks.
     pub(super) async fn copy_keys(&mut self, snapshot: &Snapshot) -> Result<(), Failure> {
+        self.waiting.clear();
         let deletions = self.deletions(snapshot);
         let outdated = snapshot
             .keys
@@ -49,6 +54,16 @@ impl Copier<'_> {
         let is_new = |change: &&Change| self.copied(change).unwrap_or_default().source_revision < change.revision;
         let changes = Vec::from_iter(changes.iter().filter(is_new));
         for batch in batches(&changes) {
+            self.copy_batch(batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Decides again on some of the changes that wait for a lease in Roster to end.
+    pub(super) async fn retry_waiting(&mut self) -> Result<(), Failure> {
+        let chosen = self.waiting.values().choose_multiple(&mut rand::rng(), RETRIES_MAX);
+        let changes = Vec::from_iter(chosen.into_iter().cloned());
+        for batch in batches(&Vec::from_iter(&changes)) {
             self.copy_batch(batch).await?;
         }
         Ok(())
@@ -159,7 +174,7 @@ impl Copier<'_> {
     /// Reads the keys in Roster, and decides on each.
     async fn plan_keys<'c>(&mut self, changes: &[&'c Change]) -> Result<Vec<(Write<'c>, Verdict)>, Failure> {
         let mut plan = Vec::new();
-        let mut expired = BTreeMap::from([(0, false)]);
+        let mut expired = BTreeMap::new();
         for (change, slot) in changes.iter().zip(self.target.read(changes).await?) {
             let current = current(&slot);
             let entry = self.journal.resolve(Kind::Key, &change.key, current);
@@ -167,17 +182,17 @@ impl Copier<'_> {
             if matches!(verdict, Verdict::Conflict | Verdict::Newer) && self.source.is_bookkeeping(&change.key) {
                 verdict = Verdict::Moved;
             }
+            let write = Write { change, slot };
+            self.waiting.remove(&change.key);
+            if self.source.has_history() {
+                verdict = self.protect_moved(&write, verdict, &mut expired).await?;
+            }
             if matches!(verdict, Verdict::Absent | Verdict::Extra) {
                 self.journal.set(Kind::Key, &change.key, None);
-            } else if let (None, Some(copied)) = (&change.content, self.copied(change)) {
-                if let btree_map::Entry::Vacant(unknown) = expired.entry(copied.lease) {
-                    unknown.insert(self.leases.may_have_expired(copied.lease).await?);
-                }
-                if expired[&copied.lease] {
-                    verdict = Verdict::Moved;
-                }
+            } else if verdict == Verdict::Conflict && change.lease().is_some() {
+                self.waiting.insert(change.key.clone(), (*change).clone());
             }
-            plan.push((Write { change, slot }, verdict));
+            plan.push((write, verdict));
         }
         Ok(plan)
     }

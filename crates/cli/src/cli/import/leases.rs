@@ -10,17 +10,19 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use parking_lot::Mutex;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
     journal::{Journal, Kind},
+    owners::Owners,
     source::{Lease, Source},
     target::Target,
+    verdict::Entry,
 };
 use crate::{
     cli::failure::Failure,
@@ -31,7 +33,9 @@ use crate::{
 
 const TICK: Duration = Duration::from_millis(200);
 const CONCURRENT_CALLS: usize = 32;
-/// The longest time between two reads of a lease at the source.
+/// Limits the load of many leases. A late read only makes a revocation look like an expiry.
+const CHECKS_PER_TICK: usize = 40;
+/// The usual longest time between two reads of a lease at the source.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// A lease with a longer TTL is only renewed after its owner has renewed it, because many of those are meant to expire.
 const SHORT_TTL_MAX: Duration = Duration::from_secs(60);
@@ -49,6 +53,7 @@ pub(super) struct Leases {
     target: Target,
     is_dry_run: bool,
     state: Mutex<State>,
+    owners: Owners,
 }
 
 #[derive(Default)]
@@ -72,13 +77,20 @@ struct Held {
     check_at: Option<Instant>,
     /// True if a client has revoked it in Roster, so that it must not be granted again.
     is_revoked: bool,
+    /// True if its owner seems to have stopped renewing it at the source.
+    is_overdue: bool,
 }
 
 impl Held {
     fn needs_renewal(&self, now: Instant, is_last: bool) -> bool {
         match self.source_expires_at {
             _ if self.is_revoked => false,
-            Some(at_source) if self.ttl > SHORT_TTL_MAX => at_source > self.expires_at,
+            // If the read is late, the owner may have renewed it.
+            Some(at_source) if self.ttl > SHORT_TTL_MAX => {
+                at_source > self.expires_at
+                    || (self.expires_at < now + CHECK_INTERVAL_MAX
+                        && self.check_at.is_some_and(|at| at + CHECK_INTERVAL_MAX < now))
+            }
             _ => is_last || self.expires_at < now + self.ttl * 3 / 4,
         }
     }
@@ -95,6 +107,7 @@ impl Leases {
             target,
             is_dry_run,
             state,
+            owners: Owners::default(),
         }
     }
 
@@ -157,7 +170,8 @@ impl Leases {
         // A copy is renewed after a quarter of its TTL, so it may end that much earlier than the source's lease.
         let margin = lease.ttl.min(SHORT_TTL_MAX).as_secs().div_ceil(4);
         let deadline = journal.deadlines().get(&id).filter(|deadline| **deadline != NEVER);
-        let is_revoked = deadline.is_some_and(|deadline| unix_seconds() + margin < *deadline);
+        let is_revoked = journal.entry(Kind::Lease, &id.to_be_bytes()).is_some()
+            || deadline.is_some_and(|deadline| unix_seconds() + margin < *deadline);
         if is_revoked {
             self.hold(id, lease, Instant::now(), Duration::ZERO);
             self.state
@@ -192,6 +206,7 @@ impl Leases {
     async fn grant(&self, id: i64, lease: Option<Lease>) -> Result<(), Failure> {
         let sent_at = Instant::now();
         let ttl = lease.map_or(ENDED_TTL, |lease| lease.ttl);
+        self.owners.expect(id, None);
         if !self.is_dry_run {
             self.target.grant(id, ttl.as_secs().cast_signed()).await?;
         }
@@ -210,6 +225,7 @@ impl Leases {
             source_expires_at: Some(since + lease.remaining),
             check_at: Some(since + check_interval(lease.ttl)),
             is_revoked: false,
+            is_overdue: false,
         };
         self.state.lock().held.insert(id, held);
     }
@@ -222,6 +238,7 @@ impl Leases {
             source_expires_at: None,
             check_at: None,
             is_revoked: false,
+            is_overdue: false,
         });
     }
 
@@ -247,6 +264,7 @@ impl Leases {
         if let Some(held) = state.held.get_mut(&id) {
             let lease = result.as_ref().ok().copied().flatten();
             held.source_expires_at = lease.map(|lease| asked_at + lease.remaining.min(held.ttl));
+            held.is_overdue = lease.is_some_and(|lease| lease.remaining < lease.ttl / 2);
             held.check_at = Some(Instant::now() + check_interval(held.ttl));
         }
         let Some(lease) = result? else {
@@ -264,26 +282,39 @@ impl Leases {
 
     async fn check_source(&self) {
         let now = Instant::now();
-        let due = self.select(|held| held.check_at.unwrap_or(now) < now);
+        let is_due = |(id, held): (&i64, &Held)| Some((held.check_at.filter(|at| *at < now)?, *id));
+        let mut due = Vec::from_iter(self.state.lock().held.iter().filter_map(is_due));
+        if due.len() > CHECKS_PER_TICK {
+            due.select_nth_unstable(CHECKS_PER_TICK);
+            due.truncate(CHECKS_PER_TICK);
+        }
         // While the source is unavailable, its leases count as alive.
-        let check = |id| async move { drop(self.read_source(id).await) };
+        let check = |(_, id)| async move { drop(self.read_source(id).await) };
         stream::iter(due).for_each_concurrent(CONCURRENT_CALLS, check).await;
     }
 
     /// Renews the leases that are due. The last renewal of an import leaves their owners a full TTL.
     pub(super) async fn renew(&self, is_last: bool) -> Result<(), Failure> {
         let sent_at = Instant::now();
-        for ids in self
-            .select(|held| held.needs_renewal(sent_at, is_last))
-            .chunks(RENEWAL_IDS_MAX)
-        {
+        let due = self.select(|held| held.needs_renewal(sent_at, is_last));
+        let is_overdue = |id: &i64| self.state.lock().held.get(id).is_some_and(|held| held.is_overdue);
+        // The renewal will hide those of the owners.
+        let overdue = Vec::from_iter(due.iter().copied().filter(is_overdue).take(CONCURRENT_CALLS));
+        timeout(TICK, join_all(overdue.into_iter().map(|id| self.has_moved(id))))
+            .await
+            .ok();
+        for ids in due.chunks(RENEWAL_IDS_MAX) {
+            ids.iter().for_each(|id| self.owners.expect(*id, None));
             let roster_ids = ids.iter().map(|id| lease_from_etcd(*id).unwrap_or_default().as_i64());
             let response = self.target.client.renew(roster_ids.collect()).await?;
             let mut state = self.state.lock();
             for (id, result) in ids.iter().zip(response.results) {
                 let Some(held) = state.held.get_mut(id) else { continue };
                 match result.outcome() {
-                    Outcome::Renewed => held.expires_at = sent_at + held.ttl,
+                    Outcome::Renewed => {
+                        held.expires_at = sent_at + held.ttl;
+                        self.owners.expect(*id, Some(Instant::now() + held.ttl));
+                    }
                     Outcome::NotFound if held.check_at.is_some() && Instant::now() < held.expires_at => {
                         held.is_revoked = true;
                     }
@@ -303,6 +334,23 @@ impl Leases {
         mem::take(&mut self.state.lock().has_lapsed)
     }
 
+    pub(super) async fn has_moved(&self, id: i64) -> Result<bool, Failure> {
+        Ok(self.owners.has_moved(&self.target.client, id).await?)
+    }
+
+    /// Records the leases that a client has revoked in Roster, for as long as the source has them.
+    pub(super) fn save_revocations(&self, journal: &mut Journal) {
+        let revoked = BTreeSet::from_iter(
+            self.select(|held| held.is_revoked)
+                .iter()
+                .map(|id| id.to_be_bytes().to_vec()),
+        );
+        let saved = BTreeSet::from_iter(journal.entries(Kind::Lease).map(|(name, _)| name.clone()));
+        for name in revoked.symmetric_difference(&saved) {
+            journal.set(Kind::Lease, name, revoked.contains(name).then(Entry::default));
+        }
+    }
+
     /// Records the deadlines of the leases that are still in use, and forgets the others.
     pub(super) fn save(&self, journal: &mut Journal) {
         let mut used = BTreeSet::from_iter(self.select(|_| true));
@@ -311,6 +359,8 @@ impl Leases {
                 .entries(Kind::Key)
                 .filter_map(|(_, entry)| Some(entry.copied?.lease)),
         );
+        self.save_revocations(journal);
+        self.owners.retain(&used);
         let mut state = self.state.lock();
         state.deadlines.retain(|id, _| used.contains(id));
         journal.set_deadlines(state.deadlines.clone());

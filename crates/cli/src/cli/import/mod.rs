@@ -2,15 +2,20 @@
 //!
 //! A `source` reads the other system, and knows nothing of the copying. `run` orders the steps of an import. `keys` and
 //! `instances` write to Roster what `verdict` allows, based on the `journal` of the import's own writes.
+//! `copy_back` writes in the other direction.
 
 mod copier;
+mod copy_back;
 mod instances;
 mod journal;
 mod keys;
 mod leases;
+mod moved_keys;
+mod owners;
 mod report;
 mod run;
 mod source;
+mod swapped_hosts;
 mod target;
 mod verdict;
 
@@ -20,24 +25,25 @@ use clap::{Args, Subcommand};
 use roster_api::time::parse_duration_with_unit;
 
 use self::{
-    instances::ALL_NAMESPACES,
     journal::Journal,
     run::{Import, Options},
     source::{
         Source,
         connection::{Connections, ServerArgs, read_login, read_secret},
         consul::Consul,
+        copy_host::ImportId,
         etcd::Etcd,
         eureka::Eureka,
         zookeeper::Zookeeper,
     },
-    target::Target,
+    target::{ALL_NAMESPACES, Target},
+    verdict::digest,
 };
 use super::{etcd::NAMESPACE_FLAG_ERROR, failure::Failure, session::Session};
 use crate::{
     agent::Settings,
-    model::Namespace,
-    mount::{MountConfig, Mounts},
+    model::{KeyRange, Namespace},
+    mount::{Adapter, MountConfig, Mounts},
 };
 
 const SERVICE_TTL_MAX: Duration = Duration::from_hours(24);
@@ -58,14 +64,14 @@ pub enum ImportCommand {
 #[command(after_help = "\
 Examples:
   roster import etcd etcd-1:2379 --dry-run
-  roster import etcd etcd-1,etcd-2,etcd-3 --follow
+  roster import etcd etcd-1,etcd-2,etcd-3 --follow --copy-back
   roster import etcd etcd-1 --source-ca ca.crt --source-cert client.crt --source-key client.key")]
 pub struct EtcdArgs {
     #[command(flatten)]
     keys: KeyArgs,
     #[command(flatten)]
     copy: CopyArgs,
-    /// Don't compact Roster's history; a watch that resumes from before the import may then miss changes silently
+    /// Let every watch resume, although it may then miss changes and new revisions silently
     #[arg(long)]
     keep_history: bool,
     #[command(flatten)]
@@ -86,7 +92,7 @@ pub struct EtcdArgs {
 #[command(after_help = "\
 Examples:
   roster import consul consul-1:8500 --dry-run
-  roster import consul consul-1:8500 --follow --source-token-file consul.token
+  roster import consul consul-1:8500 --follow --copy-back --source-token-file consul.token
   roster import consul consul-1:8500 --prefix config/ --no-services")]
 pub struct ConsulArgs {
     #[command(flatten)]
@@ -94,7 +100,7 @@ pub struct ConsulArgs {
     #[command(flatten)]
     copy: CopyArgs,
     /// Copy only keys
-    #[arg(long)]
+    #[arg(long, conflicts_with = "copy_back")]
     no_services: bool,
     #[command(flatten)]
     services: ServiceArgs,
@@ -197,6 +203,9 @@ struct CopyArgs {
     /// Keep copying changes until Ctrl-C or SIGTERM
     #[arg(long)]
     follow: bool,
+    /// Also register Roster's instances at the source until Ctrl-C, for the callers that haven't moved
+    #[arg(long, requires = "follow", conflicts_with = "dry_run")]
+    copy_back: bool,
     /// Replace what others have written to Roster; with --follow, only during the first copy
     #[arg(long)]
     overwrite: bool,
@@ -284,6 +293,7 @@ impl ZookeeperArgs {
             included: self.path,
             excluded: self.exclude,
             drop_acls: self.drop_acls,
+            state: Default::default(),
         };
         self.copy.run(session, Arc::new(source), options).await
     }
@@ -330,18 +340,30 @@ impl CopyArgs {
         Options {
             dry_run: self.dry_run,
             follow: self.follow,
+            copy_back: self.copy_back,
             overwrite: self.overwrite,
             ..Options::default()
         }
     }
 
-    async fn run(self, session: &mut Session, source: Arc<dyn Source>, options: Options) -> Result<(), Failure> {
-        let target = Target::open(&session.client).await?;
+    async fn run(self, session: &mut Session, source: Arc<dyn Source>, mut options: Options) -> Result<(), Failure> {
+        let mut target = Target::open(&session.client).await?;
         let identity = source.identify().await?;
         if identity.etcd_cluster_id == Some(target.cluster_id) {
             return Err(Failure::Usage(
                 "the source is the Roster cluster itself: check the URL and --endpoints".into(),
             ));
+        }
+        if source.has_history() && !options.dry_run {
+            target.expect_etcd(options.compact).await?;
+            let range = KeyRange::with_prefix(&options.prefix);
+            let is_configured = |mount| target.mounts.configured(Adapter::Etcd).any(|other| other == mount);
+            if options.copy_back && !range.mounts(&target.mounts).any(|(mount, _)| is_configured(mount)) {
+                return Err(Failure::Usage(
+                    "--copy-back only copies instances, so it needs log format 3, and nodes with an etcd mount for the \
+                     imported keys: see docs/use/mounts.md".into(),
+                ));
+            }
         }
         let subject = format!(
             "{}, prefix \"{}\", into cluster {:x}",
@@ -349,6 +371,12 @@ impl CopyArgs {
             options.prefix.escape_ascii(),
             target.cluster_id
         );
+        let [a, b, c, d, ..] = digest(&[
+            subject.as_bytes(),
+            options.namespace.as_deref().unwrap_or_default().as_bytes(),
+        ])
+        .to_be_bytes();
+        options.id = ImportId(u32::from_be_bytes([a, b, c, d]));
         let path = match self.journal {
             Some(path) => path,
             None => journal::default_path(&subject, &identity.urls)?,

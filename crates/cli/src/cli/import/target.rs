@@ -13,23 +13,35 @@ use crate::{
         KeyClient, Pages,
         requests::{key_only_request, operation, range_request},
     },
-    model::KeyRange,
+    model::{KeyRange, Scope, Selector},
+    mount::{Adapter, Mounts, etcd::lease_to_etcd},
     wire::{
         etcd::{
-            CompactionRequest, Compare, DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest,
-            LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+            CompactionRequest, Compare, DeleteRangeRequest, HistoryGap, KeyValue, LeaseGrantRequest,
+            LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, ResponseOp,
+            StatusRequest, TxnRequest, TxnResponse,
             compare::{CompareResult, CompareTarget},
+            range_request::{SortOrder, SortTarget},
             request_op::Request,
             response_op::Response,
         },
         etcd_errors,
+        instance::instance_from_proto,
+        v1,
     },
 };
 
 /// The first format whose nodes know `min_revision`, `origin` and `attributes`. Older nodes would ignore them.
 const FORMAT_MIN: u32 = 2;
+/// The first format whose nodes know `history_gap` and `with_mounts`.
+const FORMAT_WITH_GAPS: u32 = 3;
+/// The distance at which Roster's revisions stay ahead of etcd's. Every copy is then newer than the position of any
+/// watch that moves over, so the watch learns the copy's `mod_revision`.
+const LEAD: i64 = 500_000_000;
 /// A key that no mount can contain.
 const STORED_KEY: &[u8] = &[0];
+/// Stands for the namespace if the source chooses it for each instance.
+pub(super) const ALL_NAMESPACES: &str = "*";
 pub(super) const PAGE_KEYS: usize = 10_000;
 
 #[derive(Clone)]
@@ -37,6 +49,10 @@ pub(super) struct Target {
     pub(super) client: Client,
     pub(super) cluster_id: u64,
     pub(super) key_bytes_max: usize,
+    /// The nodes' mounts, which are unknown before format 3.
+    pub(super) mounts: Mounts,
+    pub(super) knows_gaps: bool,
+    lead: i64,
 }
 
 /// The state of a key in Roster.
@@ -70,7 +86,84 @@ impl Target {
             client: client.clone(),
             cluster_id: read.header.unwrap_or_default().cluster_id,
             key_bytes_max: key_bytes_max.try_into().unwrap_or(usize::MAX),
+            mounts: Mounts::new(Vec::new()).map_err(Failure::Other)?,
+            knows_gaps: response.format >= FORMAT_WITH_GAPS,
+            lead: 0,
         })
+    }
+
+    /// Prepares for the writes of an import from etcd.
+    pub(super) async fn expect_etcd(&mut self, guards_history: bool) -> Result<(), Failure> {
+        if self.knows_gaps {
+            let status = self
+                .keys()
+                .status(StatusRequest { with_mounts: true })
+                .await
+                .map_err(explain_denial)?;
+            self.mounts = Mounts::from_json(&status.mounts).map_err(|reason| {
+                Failure::Other(format!(
+                    "cannot read the nodes' mounts: {reason}; use their version of Roster"
+                ))
+            })?;
+            self.lead = if guards_history { LEAD } else { 0 };
+        }
+        Ok(())
+    }
+
+    pub(super) async fn record_gap(&self, gap: HistoryGap) -> Result<(), Error> {
+        self.txn(TxnRequest {
+            history_gap: Some(gap),
+            ..Default::default()
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Returns the oldest key under a prefix, which for a lock is its holder.
+    pub(super) async fn oldest(&self, prefix: &[u8]) -> Result<Option<KeyValue>, Error> {
+        let request = RangeRequest {
+            limit: 1,
+            keys_only: true,
+            sort_target: SortTarget::Create.into(),
+            sort_order: SortOrder::Ascend.into(),
+            ..range_request(&KeyRange::with_prefix(prefix))
+        };
+        Ok(self.keys().range(request).await?.kvs.pop())
+    }
+
+    pub(super) async fn instances(&self, selector: v1::Selector) -> Result<Vec<v1::Instance>, Error> {
+        let request = v1::ListRequest {
+            selector: Some(selector),
+            ..Default::default()
+        };
+        Ok(self.client.list_all(request).await?.instances)
+    }
+
+    /// Returns the lease, or 0, of each instance at a mounted key, including those that the mount hides.
+    pub(super) async fn leases_at(&self, key: &[u8]) -> Result<Vec<i64>, Error> {
+        let key = String::from_utf8_lossy(key);
+        let Ok(mount) = self.mounts.find(Adapter::Etcd, &key) else {
+            return Ok(Vec::new());
+        };
+        let mut selector = all_services(ALL_NAMESPACES);
+        if let Some(Selector {
+            namespace: Some(namespace),
+            scope: Scope::Services(names),
+            ..
+        }) = mount.selector_below(&key)
+        {
+            selector = all_services(namespace.as_str());
+            selector.scope = names
+                .first()
+                .map(|name| v1::selector::Scope::ServicePrefix(name.to_string()));
+        }
+        let instances = self
+            .instances(selector)
+            .await?
+            .into_iter()
+            .filter_map(|it| instance_from_proto(it).ok());
+        let at_key = instances.filter(|it| mount.path_of(&it.spec).is_some_and(|path| path == key));
+        Ok(at_key.map(|it| it.lease_id().map_or(0, lease_to_etcd)).collect())
     }
 
     /// Raises the cluster's revision above `revision`.
@@ -91,7 +184,7 @@ impl Target {
 
     /// Reads the keys of as many changes as a transaction can have.
     ///
-    /// Nodes don't publish their mounts, but they reject a transaction that mixes mounted and stored keys. Halving a
+    /// Nodes of any release reject a transaction that mixes mounted and stored keys. Halving a
     /// rejected transaction therefore finds the mounted keys.
     pub(super) async fn read(&self, changes: &[&Change]) -> Result<Vec<Slot>, Error> {
         let request = |change: &Change| range_request(&&change.key[..]);
@@ -148,7 +241,12 @@ impl Target {
         {
             return self.write_mounted(write.change, txn).await;
         }
-        txn.min_revision = writes.iter().map(|it| it.change.revision).max().unwrap_or(0);
+        txn.min_revision = writes
+            .iter()
+            .map(|it| it.change.revision)
+            .max()
+            .unwrap_or(0)
+            .saturating_add(self.lead);
         let response = self.txn(txn).await?;
         Ok(response.succeeded.then(|| response.header.unwrap_or_default().revision))
     }
@@ -188,7 +286,7 @@ impl Target {
 
     async fn raise_to(&self, min_revision: i64) -> Result<(), Error> {
         self.txn(TxnRequest {
-            min_revision,
+            min_revision: min_revision.saturating_add(self.lead),
             ..Default::default()
         })
         .await
@@ -226,6 +324,16 @@ impl Write<'_> {
                 ..Default::default()
             }),
         })
+    }
+}
+
+pub(super) fn all_services(namespace: &str) -> v1::Selector {
+    let all_namespaces = namespace == ALL_NAMESPACES;
+    v1::Selector {
+        namespace: if all_namespaces { "" } else { namespace }.into(),
+        all_namespaces,
+        scope: Some(v1::selector::Scope::AllServices(true)),
+        ..Default::default()
     }
 }
 

@@ -55,6 +55,9 @@ pub(super) struct Entry {
     /// The later writes that may have been applied.
     #[prost(message, repeated, tag = "3")]
     pending: Vec<Version>,
+    /// True if the lease of the copy has ended at the source, and its owner renews it in Roster.
+    #[prost(bool, tag = "4")]
+    pub(super) has_moved: bool,
 }
 
 impl Entry {
@@ -63,6 +66,7 @@ impl Entry {
             copied: Some(version),
             revision,
             pending: Vec::new(),
+            has_moved: false,
         }
     }
 
@@ -81,6 +85,16 @@ impl Entry {
     pub(super) fn resolve(&self, current: &Current) -> Option<Self> {
         let version = self.pending.iter().find(|version| current.may_be(version))?;
         (!self.owns(current)).then(|| Self::confirmed(*version, current.revision))
+    }
+
+    /// Returns true if a key with this lease may be the import's copy.
+    pub(super) fn may_have_lease(&self, lease: i64) -> bool {
+        !self.has_moved
+            && self
+                .pending
+                .iter()
+                .chain(&self.copied)
+                .any(|version| version.lease == lease)
     }
 
     pub(super) fn owns(&self, current: &Current) -> bool {

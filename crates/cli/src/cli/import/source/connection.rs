@@ -95,10 +95,18 @@ impl Connections {
     where
         F: Future<Output = Result<T, Failure>>,
     {
+        self.call_to("read", attempt).await
+    }
+
+    /// Like [`Self::call`], with the verb for its errors.
+    pub(super) async fn call_to<T, F>(&self, verb: &str, attempt: impl Fn(usize) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
         let mut server = self.current.load(Ordering::Relaxed);
         let mut reasons = vec![String::new(); self.urls.len()];
         for _ in 0..=self.urls.len() {
-            let explain = |reason| format!("cannot read {} at {}: {reason}", self.name, self.urls[server]);
+            let explain = |reason| format!("cannot {verb} {} at {}: {reason}", self.name, self.urls[server]);
             let result = timeout(CALL_TIMEOUT, attempt(server)).await;
             match result.unwrap_or_else(|_| Err(Failure::Unavailable("no response".into()))) {
                 Err(Failure::Unavailable(reason)) => reasons[server] = explain(reason),

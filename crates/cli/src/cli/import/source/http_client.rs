@@ -1,8 +1,11 @@
-//! Sends GET requests to a source that speaks HTTP.
+//! Sends requests to a source that speaks HTTP.
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, Response, StatusCode, header::HOST};
-use http_body_util::{BodyExt as _, Empty, LengthLimitError, Limited};
+use http::{
+    HeaderMap, Method, Request, Response, StatusCode,
+    header::{CONTENT_TYPE, HOST},
+};
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -14,7 +17,7 @@ const RESPONSE_MAX_BYTES: usize = 1 << 30;
 /// The length up to which an error quotes the response.
 const QUOTE_MAX_BYTES: usize = 300;
 
-type Sender = SendRequest<Empty<Bytes>>;
+type Sender = SendRequest<Full<Bytes>>;
 
 pub(super) struct HttpClient {
     pub(super) connections: Connections,
@@ -34,12 +37,29 @@ impl HttpClient {
 
     /// Returns a response with status 200, or an empty one with status 404. `path` must be percent-encoded.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Bytes>, Failure> {
-        self.connections.call(|server| self.attempt(server, path)).await
+        self.connections
+            .call(|server| self.attempt(server, &Method::GET, path, ""))
+            .await
     }
 
-    async fn attempt(&self, server: usize, path: &str) -> Result<Response<Bytes>, Failure> {
+    /// Sends a request that is safe to repeat. Unless it is a POST, a missing target is no error.
+    pub(super) async fn write(&self, method: Method, path: &str, json: &str) -> Result<(), Failure> {
+        let attempt = |server| self.attempt(server, &method, path, json);
+        self.connections.call_to("write to", attempt).await.map(drop)
+    }
+
+    async fn attempt(
+        &self,
+        server: usize,
+        method: &Method,
+        path: &str,
+        json: &str,
+    ) -> Result<Response<Bytes>, Failure> {
         let host = self.connections.urls[server].authority().map_or("", |it| it.as_str());
-        let request = Request::get(path).header(HOST, host).body(Empty::new());
+        let request = Request::builder().method(method).uri(path).header(HOST, host);
+        let request = request
+            .header(CONTENT_TYPE, "application/json")
+            .body(Full::from(json.to_owned()));
         let mut request = request.map_err(|error| Failure::Other(error.to_string()))?;
         request.headers_mut().extend(self.headers.clone());
         let mut sender = self.sender(server).await?;
@@ -54,7 +74,12 @@ impl HttpClient {
         };
         self.idle[server].lock().push(sender);
         let status = head.status;
-        if status == StatusCode::OK || (status == StatusCode::NOT_FOUND && body.is_empty()) {
+        let may_be_missing = if method == Method::GET {
+            body.is_empty()
+        } else {
+            method != Method::POST
+        };
+        if status.is_success() || (status == StatusCode::NOT_FOUND && may_be_missing) {
             return Ok(Response::from_parts(head, body));
         }
         let quote = String::from_utf8_lossy(&body[..body.len().min(QUOTE_MAX_BYTES)]);

@@ -1,30 +1,35 @@
-//! The systems from which an import reads. A source never writes, and doesn't call Roster.
+//! The systems from which an import reads. A source only writes as a `CopyHost`, and doesn't call Roster.
 //!
 //! A source returns `Failure::Unavailable` if a later attempt may succeed. Any other error ends the import.
 
 pub(super) mod connection;
 pub(super) mod consul;
+pub(super) mod copy_host;
 pub(super) mod etcd;
 pub(super) mod eureka;
 mod http_client;
 pub(super) mod zookeeper;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
+use self::copy_host::{CopyHost, ImportId};
 use crate::{
     cli::failure::Failure,
     model::StoredKey,
     wire::{
-        etcd::{KeyAttributes, KeyOrigin},
+        etcd::{GapRange, KeyAttributes, KeyOrigin},
         v1,
     },
 };
 
 #[tonic::async_trait]
-pub(super) trait Source: Send + Sync {
+pub(super) trait Source: CopyHost {
     /// Checks the connection and the credentials.
     async fn identify(&self) -> Result<Identity, Failure>;
 
@@ -37,6 +42,21 @@ pub(super) trait Source: Send + Sync {
     fn has_history(&self) -> bool {
         false
     }
+
+    /// Returns the changes up to `revision` that a snapshot at that revision doesn't show.
+    async fn lost_history(&self, _revision: i64) -> Result<Vec<GapRange>, Failure> {
+        Ok(Vec::new())
+    }
+
+    /// Returns sentences about what will stop working in a Roster whose datacenter has this name.
+    async fn obstacles(&self, _datacenter: &str) -> Result<Vec<String>, Failure> {
+        Ok(Vec::new())
+    }
+
+    /// Sets whether snapshots show the locks whose holders can't move, with a lease for each holder.
+    fn show_locks(&self, _is_shown: bool) {}
+
+    async fn close(&self) {}
 
     fn has_keys(&self) -> bool {
         true
@@ -130,6 +150,10 @@ pub(super) struct Snapshot {
     pub(super) copy_annotation: Option<&'static str>,
     /// The services that can't become instances, each with the reason.
     pub(super) invalid_instances: BTreeMap<String, String>,
+    /// The names of the entries that `--copy-back` has written. The other fields leave them out.
+    pub(super) copies: BTreeMap<String, ImportId>,
+    /// The Consul nodes whose agents are alive.
+    pub(super) live_hosts: BTreeSet<String>,
     /// Sentences about data that doesn't move.
     pub(super) warnings: Vec<String>,
     size_bytes: usize,

@@ -1,4 +1,4 @@
-//! A short ZooKeeper session that only reads. It sets no watches, so the responses are in the order of the requests.
+//! A ZooKeeper session. It sets no watches, so the responses are in the order of the requests.
 
 use std::{io, time::Duration};
 
@@ -9,12 +9,23 @@ use tokio::{
     time::timeout,
 };
 
-use super::wire::{self, Opcode, Response, Stat};
-use crate::cli::{failure::Failure, import::source::connection::connection_failure};
+use super::wire::{self, Opcode, Response, Stat, Write};
+use crate::cli::{
+    failure::Failure,
+    import::{
+        source::{
+            connection::connection_failure,
+            copy_host::{ImportId, MARK},
+        },
+        verdict::digest,
+    },
+};
 
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const NO_NODE: i32 = -101;
+const BAD_VERSION: i32 = -103;
+const NODE_EXISTS: i32 = -110;
 const NO_AUTH: i32 = -102;
 /// The error codes for a lost connection, a timeout, an expired or moved session, and a throttled request.
 const TEMPORARY_ERRORS: [i32; 5] = [-4, -7, -112, -118, -127];
@@ -27,11 +38,29 @@ pub(super) struct Node {
     pub(super) data: Option<Bytes>,
     pub(super) stat: Stat,
     pub(super) is_open: bool,
+    pub(super) users: Vec<String>,
+}
+
+impl Node {
+    /// Returns the import whose copy this node is.
+    pub(super) fn copy_of(&self) -> Option<ImportId> {
+        self.users.iter().find_map(|user| {
+            let id = ImportId::parse(user.strip_prefix(MARK)?.split('-').nth(1)?)?;
+            (*user == copy_mark(id, self.data.as_deref().unwrap_or_default())).then_some(id)
+        })
+    }
+}
+
+/// Returns the user that the ACL of a copy names. It depends on the data, so a program's `setData` makes a node its own.
+pub(super) fn copy_mark(id: ImportId, data: &[u8]) -> String {
+    format!("{MARK}-{id}-{:016x}", digest(&[data]))
 }
 
 pub(super) struct Client {
     stream: BufReader<Box<dyn ByteStream>>,
     xid: i32,
+    /// The ensemble's last transaction at the last sync.
+    pub(super) zxid: i64,
 }
 
 impl Client {
@@ -40,14 +69,39 @@ impl Client {
         let mut client = Self {
             stream: BufReader::new(stream),
             xid: 0,
+            zxid: 0,
         };
         client.exchange(&[wire::connect_request()]).await?;
         if let Some((user, password)) = login {
             check_headers(&mut client.exchange(&[wire::auth_request(user, password)]).await?, "/")?;
         }
-        let sync = client.request(Opcode::Sync, Some("/"));
-        check_headers(&mut client.exchange(&[sync]).await?, "/")?;
+        client.sync().await?;
         Ok(client)
+    }
+
+    pub(super) async fn sync(&mut self) -> Result<(), Failure> {
+        let sync = self.request(Opcode::Sync, Some("/"));
+        let mut responses = self.exchange(&[sync]).await?;
+        self.zxid = responses[0].zxid().map_err(|error| invalid_response(&error))?;
+        check_headers(&mut responses, "/").map(drop)
+    }
+
+    /// Returns false if the node or its parent isn't in the state that the write expects.
+    pub(super) async fn write(&mut self, path: &str, write: Write<'_>) -> Result<bool, Failure> {
+        let request = wire::write_request(self.next_xid(), path, &write);
+        match self.exchange(&[request]).await?[0]
+            .error_code()
+            .map_err(|error| invalid_response(&error))?
+        {
+            0 => Ok(true),
+            NO_NODE | BAD_VERSION | NODE_EXISTS => Ok(false),
+            NO_AUTH => Err(Failure::Other(format!(
+                "cannot write {path:?}: an ACL denies it; check --source-user"
+            ))),
+            code => Err(Failure::Unavailable(format!(
+                "cannot write {path:?}: ZooKeeper returned error {code}"
+            ))),
+        }
     }
 
     /// Reads nodes in one round trip, and leaves out those that no longer exist.
@@ -73,8 +127,12 @@ impl Client {
     }
 
     fn request(&mut self, opcode: Opcode, path: Option<&str>) -> Vec<u8> {
+        wire::request(self.next_xid(), opcode, path)
+    }
+
+    fn next_xid(&mut self) -> i32 {
         self.xid = self.xid % i32::MAX + 1;
-        wire::request(self.xid, opcode, path)
+        self.xid
     }
 
     /// Sends and receives at the same time, because a server stops reading while its responses are unread.
@@ -135,12 +193,14 @@ fn check_headers(responses: &mut [Response], path: &str) -> Result<bool, Failure
 }
 
 fn decode_node(path: String, [children, data, acl]: &mut [Response; READS.len()]) -> io::Result<Node> {
+    let (is_open, users) = acl.acl()?;
     Ok(Node {
         path,
         children: children.strings()?,
         data: data.buffer()?,
         stat: data.stat()?,
-        is_open: acl.acl_is_open()?,
+        is_open,
+        users,
     })
 }
 

@@ -1,17 +1,20 @@
 //! Reads a ZooKeeper's tree, one node after another. ZooKeeper has no history, so the import polls.
 
 mod client;
+mod copies;
 mod tree;
 mod wire;
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use tokio::time::sleep;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
+pub(in crate::cli::import) use self::tree::IMPORTED;
 use self::{
     client::Client,
     tree::{DATA_PREFIX, STATS_PREFIX, Tree},
@@ -24,7 +27,10 @@ use crate::{cli::failure::Failure, mount::Mounts};
 
 /// The subtree with ZooKeeper's own configuration and quotas.
 const OWN_PATH: &str = "/zookeeper";
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after a snapshot is this many times as long as the snapshot took, up to `PAUSE_MAX`.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 const NODES_PER_ROUND_TRIP: usize = 64;
 
 pub(in crate::cli::import) struct Zookeeper {
@@ -35,6 +41,16 @@ pub(in crate::cli::import) struct Zookeeper {
     pub(in crate::cli::import) included: Vec<String>,
     pub(in crate::cli::import) excluded: Vec<String>,
     pub(in crate::cli::import) drop_acls: bool,
+    pub(in crate::cli::import) state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(in crate::cli::import) struct State {
+    /// The sessions that aren't in use. Starting one is a transaction, which would look like a change.
+    idle: Vec<Client>,
+    /// The zxid before the last snapshot.
+    zxid: i64,
+    pause: Duration,
 }
 
 impl Zookeeper {
@@ -46,7 +62,18 @@ impl Zookeeper {
     /// The prefix of the keys in which Roster stores nodes.
     pub(in crate::cli::import) const KEY_PREFIX: &str = "/zookeeper/";
 
+    fn release(&self, client: Client) {
+        self.state.lock().idle.push(client);
+    }
+
+    /// Returns a session whose server has caught up with the leader.
     async fn connect(&self) -> Result<Client, Failure> {
+        let idle = self.state.lock().idle.pop();
+        if let Some(mut client) = idle
+            && client.sync().await.is_ok()
+        {
+            return Ok(client);
+        }
         self.connections.call(|server| self.connect_to(server)).await
     }
 
@@ -92,6 +119,7 @@ impl Source for Zookeeper {
 
     async fn snapshot(&self, max_bytes: usize) -> Result<Snapshot, Failure> {
         let mut client = self.connect().await?;
+        let started_at = Instant::now();
         let mut tree = Tree::new(max_bytes);
         let mut unread = vec!["/".to_owned()];
         while !unread.is_empty() {
@@ -104,7 +132,9 @@ impl Source for Zookeeper {
                 tree.add(node, &self.mounts)?;
             }
         }
-        client.close().await;
+        let mut state = self.state.lock();
+        (state.zxid, state.pause) = (client.zxid, (started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+        state.idle.push(client);
         tree.finish(self.drop_acls)
     }
 
@@ -119,8 +149,24 @@ impl Source for Zookeeper {
     }
 
     async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
-        sleep(POLL_INTERVAL).await;
-        Ok(stream::empty().boxed())
+        let pause = self.state.lock().pause;
+        sleep(pause.max(POLL_INTERVAL)).await;
+        loop {
+            let client = self.connect().await?;
+            let has_changed = client.zxid != self.state.lock().zxid;
+            self.release(client);
+            if has_changed {
+                return Ok(stream::empty().boxed());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn close(&self) {
+        let idle = mem::take(&mut self.state.lock().idle);
+        for client in idle {
+            client.close().await;
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{client::Node, wire::Stat};
 use crate::{
+    agent::zookeeper::{stored_key, stored_value},
     cli::{
         failure::Failure,
         import::source::{Change, Content, Snapshot},
@@ -20,7 +21,7 @@ pub(super) const DATA_PREFIX: &str = "/zookeeper/nodes";
 /// A node's stats must not be written before its data. They aren't, because keys are copied in ascending order.
 pub(super) const STATS_PREFIX: &str = "/zookeeper/stats";
 /// The annotation that lets a program create a node although its copy exists.
-const IMPORTED: &str = "zookeeper.imported";
+pub(in crate::cli::import) const IMPORTED: &str = "zookeeper.imported";
 const EXAMPLES_MAX: usize = 5;
 
 struct StoredNode {
@@ -71,6 +72,10 @@ impl Tree {
     pub(super) fn add(&mut self, node: Node, mounts: &Mounts) -> Result<(), Failure> {
         // The server's own zxid also grows with each session, including those of the import.
         self.snapshot.revision = self.snapshot.revision.max(last_change(&node.stat));
+        if let Some(id) = node.copy_of() {
+            self.snapshot.copies.insert(node.path, id);
+            return Ok(());
+        }
         let spec = self.parse_instance(&node, mounts);
         if spec.is_none() && node.stat.is_ephemeral {
             self.ephemeral.add(format!("{:?}", node.path));
@@ -162,11 +167,12 @@ fn last_change(stat: &Stat) -> i64 {
 }
 
 fn change(prefix: &str, path: &str, revision: i64, value: Bytes) -> Change {
+    let key = format!("{prefix}{path}");
     Change {
-        key: format!("{prefix}{path}").into(),
+        key: stored_key(&key).into(),
         revision,
         content: Some(Content {
-            value,
+            value: stored_value(&key, value),
             lease: 0,
             origin: None,
             attributes: None,

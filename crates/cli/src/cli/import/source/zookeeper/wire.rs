@@ -7,13 +7,19 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 const SESSION_TIMEOUT_MS: i32 = 30_000;
 const PASSWORD_BYTES: usize = 16;
 const AUTH_XID: i32 = -4;
+const READ_PERMISSION: i32 = 1;
+const PERSISTENT: i32 = 0;
 const ALL_PERMISSIONS: i32 = 31;
 
 #[derive(Clone, Copy)]
 pub(super) enum Opcode {
     Close = -11,
+    Create = 1,
+    Delete = 2,
     GetData = 4,
+    SetData = 5,
     GetAcl = 6,
+    SetAcl = 7,
     Sync = 9,
     GetChildren = 12,
     Auth = 100,
@@ -65,6 +71,44 @@ pub(super) fn request(xid: i32, opcode: Opcode, path: Option<&str>) -> Vec<u8> {
     with_length(&body)
 }
 
+/// A change of one node. Its ACL is open to everybody, and also has an entry for each of the `users`.
+pub(super) enum Write<'a> {
+    Create { data: &'a [u8], users: &'a [String] },
+    SetData { data: &'a [u8], version: i32 },
+    SetAcl { users: &'a [String], version: i32 },
+    Delete { version: i32 },
+}
+
+pub(super) fn write_request(xid: i32, path: &str, write: &Write<'_>) -> Vec<u8> {
+    let (opcode, fields, last) = match *write {
+        Write::Create { data, users } => (Opcode::Create, [with_length(data), acl(users)].concat(), PERSISTENT),
+        Write::SetData { data, version } => (Opcode::SetData, with_length(data), version),
+        Write::SetAcl { users, version } => (Opcode::SetAcl, acl(users), version),
+        Write::Delete { version } => (Opcode::Delete, Vec::new(), version),
+    };
+    let mut body = Vec::new();
+    body.put_i32(xid);
+    body.put_i32(opcode as i32);
+    body.extend(with_length(path.as_bytes()));
+    body.extend(fields);
+    body.put_i32(last);
+    with_length(&body)
+}
+
+fn acl(users: &[String]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    bytes.put_u32(u32::try_from(users.len() + 1).expect("there are few users"));
+    let digests = users
+        .iter()
+        .map(|user| (READ_PERMISSION, "digest", format!("{user}:x")));
+    for (permissions, scheme, id) in digests.chain([(ALL_PERMISSIONS, "world", "anyone".into())]) {
+        bytes.put_i32(permissions);
+        bytes.extend(with_length(scheme.as_bytes()));
+        bytes.extend(with_length(id.as_bytes()));
+    }
+    bytes
+}
+
 fn with_length(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).expect("paths and passwords are shorter than 4 GiB");
     [&length.to_be_bytes()[..], bytes].concat()
@@ -79,6 +123,13 @@ impl Response {
         let _xid = self.0.try_get_i32()?;
         let _zxid = self.0.try_get_i64()?;
         Ok(self.0.try_get_i32()?)
+    }
+
+    /// Returns the zxid of the header, which stays unread.
+    pub(super) fn zxid(&self) -> io::Result<i64> {
+        let mut header = self.0.clone();
+        let _xid = header.try_get_i32()?;
+        Ok(header.try_get_i64()?)
     }
 
     pub(super) fn buffer(&mut self) -> io::Result<Option<Bytes>> {
@@ -97,16 +148,18 @@ impl Response {
         (0..self.0.try_get_i32()?).map(|_| self.string()).collect()
     }
 
-    /// Reads an ACL, and returns true if it lets anybody do anything.
-    pub(super) fn acl_is_open(&mut self) -> io::Result<bool> {
-        let mut granted = 0;
+    /// Reads an ACL. Returns whether it lets anybody do anything, and the users of its digests.
+    pub(super) fn acl(&mut self) -> io::Result<(bool, Vec<String>)> {
+        let (mut granted, mut users) = (0, Vec::new());
         for _ in 0..self.0.try_get_i32()? {
             let permissions = self.0.try_get_i32()?;
-            if [self.string()?, self.string()?] == ["world", "anyone"] {
-                granted |= permissions;
+            match (self.string()?.as_str(), self.string()?.as_str()) {
+                ("world", "anyone") => granted |= permissions,
+                ("digest", id) => users.extend(id.split(':').next().map(String::from)),
+                _ => {}
             }
         }
-        Ok(granted & ALL_PERMISSIONS == ALL_PERMISSIONS)
+        Ok((granted & ALL_PERMISSIONS == ALL_PERMISSIONS, users))
     }
 
     pub(super) fn stat(&mut self) -> io::Result<Stat> {

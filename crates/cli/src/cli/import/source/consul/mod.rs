@@ -2,12 +2,16 @@
 //!
 //! Consul has no history. Blocking queries only tell that something has changed, and a new snapshot tells what.
 
+mod copies;
+mod keys;
+mod obstacles;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     future::select_all,
@@ -16,27 +20,29 @@ use futures_util::{
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde::{
-    Deserialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
-    Change, Changes, Content, Identity, Snapshot, Source,
+    Changes, Identity, Lease, Snapshot, Source,
     connection::{Connections, Protocol},
+    copy_host::COPY_TTL,
     http_client::HttpClient,
 };
-use crate::{agent::instance_from_consul, cli::failure::Failure, wire::etcd::KeyAttributes};
+use crate::{agent::instance_from_consul, cli::failure::Failure, model::annotations::IMPORTED};
 
 const TOKEN_HEADER: &str = "x-consul-token";
 const SERVICES_PATH: &str = "/v1/catalog/services?consistent";
+const NODES_PATH: &str = "/v1/catalog/nodes?consistent";
 const CHECKS_PATH: &str = "/v1/health/state/any?consistent";
 /// The shortest pause between two snapshots, which limits the load on Consul.
 const PAUSE: Duration = Duration::from_millis(500);
-/// The longest wait for a change. Some changes, such as that of a node's address, wake none of the queries.
-const WAIT: &str = "10s";
+/// The longest wait of one query. Its response is as large when nothing has changed.
+const WAIT: &str = "45s";
+/// The longest time between two snapshots, in case that a change wakes none of the queries.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
+const AGENT_CHECK: &str = "serfHealth";
 const CONCURRENT_READS: usize = 8;
 
 pub(in crate::cli::import) struct Consul {
@@ -46,17 +52,9 @@ pub(in crate::cli::import) struct Consul {
     namespace: Option<String>,
     /// The paths to watch, each with its index from before the last snapshot.
     indexes: Mutex<Vec<(String, i64)>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Pair {
-    key: String,
-    value: Option<String>,
-    flags: u64,
-    lock_index: u64,
-    modify_index: i64,
-    session: Option<String>,
+    shows_locks: AtomicBool,
+    /// The leases that stand for the holders of locks in the last snapshot.
+    session_leases: Mutex<BTreeSet<i64>>,
 }
 
 impl Consul {
@@ -84,6 +82,8 @@ impl Consul {
             keys_path: format!("/v1/kv/{}?consistent", percent_encode(prefix, NON_ALPHANUMERIC)),
             namespace,
             indexes: Mutex::default(),
+            shows_locks: AtomicBool::default(),
+            session_leases: Mutex::default(),
         })
     }
 
@@ -110,47 +110,12 @@ impl Consul {
         // The separator shortens the response. The index still covers all keys under the prefix.
         let mut indexes = vec![(format!("{}&keys&separator=/", self.keys_path), 0)];
         if self.namespace.is_some() {
-            indexes.extend([(SERVICES_PATH.into(), 0), (CHECKS_PATH.into(), 0)]);
+            indexes.extend([SERVICES_PATH, NODES_PATH, CHECKS_PATH].map(|path| (path.into(), 0)));
         }
         for (path, index) in &mut indexes {
             (IgnoredAny, *index) = self.get(path).await?;
         }
         Ok(indexes)
-    }
-
-    async fn read_keys(&self, snapshot: &mut Snapshot, max_bytes: usize) -> Result<(), Failure> {
-        let (mut pairs, index): (Vec<Pair>, _) = self.get(&format!("{}&recurse", self.keys_path)).await?;
-        snapshot.revision = snapshot.revision.max(index);
-        pairs.sort_by(|a, b| a.key.cmp(&b.key));
-        pairs.retain(|pair| {
-            let reason = if !self.can_hold(pair.key.as_bytes()) {
-                "Roster's agent serves no keys that start with a slash"
-            } else if pair.key.contains(char::REPLACEMENT_CHARACTER) {
-                "the key is not UTF-8, so Consul doesn't return its name"
-            } else {
-                return true;
-            };
-            snapshot.invalid_keys.insert(pair.key.clone(), reason);
-            false
-        });
-        let locked = pairs.iter().filter(|pair| pair.session.is_some()).count();
-        if locked > 0 {
-            // Without its session, nothing would ever delete a key that should end with it.
-            let (sessions, _): (Vec<Value>, _) = self.get("/v1/session/list?consistent").await?;
-            let deleting = sessions.iter().filter(|session| session["Behavior"] == "delete");
-            let deleting = BTreeSet::from_iter(deleting.filter_map(|session| session["ID"].as_str()));
-            let total = pairs.len();
-            pairs.retain(|pair| !deleting.contains(pair.session.as_deref().unwrap_or_default()));
-            let skipped = total - pairs.len();
-            snapshot.warnings.push(format!(
-                "sessions and held locks don't move; keys copied without their lock: {}; keys left out because they \
-                 end with their session: {skipped}",
-                locked - skipped
-            ));
-        }
-        pairs
-            .into_iter()
-            .try_for_each(|pair| snapshot.push(pair.into_change()?, max_bytes))
     }
 
     async fn read_services(&self, snapshot: &mut Snapshot, namespace: &str) -> Result<(), Failure> {
@@ -165,17 +130,51 @@ impl Consul {
         let mut services = stream::iter(names.into_keys()).map(read).buffered(CONCURRENT_READS);
         while let Some((entries, index)) = services.try_next().await? {
             snapshot.revision = snapshot.revision.max(index);
-            for entry in entries {
-                match instance_from_consul(namespace, &entry) {
-                    Ok(instance) => snapshot.instances.push(instance),
-                    Err(reason) => {
-                        let name = format!("{} on {}", entry["Service"]["ID"], entry["Node"]["Node"]);
-                        snapshot.invalid_instances.insert(name, reason);
-                    }
-                }
+            entries.iter().for_each(|entry| add_service(snapshot, namespace, entry));
+        }
+        // Read last, so that the services of a node that leaves meanwhile don't look deregistered.
+        let (checks, _): (Vec<Value>, _) = self
+            .get(&format!("{CHECKS_PATH}&filter=CheckID%3D%3D{AGENT_CHECK}"))
+            .await?;
+        let live = checks
+            .iter()
+            .filter(|check| check["CheckID"] == AGENT_CHECK && check["Status"] == "passing");
+        snapshot.live_hosts = live.filter_map(|check| Some(check["Node"].as_str()?.into())).collect();
+        Ok(())
+    }
+
+    async fn wait_for_change(&self, path: String, index: i64) -> Result<(), Failure> {
+        loop {
+            sleep(PAUSE).await;
+            let response = self.http.get(&format!("{path}&index={index}&wait={WAIT}")).await?;
+            if response.headers().get("x-consul-index") != Some(&index.into()) {
+                return Ok(());
             }
         }
-        Ok(())
+    }
+}
+
+fn add_service(snapshot: &mut Snapshot, namespace: &str, entry: &Value) {
+    if let Some((name, id)) = copies::recognize(entry) {
+        snapshot.copies.insert(name, id);
+        return;
+    }
+    let has_agent = entry["Checks"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .any(|check| check["CheckID"] == AGENT_CHECK);
+    match instance_from_consul(namespace, entry) {
+        Ok(instance) if has_agent => snapshot.instances.push(instance),
+        // No program will ever register it.
+        Ok(mut instance) => {
+            instance.annotations.insert(IMPORTED.into(), String::new());
+            snapshot.permanent_instances.push(instance);
+        }
+        Err(reason) => {
+            let name = format!("{} on {}", entry["Service"]["ID"], entry["Node"]["Node"]);
+            snapshot.invalid_instances.insert(name, reason);
+        }
     }
 }
 
@@ -221,38 +220,33 @@ impl Source for Consul {
     }
 
     async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
-        sleep(PAUSE).await;
-        let mut queries = Vec::new();
-        for (path, index) in self.indexes.lock().iter() {
-            let path = format!("{path}&index={index}&wait={WAIT}");
-            queries.push(Box::pin(async move { self.http.get(&path).await }));
-        }
-        if !queries.is_empty() {
-            select_all(queries).await.0?;
+        let indexes = self.indexes.lock().clone();
+        let queries = Vec::from_iter(
+            indexes
+                .into_iter()
+                .map(|(path, index)| Box::pin(self.wait_for_change(path, index))),
+        );
+        if !queries.is_empty()
+            && let Ok((result, ..)) = timeout(SNAPSHOT_INTERVAL, select_all(queries)).await
+        {
+            result?;
         }
         Ok(stream::empty().boxed())
     }
-}
 
-impl Pair {
-    fn into_change(self) -> Result<Change, Failure> {
-        let value = BASE64_STANDARD.decode(self.value.unwrap_or_default());
-        let value = value.map_err(|error| Failure::Other(format!("invalid value of {:?}: {error}", self.key)))?;
-        let content = Content {
-            value: value.into(),
-            lease: 0,
-            origin: None,
-            attributes: Some(KeyAttributes {
-                flags: self.flags,
-                lock_index: self.lock_index,
-                holder: None,
-            }),
-        };
-        Ok(Change {
-            key: self.key.into(),
-            revision: self.modify_index,
-            content: Some(content),
-        })
+    async fn obstacles(&self, datacenter: &str) -> Result<Vec<String>, Failure> {
+        self.find_obstacles(datacenter).await
+    }
+
+    fn show_locks(&self, is_shown: bool) {
+        self.shows_locks.store(is_shown, Ordering::Relaxed);
+    }
+
+    async fn lease(&self, id: i64) -> Result<Option<Lease>, Failure> {
+        Ok(self.session_leases.lock().contains(&id).then_some(Lease {
+            ttl: COPY_TTL,
+            remaining: COPY_TTL,
+        }))
     }
 }
 

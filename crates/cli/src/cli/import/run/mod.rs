@@ -3,7 +3,9 @@
 //! A step may be abandoned at any point, because the journal is ahead of every write. Recovering from an outage, a
 //! signal and `kill -9` is therefore the same: synchronize again.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+mod follow;
+
+use std::{sync::Arc, time::Duration};
 
 use futures_util::TryStreamExt as _;
 use roster_api::{error::Reason, time::format_duration};
@@ -13,23 +15,22 @@ use tonic::Code;
 
 use super::{
     copier::Copier,
+    copy_back::CopyBack,
     journal::{Journal, Kind},
     leases::Leases,
     report::{Progress, Report},
-    source::{Change, Snapshot, Source},
-    target::Target,
+    source::{Change, Snapshot, Source, copy_host::ImportId},
+    target::{ALL_NAMESPACES, Target},
     verdict::Verdict,
 };
-use crate::cli::{failure::Failure, output::Output, signals::Signals};
+use crate::{
+    cli::{failure::Failure, output::Output, signals::Signals},
+    wire::etcd::HistoryGap,
+};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time without progress after which an import gives up, unless it is following.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The interval at which a following import looks for leases without keys, which cause no events.
-const LEASE_LIST_INTERVAL: Duration = Duration::from_secs(1);
-const LEASE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval at which a following import takes a snapshot, which clears the journal of keys that have expired.
-const SNAPSHOT_INTERVAL: Duration = Duration::from_hours(1);
 
 #[derive(Default)]
 pub(super) struct Options {
@@ -39,6 +40,8 @@ pub(super) struct Options {
     pub(super) service_ttl: Duration,
     pub(super) dry_run: bool,
     pub(super) follow: bool,
+    pub(super) copy_back: bool,
+    pub(super) id: ImportId,
     pub(super) overwrite: bool,
     pub(super) prune: bool,
     /// True to compact the revisions whose changes weren't copied one by one.
@@ -48,6 +51,7 @@ pub(super) struct Options {
 pub(super) struct Import<'a> {
     source: Arc<dyn Source>,
     copier: Copier<'a>,
+    copy_back: Option<CopyBack>,
     options: Options,
 }
 
@@ -73,10 +77,18 @@ impl<'a> Import<'a> {
             overwrite: options.overwrite,
             writes: 0,
             skipped: Default::default(),
+            waiting: Default::default(),
+            expects_returns: options.copy_back,
+            awaits_return: false,
+            left_behind: Default::default(),
+            swapped_hosts: Default::default(),
         };
         Self {
             source,
             copier,
+            copy_back: options
+                .copy_back
+                .then(|| CopyBack::new(options.id, options.namespace.as_deref().unwrap_or(ALL_NAMESPACES))),
             options,
         }
     }
@@ -88,6 +100,7 @@ impl<'a> Import<'a> {
         } else {
             self.copy(&mut signals).await?
         };
+        self.source.close().await;
         // A closed pipe must not hide a failed comparison.
         let printed = report.print(self.copier.progress.output);
         self.judge(&report).and(printed)
@@ -98,22 +111,23 @@ impl<'a> Import<'a> {
         let journal = self.copier.journal.path().display();
         self.copier.progress.print(format!("copying; the journal is {journal}"));
         let patience = if self.options.follow { Duration::MAX } else { PATIENCE };
-        let warnings = unless_interrupted(signals, self.retry(patience, Self::synchronize))
-            .await?
-            .warnings;
+        self.source.show_locks(self.options.follow);
+        let snapshot = unless_interrupted(signals, self.retry(patience, Self::synchronize)).await?;
         // From now on, clients may move over, and their writes must stay.
         self.copier.overwrite = false;
         if self.options.follow {
-            for warning in warnings {
-                self.copier.progress.print(warning);
+            for warning in &snapshot.warnings {
+                self.copier.progress.print(warning.clone());
             }
             self.copier
                 .progress
                 .print("following; press Ctrl-C after the switch".into());
-            tokio::select! {
-                Err(failure) = self.follow() => return Err(failure),
-                _ = signals.next() => {}
-            }
+            let signal = tokio::select! {
+                Err(failure) = self.follow(snapshot) => return Err(failure),
+                signal = signals.next() => signal,
+            };
+            let stop = async |this: &mut Self| this.stop_following(signal).await;
+            unless_interrupted(signals, self.retry(PATIENCE, stop)).await?;
         }
         self.copier
             .progress
@@ -124,7 +138,10 @@ impl<'a> Import<'a> {
     async fn preview(&mut self) -> Result<Report, Failure> {
         let snapshot = self.snapshot().await?;
         self.copy_leases(&snapshot.keys).await?;
-        self.compare(&snapshot).await
+        let mut report = self.compare(&snapshot).await?;
+        let datacenter = self.copier.target.client.datacenters().await?.local;
+        report.warnings.extend(self.source.obstacles(&datacenter).await?);
+        Ok(report)
     }
 
     async fn snapshot(&self) -> Result<Snapshot, Failure> {
@@ -155,17 +172,43 @@ impl<'a> Import<'a> {
         let is_replayed = self.replay(snapshot.revision).await?;
         self.copier.target.raise_above(snapshot.revision).await?;
         if !is_replayed && self.options.compact {
-            self.copier.target.compact_through(snapshot.revision).await?;
+            self.record_gap(snapshot.revision).await?;
         }
         self.copier.copy_keys(&snapshot).await?;
-        if let Some(namespace) = &self.options.namespace {
-            self.copier
-                .copy_instances(&snapshot, namespace, self.options.service_ttl)
-                .await?;
+        if let Some(copy_back) = &mut self.copy_back {
+            copy_back.observe(&snapshot);
         }
+        self.exchange_instances(&snapshot).await?;
         self.copier.leases.save(&mut self.copier.journal);
         self.copier.journal.save_position(snapshot.revision)?;
         Ok(snapshot)
+    }
+
+    async fn exchange_instances(&mut self, snapshot: &Snapshot) -> Result<(), Failure> {
+        if let Some(namespace) = &self.options.namespace {
+            self.copier
+                .copy_instances(snapshot, namespace, self.options.service_ttl)
+                .await?;
+        }
+        match &mut self.copy_back {
+            Some(copy_back) => copy_back.update(&mut self.copier).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Ends the watches that would miss one of the source's changes up to `revision`.
+    async fn record_gap(&self, revision: i64) -> Result<(), Failure> {
+        let target = &self.copier.target;
+        if !target.knows_gaps {
+            return Ok(target.compact_through(revision).await?);
+        }
+        let ranges = self.source.lost_history(revision).await?;
+        Ok(target
+            .record_gap(HistoryGap {
+                id: self.options.id.0.into(),
+                ranges,
+            })
+            .await?)
     }
 
     /// Copies each change from the journal's position to `end`. Returns false if the source can't tell them all.
@@ -178,6 +221,10 @@ impl<'a> Import<'a> {
         while let Some(mut update) = updates.try_next().await? {
             update.changes.retain(|change| change.revision <= end);
             self.advance(&update.changes, update.revision.min(end)).await?;
+            self.copier.progress.update(format!(
+                "copied up to revision {} of the source",
+                update.revision.min(end)
+            ));
             if update.revision >= end {
                 return Ok(true);
             }
@@ -188,39 +235,6 @@ impl<'a> Import<'a> {
         Ok(false)
     }
 
-    async fn follow(&mut self) -> Result<Infallible, Failure> {
-        loop {
-            self.print_position();
-            if let Err(failure) = self.follow_changes().await {
-                self.pause_after(failure).await?;
-            }
-            self.retry(Duration::MAX, Self::synchronize).await?;
-        }
-    }
-
-    /// Copies changes as they happen, until a new snapshot is needed.
-    async fn follow_changes(&mut self) -> Result<(), Failure> {
-        let mut updates = self.source.watch(self.copier.journal.position()).await?;
-        let started_at = Instant::now();
-        let mut listed_at = started_at;
-        let mut saved_at = started_at;
-        while let Some(update) = updates.try_next().await? {
-            self.advance(&update.changes, update.revision).await?;
-            if self.copier.leases.take_lapse() || started_at.elapsed() >= SNAPSHOT_INTERVAL {
-                break;
-            }
-            if listed_at.elapsed() >= LEASE_LIST_INTERVAL {
-                self.copy_leases(&[]).await?;
-                listed_at = Instant::now();
-            }
-            if saved_at.elapsed() >= LEASE_SAVE_INTERVAL {
-                self.copier.leases.save(&mut self.copier.journal);
-                saved_at = Instant::now();
-            }
-        }
-        Ok(())
-    }
-
     async fn advance(&mut self, changes: &[Change], revision: i64) -> Result<(), Failure> {
         let writes_before = self.copier.writes;
         self.copier.copy_changes(changes).await?;
@@ -228,16 +242,7 @@ impl<'a> Import<'a> {
         if !is_raised && revision > self.copier.journal.position() {
             self.copier.target.raise_above(revision).await?;
         }
-        self.copier.journal.save_position(revision)?;
-        self.print_position();
-        Ok(())
-    }
-
-    fn print_position(&mut self) {
-        let revision = self.copier.journal.position();
-        self.copier
-            .progress
-            .update(format!("copied up to revision {revision} of the source"));
+        self.copier.journal.save_position(revision)
     }
 
     async fn copy_leases(&mut self, keys: &[Change]) -> Result<(), Failure> {
@@ -308,13 +313,21 @@ impl<'a> Import<'a> {
         report.writes = self.copier.writes;
         report.leases = self.copier.leases.count();
         report.warnings.clone_from(&snapshot.warnings);
+        if let count @ 1.. = snapshot.copies.values().filter(|id| **id == self.options.id).count() {
+            report.warnings.push(format!(
+                "the source still lists copies of Roster's instances: {count}; an import with --follow --copy-back \
+                 keeps them current, and removes them after Ctrl-C"
+            ));
+        }
         Ok(report)
     }
 
     fn judge(&self, report: &Report) -> Result<(), Failure> {
         // Clients move over while the import follows, so their changes are expected.
         let is_conflict = |verdict| verdict == Verdict::Conflict || (verdict == Verdict::Newer && !self.options.follow);
-        let reason = if report.has(is_conflict) {
+        let reason = if report.has(is_conflict) && self.options.follow {
+            "both have been written; check the conflicts, as --overwrite would undo the writes of moved programs"
+        } else if report.has(is_conflict) {
             "others have written to Roster; --overwrite replaces their changes"
         } else if report.has(|verdict| verdict == Verdict::Rejected) {
             "Roster rejects some of the data"

@@ -1,6 +1,12 @@
 //! Reads instances through Eureka's REST API. Eureka has no keys, revisions or watches, so the import polls.
 
-use std::time::Duration;
+mod copies;
+
+use std::{
+    hash::{DefaultHasher, Hasher as _},
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{
@@ -8,6 +14,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use http::{HeaderMap, HeaderValue, header};
+use memchr::memmem;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -19,12 +26,15 @@ use super::{
 use crate::{agent::eureka::instance_from_eureka, cli::failure::Failure, model::Namespace};
 
 const PATH_DEFAULT: &str = "eureka";
+const RENEWAL_FIELD: &[u8] = br#""lastRenewalTimestamp":"#;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(in crate::cli::import) struct Eureka {
     http: HttpClient,
     apps_path: String,
     namespace: Namespace,
+    /// The fingerprint of the last response that was parsed.
+    parsed: AtomicU64,
 }
 
 impl Eureka {
@@ -50,11 +60,13 @@ impl Eureka {
             http: HttpClient::new(connections, headers),
             apps_path: format!("/{}/apps", path.unwrap_or(PATH_DEFAULT)),
             namespace,
+            parsed: AtomicU64::default(),
         }
     }
 
     async fn applications(&self) -> Result<Value, Failure> {
         let response = self.http.get(&self.apps_path).await?;
+        self.parsed.store(fingerprint(response.body()), Ordering::Relaxed);
         match serde_json::from_slice::<Value>(response.body()) {
             Ok(mut body) if body["applications"].is_object() => Ok(body["applications"]["application"].take()),
             _ => Err(Failure::Other(format!(
@@ -87,6 +99,10 @@ impl Source for Eureka {
             .iter()
             .flat_map(|app| elements(&app["instance"]))
         {
+            if let Some((name, id)) = copies::recognize(instance) {
+                snapshot.copies.insert(name, id);
+                continue;
+            }
             match instance_from_eureka(&self.namespace, instance) {
                 Ok(record) => snapshot.instances.push(record),
                 Err(reason) => {
@@ -105,9 +121,25 @@ impl Source for Eureka {
     }
 
     async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
-        sleep(POLL_INTERVAL).await;
-        Ok(stream::empty().boxed())
+        loop {
+            sleep(POLL_INTERVAL).await;
+            if fingerprint(self.http.get(&self.apps_path).await?.body()) != self.parsed.load(Ordering::Relaxed) {
+                return Ok(stream::empty().boxed());
+            }
+        }
     }
+}
+
+/// Hashes a response without the times of the heartbeats. That is much faster than parsing it.
+fn fingerprint(body: &[u8]) -> u64 {
+    let (mut hasher, mut start) = (DefaultHasher::new(), 0);
+    for index in memmem::find_iter(body, RENEWAL_FIELD) {
+        hasher.write(&body[start..index]);
+        start = index + RENEWAL_FIELD.len();
+        start += body[start..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+    }
+    hasher.write(&body[start..]);
+    hasher.finish()
 }
 
 /// Returns the elements of a list. Old servers leave out the brackets around a single element.

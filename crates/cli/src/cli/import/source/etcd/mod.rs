@@ -2,6 +2,9 @@
 //!
 //! Roster's client library doesn't fit here: etcd closes connections that ping as often as it does.
 
+mod copies;
+mod history;
+
 use std::{error::Error as _, time::Duration};
 
 use futures_util::{
@@ -18,6 +21,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+use self::copies::import_of_lease;
 use super::{
     Change, Changes, Content, Identity, Lease, Snapshot, Source,
     connection::{Connections, Protocol, connection_failure},
@@ -28,8 +32,8 @@ use crate::{
     model::KeyRange,
     wire::{
         etcd::{
-            AuthenticateRequest, KeyOrigin, KeyValue, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest,
-            RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+            AuthenticateRequest, GapRange, KeyOrigin, KeyValue, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+            RangeRequest, RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
             auth_client::AuthClient, event::EventType, kv_client::KvClient, lease_client::LeaseClient,
             watch_client::WatchClient, watch_request::RequestUnion,
         },
@@ -92,6 +96,18 @@ impl Etcd {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
+        self.call_to("read", message, send).await
+    }
+
+    async fn call_to<Q: Clone, R, F>(
+        &self,
+        verb: &str,
+        message: Q,
+        send: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<R, Failure>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
         let (message, send) = (&message, &send);
         let attempt = |server: usize| async move {
             let channel = &self.channels[server];
@@ -110,7 +126,7 @@ impl Etcd {
                 Err(status) => Err(to_failure(&status)),
             }
         };
-        self.connections.call(attempt).await
+        self.connections.call_to(verb, attempt).await
     }
 
     async fn token(&self, channel: &Channel) -> Result<Option<AsciiMetadataValue>, Failure> {
@@ -125,6 +141,19 @@ impl Etcd {
         };
         self.token.lock().clone_from(&token);
         Ok(token)
+    }
+
+    async fn open_watch(&self, revision: i64) -> Result<Watch, Failure> {
+        // This replaces an expired token, for which etcd would cancel the watch.
+        self.revision().await?;
+        let create = WatchCreateRequest {
+            key: self.keys.start.clone(),
+            range_end: self.keys.end.clone(),
+            // Start one revision early. Old versions of etcd omit the deletions of a revision that was just compacted.
+            start_revision: revision,
+            ..Default::default()
+        };
+        self.call(create, Watch::open).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -165,7 +194,10 @@ impl Source for Etcd {
             let next_key = page.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
             let bytes_before = snapshot.size_bytes;
             for kv in page.kvs {
-                snapshot.push(to_change(EventType::Put, kv), max_bytes)?;
+                match import_of_lease(kv.lease) {
+                    Some(id) => drop(snapshot.copies.insert(String::from_utf8_lossy(&kv.key).into(), id)),
+                    None => snapshot.push(to_change(EventType::Put, kv), max_bytes)?,
+                }
             }
             match next_key {
                 Some(key) if page.more => request.key = key,
@@ -182,17 +214,12 @@ impl Source for Etcd {
     }
 
     async fn watch(&self, revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
-        // This replaces an expired token, for which etcd would cancel the watch.
-        self.revision().await?;
-        let create = WatchCreateRequest {
-            key: self.keys.start.clone(),
-            range_end: self.keys.end.clone(),
-            // Start one revision early. Old versions of etcd omit the deletions of a revision that was just compacted.
-            start_revision: revision,
-            ..Default::default()
-        };
-        let watch = self.call(create, Watch::open).await?;
-        Ok(stream::try_unfold(watch, Watch::next).boxed())
+        let next = |mut watch: Watch| async move { Ok(watch.next().await?.map(|changes| (changes, watch))) };
+        Ok(stream::try_unfold(self.open_watch(revision).await?, next).boxed())
+    }
+
+    async fn lost_history(&self, revision: i64) -> Result<Vec<GapRange>, Failure> {
+        self.read_lost_history(revision).await
     }
 
     async fn lease_ids(&self) -> Result<Vec<i64>, Failure> {
@@ -204,7 +231,12 @@ impl Source for Etcd {
             stub.lease_leases(request).await
         };
         let response = self.call(LeaseLeasesRequest {}, send).await?;
-        Ok(response.leases.iter().map(|lease| lease.id).collect())
+        Ok(response
+            .leases
+            .iter()
+            .map(|lease| lease.id)
+            .filter(|id| import_of_lease(*id).is_none())
+            .collect())
     }
 
     async fn lease(&self, id: i64) -> Result<Option<Lease>, Failure> {
@@ -221,6 +253,7 @@ struct Watch {
     requests: mpsc::Sender<RequestUnion>,
     responses: Streaming<WatchResponse>,
     start_revision: i64,
+    /// The revision that the watch has reached, or that etcd has compacted.
     revision: i64,
 }
 
@@ -246,7 +279,7 @@ impl Watch {
     }
 
     /// Returns the changes that have arrived, or `None` if they are compacted. Waits for at most [`IDLE_TIME`].
-    async fn next(mut self) -> Result<Option<(Changes, Self)>, Failure> {
+    async fn next(&mut self) -> Result<Option<Changes>, Failure> {
         let mut ready = timeout(IDLE_TIME, self.responses.message()).await.ok();
         if ready.is_none() {
             // If the queue is full, it already holds such a request.
@@ -261,6 +294,7 @@ impl Watch {
             let response = message.map_err(|status| ended(status.message()))?;
             let response = response.ok_or_else(|| ended("the stream is closed"))?;
             if response.compact_revision > 0 {
+                self.revision = response.compact_revision;
                 return Ok(None);
             }
             if response.canceled {
@@ -274,7 +308,7 @@ impl Watch {
                 if change.revision > self.start_revision {
                     self.revision = change.revision;
                     bytes += change.size_bytes();
-                    changes.push(change);
+                    changes.extend(change.lease().and_then(import_of_lease).is_none().then_some(change));
                 }
             }
             if bytes < PAGE_BYTES {
@@ -282,7 +316,7 @@ impl Watch {
             }
         }
         let revision = self.revision;
-        Ok(Some((Changes { revision, changes }, self)))
+        Ok(Some(Changes { revision, changes }))
     }
 }
 

@@ -1,0 +1,165 @@
+//! `--follow`: waits for changes on both sides, and shows how far the import is behind.
+
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+
+use futures_util::{TryStreamExt as _, stream};
+use roster_client::{WatchEvent, Watcher};
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep_until};
+
+use super::Import;
+use crate::{
+    cli::{
+        failure::Failure,
+        import::{
+            copy_back::CopyBack,
+            source::{Change, Snapshot},
+            target::{ALL_NAMESPACES, all_services},
+        },
+    },
+    wire::v1,
+};
+
+/// The interval of the work that no event announces, such as looking for leases without keys.
+const TICK: Duration = Duration::from_secs(1);
+const LEASE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which a following import takes a snapshot, which clears the journal of keys that have expired.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_hours(1);
+/// After a comparison of the instances, the next one waits this many times as long as it took.
+const PAUSE_FACTOR: u32 = 2;
+/// The time within which a source without history reports that it has changed.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+
+impl Import<'_> {
+    pub(super) async fn follow(&mut self, mut snapshot: Snapshot) -> Result<Infallible, Failure> {
+        let request = v1::WatchRequest {
+            selector: Some(all_services(
+                self.options.namespace.as_deref().unwrap_or(ALL_NAMESPACES),
+            )),
+            ..Default::default()
+        };
+        let mut in_roster = Watcher::new(self.copier.target.client.clone(), request).without_view();
+        loop {
+            snapshot.keys = Vec::new();
+            if let Err(failure) = self.follow_changes(&snapshot, &mut in_roster).await {
+                self.pause_after(failure).await?;
+            }
+            let started_at = Instant::now();
+            snapshot = self.retry(Duration::MAX, Self::synchronize).await?;
+            self.print_position(&format!("{:.1} s behind", started_at.elapsed().as_secs_f64()));
+        }
+    }
+
+    /// Copies changes as they happen, until a new snapshot is needed.
+    async fn follow_changes(&mut self, snapshot: &Snapshot, in_roster: &mut Watcher) -> Result<(), Failure> {
+        let source = Arc::clone(&self.source);
+        let mut updates = pin!(stream::once(source.watch(self.copier.journal.position())).try_flatten());
+        let has_instances = self.options.copy_back || self.options.namespace.is_some();
+        let started_at = Instant::now();
+        let (mut tick_at, mut exchange_at, mut saved_at) = (started_at + TICK, started_at, started_at);
+        let mut needs_exchange = false;
+        while !self.copier.leases.take_lapse() && started_at.elapsed() < SNAPSHOT_INTERVAL {
+            tokio::select! {
+                update = updates.try_next() => {
+                    let Some(update) = update? else { break };
+                    self.advance(&update.changes, update.revision).await?;
+                    needs_exchange |= self.concerns_copies(&update.changes);
+                }
+                event = in_roster.next(), if has_instances => needs_exchange |= matches!(event?, WatchEvent::Step(_)),
+                () = sleep_until(exchange_at), if needs_exchange => {
+                    let start = Instant::now();
+                    self.copier.retry_waiting().await?;
+                    self.exchange_instances(snapshot).await?;
+                    let pause_min = if self.options.copy_back { Duration::ZERO } else { TICK };
+                    exchange_at = Instant::now() + (start.elapsed() * PAUSE_FACTOR).max(pause_min);
+                    needs_exchange = false;
+                }
+                () = sleep_until(tick_at) => {
+                    needs_exchange |= self.tick(started_at.elapsed()).await?;
+                    tick_at = Instant::now() + TICK;
+                }
+            }
+            if saved_at.elapsed() >= LEASE_SAVE_INTERVAL {
+                self.copier.leases.save(&mut self.copier.journal);
+                saved_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    fn concerns_copies(&mut self, changes: &[Change]) -> bool {
+        let Some(copy_back) = &mut self.copy_back else {
+            return false;
+        };
+        changes.iter().for_each(|change| copy_back.observe_change(&change.key));
+        changes
+            .iter()
+            .any(|change| self.copier.target.mounts.is_mounted_key(&change.key))
+    }
+
+    /// Returns true if the instances should be compared again.
+    async fn tick(&mut self, snapshot_age: Duration) -> Result<bool, Failure> {
+        self.copy_leases(&[]).await?;
+        let waiting = self.copier.waiting.len();
+        self.copier.retry_waiting().await?;
+        self.copier.leases.save_revocations(&mut self.copier.journal);
+        self.copier.journal.flush()?;
+        if let Some(copy_back) = &mut self.copy_back {
+            copy_back.renew(&self.copier).await?;
+        }
+        if self.source.has_history() {
+            match self.source.revision().await? - self.copier.journal.position() {
+                lag @ 1.. => self.print_position(&format!("{lag} behind")),
+                _ => self.print_position("caught up"),
+            }
+        } else if snapshot_age >= QUIET_TIME {
+            self.print_position("caught up");
+        }
+        Ok(self.copier.awaits_return
+            || self.copier.waiting.len() < waiting
+            || self.copy_back.as_ref().is_some_and(CopyBack::needs_retry))
+    }
+
+    fn print_position(&mut self, lag: &str) {
+        let revision = self.copier.journal.position();
+        let failures = self.copy_back.as_ref().map_or(0, CopyBack::failure_count);
+        let unchecked = self.copier.swapped_hosts.kept_count();
+        let parts = [
+            (revision > 0).then(|| format!("copied up to revision {revision} of the source")),
+            Some(lag.into()),
+            self.copy_back
+                .as_ref()
+                .map(|it| format!("copied back: {}", it.copy_count())),
+            (failures > 0).then(|| format!("not copied back: {failures}")),
+            (unchecked > 0).then(|| {
+                format!("instances that nothing checks until their agents get --consul-data-dir: {unchecked}")
+            }),
+        ];
+        self.copier
+            .progress
+            .update(Vec::from_iter(parts.into_iter().flatten()).join("; "));
+    }
+
+    /// Removes the copies at the source, and frees those of its locks, unless the import is probably being restarted.
+    pub(super) async fn stop_following(&mut self, signal: Signal) -> Result<(), Failure> {
+        if self.copy_back.is_some() {
+            let snapshot = self.snapshot().await?;
+            let is_instance =
+                |key: &Change| key.lease().is_some() && self.copier.target.mounts.is_mounted_key(&key.key);
+            let is_up = |instance: &v1::Instance| instance.status() != v1::instance::Status::Down;
+            if signal == Signal::TERM && (snapshot.instances.iter().any(is_up) || snapshot.keys.iter().any(is_instance))
+            {
+                let note = "programs are still registered at the source, so SIGTERM leaves the copies there";
+                self.copier.progress.print(note.into());
+                return Ok(());
+            }
+        }
+        if let Some(copy_back) = &mut self.copy_back {
+            self.copier.progress.print("removing the copies at the source".into());
+            copy_back.remove_all(&mut self.copier).await?;
+        }
+        self.copy_back = None;
+        self.source.show_locks(false);
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! A copy in Consul is an external service on a node of its own, whose metadata marks it. On the real node, it could
+//! replace a program's registration, and a Consul agent there would remove it.
+
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::{Value, json};
+
+use super::{Consul, NODES_PATH};
+use crate::{
+    agent::instance_to_consul,
+    cli::{
+        failure::Failure,
+        import::source::copy_host::{CopyHost, ImportId, MARK},
+    },
+    model::Instance,
+    mount::Mounts,
+};
+
+/// Returns the name and the import of a copy, given as an element of a response to `/v1/health/service/NAME`.
+pub(super) fn recognize(entry: &Value) -> Option<(String, ImportId)> {
+    let id = ImportId::parse(entry["Node"]["Meta"][MARK].as_str()?)?;
+    Some((
+        format!(
+            "{}/{}",
+            entry["Node"]["Node"].as_str()?,
+            entry["Service"]["ID"].as_str()?
+        ),
+        id,
+    ))
+}
+
+impl Consul {
+    async fn deregister(&self, body: Value) -> Result<(), Failure> {
+        self.http
+            .write(Method::PUT, "/v1/catalog/deregister", &body.to_string())
+            .await
+    }
+
+    /// Returns an object with the services of a node, or null.
+    async fn services_on(&self, node: &str) -> Result<Value, Failure> {
+        let node = percent_encode(node.as_bytes(), NON_ALPHANUMERIC);
+        let (body, _): (Value, _) = self.get(&format!("/v1/catalog/node/{node}?consistent")).await?;
+        Ok(body["Services"].clone())
+    }
+}
+
+#[tonic::async_trait]
+impl CopyHost for Consul {
+    fn render(&self, id: ImportId, instance: &Instance, _node_mounts: &Mounts) -> Vec<(String, String)> {
+        let mut entry = instance_to_consul(instance);
+        let (mut node, mut service) = (entry["Node"].take(), entry["Service"].take());
+        // The ids of other protocols are only unique within their service.
+        if instance.spec.annotations.get("consul").is_none() {
+            service["ID"] = format!("{}:{}", instance.key().service, instance.key().id).into();
+        }
+        node["Meta"][MARK] = id.to_string().into();
+        let host = node["Node"]
+            .as_str()
+            .unwrap_or_default()
+            .to_lowercase()
+            .replace(['/', ':', '.'], "-");
+        let (name, service_id) = (
+            format!("{host}-roster-{id}"),
+            service["ID"].as_str().unwrap_or_default(),
+        );
+        let body = json!({
+            "Node": name, "Address": node["Address"], "TaggedAddresses": node["TaggedAddresses"],
+            "NodeMeta": node["Meta"], "Service": service,
+            "Check": {
+                "CheckID": format!("roster:{service_id}"), "Name": "Status in Roster",
+                "ServiceID": service_id, "Status": entry["Status"],
+            },
+        });
+        // This service lists Consul's own servers.
+        Vec::from_iter((service["Service"] != "consul").then(|| (format!("{name}/{service_id}"), body.to_string())))
+    }
+
+    async fn put_copy(&self, _id: ImportId, _name: &str, content: &str) -> Result<bool, Failure> {
+        self.http
+            .write(Method::PUT, "/v1/catalog/register", content)
+            .await
+            .map(|()| true)
+    }
+
+    async fn remove_copy(&self, _id: ImportId, name: &str) -> Result<(), Failure> {
+        let (node, service_id) = name.split_once('/').unwrap_or_default();
+        let result = self.deregister(json!({ "Node": node, "ServiceID": service_id })).await;
+        // With ACLs, Consul fails for a service that is already gone.
+        match self.services_on(node).await?.as_object() {
+            Some(services) if services.contains_key(service_id) => result,
+            Some(services) if services.is_empty() => self.deregister(json!({ "Node": node })).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn clean_up(&self, id: ImportId) -> Result<(), Failure> {
+        let (nodes, _): (Vec<Value>, _) = self.get(NODES_PATH).await?;
+        for node in nodes {
+            if node["Meta"][MARK].as_str().and_then(ImportId::parse) == Some(id) {
+                self.deregister(json!({ "Node": node["Node"] })).await?;
+            }
+        }
+        Ok(())
+    }
+}
