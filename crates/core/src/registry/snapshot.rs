@@ -64,7 +64,8 @@ fn restored_revision(backup: Revision, wall_us: u64) -> Revision {
     } else {
         wall_us.saturating_sub(RESTORE_EPOCH_US) / MICROSECONDS_PER_REVISION
     };
-    Revision((backup.0 + RESTORE_GAP).max(clock))
+    // For hours after a restore, the gap exceeds the clock. The result must still grow with time.
+    Revision((backup.0 + RESTORE_GAP + clock.saturating_sub(backup.0) / 2).max(clock))
 }
 
 /// An item of a snapshot. The variants are in the canonical order.

@@ -343,6 +343,8 @@ fn restored_revisions_grow_with_time_and_keep_14_digits() {
     let restore = |revision, year| super::restored_revision(Revision(revision), year_us(year)).0;
     let first = restore(5, 2027);
     assert!(first > 5 + super::RESTORE_GAP && first < restore(5, 2028));
+    let soon = |seconds: u64| super::restored_revision(Revision(first), year_us(2027) + seconds * 1_000_000);
+    assert!(soon(60) < soon(61));
     assert!(restore(first, 2050) < 10_u64.pow(14));
     assert_eq!(restore(year_us(2026), 2027), year_us(2027));
 }
