@@ -42,6 +42,9 @@ pub(super) struct AgentArgs {
     /// TOML file with settings, mounts and services
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Check the settings, --consul-config-dir and --consul-data-dir, and exit without opening a port
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl AgentArgs {
@@ -65,6 +68,11 @@ impl AgentArgs {
         let result = telemetry::start_buffered(filter, settings.log_json.unwrap_or(false));
         result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
         telemetry::abort_on_panic();
+        if self.dry_run {
+            let result = Agent::dry_run(&config);
+            telemetry::flush();
+            return result.map_err(Failure::Other);
+        }
         if settings.needs_default_address() {
             let address = wait_for_address(session.client.endpoints()).await;
             config = validate(address.to_string())?.with_detected_address(address);

@@ -73,7 +73,7 @@ impl From<Check> for CheckSpec {
 async fn run_probes(check: HealthCheck, dialer: Arc<Dialer>, is_damped: bool, state: watch::Sender<State>) {
     match check
         .run_with(&dialer, is_damped, |health| {
-            state.send_modify(|state| state.set_health(health))
+            state.send_modify(|state| state.set_health(health));
         })
         .await {}
 }

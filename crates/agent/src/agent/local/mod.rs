@@ -36,12 +36,13 @@ use tokio::{
 use self::{
     capacity::{Capacity, Reservation},
     host::{Registrant, start_checks},
-    store::{FILE, Store},
+    store::Store,
 };
 pub(super) use self::{
     check::Check,
     dialers::Dialers,
     host::{Host, LocalService},
+    store::FILE,
 };
 pub(super) use super::consul_model::CheckStatus;
 use super::{

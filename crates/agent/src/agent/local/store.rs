@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 
 use crate::{blocking, files};
 
-pub(super) const FILE: &str = "services.json";
+pub(in crate::agent) const FILE: &str = "services.json";
 const TEMP_EXTENSION: &str = "new";
 
 pub(super) struct Store {

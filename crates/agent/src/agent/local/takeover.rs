@@ -30,7 +30,7 @@ impl Host {
                 Some(Some(service)) => drop(service.checks.insert(spec.id.clone(), spec.into())),
                 Some(None) => {
                     self.inherited.remove(&format!("check {}", spec.id));
-                    tracing::warn!(target: "roster::agent::local", id = spec.id, "ignoring a check of an unknown service");
+                    tracing::warn!(target: "roster::agent::local", id = spec.id, "ignoring a check: unknown service");
                 }
             }
         }

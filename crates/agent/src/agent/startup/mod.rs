@@ -108,6 +108,15 @@ impl Agent {
         })
     }
 
+    /// Reads Consul's directories as a start would, and logs what they define.
+    #[doc(hidden)]
+    pub fn dry_run(config: &Config) -> Result<(), String> {
+        let from_files = config_dir::load(config)?.services.len();
+        let from_data_dir = data_dir::load(config)?.services.len();
+        tracing::info!(target: "roster::agent", from_files, from_data_dir, "the settings and services are valid");
+        Ok(())
+    }
+
     pub fn addresses(&self) -> Vec<(Protocol, SocketAddr)> {
         let listeners = self.listeners.iter();
         listeners

@@ -12,6 +12,7 @@ use super::{
 use crate::agent::{
     config::Config,
     consul_model::{CheckSpec, Inheritance, Registration},
+    local,
 };
 
 /// Reads the directory. Consul has already been stopped, so one service that can't move doesn't hold up the others.
@@ -21,7 +22,19 @@ pub(in crate::agent) fn load(config: &Config) -> Result<Inheritance, String> {
         return Ok(inheritance);
     };
     let marker = directory.join("serf");
-    fs::metadata(&marker).map_err(|error| format!("{}; expected the data_dir of Consul", invalid(&marker, &error)))?;
+    if let Err(error) = fs::metadata(&marker) {
+        let reason = format!("{}; expected the data_dir of Consul", invalid(&marker, &error));
+        // The agent must still start when Consul is uninstalled after the switch.
+        if !config
+            .data_dir
+            .as_ref()
+            .is_some_and(|own| own.join(local::FILE).exists())
+        {
+            return Err(reason);
+        }
+        warn(&Json::Null, &reason);
+        return Ok(inheritance);
+    }
     for file in read_all(&directory.join("services"))? {
         match service(config, file["Service"].clone()) {
             Ok(service) => inheritance.services.push(service),
@@ -82,12 +95,16 @@ fn read_all(directory: &Path) -> Result<Vec<Json>, String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         result => result.map_err(|error| invalid(directory, &error))?,
     };
-    let read = |path: &Path| Ok(serde_json::from_slice(&fs::read(path)?)?);
+    let mut files = Vec::new();
     // A file with an extension is left over from an interrupted write.
-    let complete = paths.iter().filter(|path| path.extension().is_none());
-    complete
-        .map(|path| read(path).map_err(|error: io::Error| invalid(path, &error)))
-        .collect()
+    for path in paths.iter().filter(|path| path.extension().is_none()) {
+        match serde_json::from_slice(&fs::read(path).map_err(|error| invalid(path, &error))?) {
+            Ok(file) => files.push(file),
+            // Consul skips such a file, too.
+            Err(error) => warn(&Json::Null, &invalid(path, &error.into())),
+        }
+    }
+    Ok(files)
 }
 
 fn invalid(path: &Path, error: &io::Error) -> String {
@@ -95,5 +112,6 @@ fn invalid(path: &Path, error: &io::Error) -> String {
 }
 
 fn warn(service: &Json, reason: &str) {
-    tracing::warn!(target: "roster::agent::consul", %service, reason, "cannot take over from --consul-data-dir");
+    let service = service.as_str();
+    tracing::warn!(target: "roster::agent::consul", service, reason, "cannot take over from --consul-data-dir");
 }
