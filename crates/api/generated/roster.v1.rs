@@ -1011,7 +1011,7 @@ pub struct Settings {
     /// The maximum number of leases in the cluster, including dedicated leases: 1 to 10,000,000. The default is 1,000,000.
     #[prost(int64, optional, tag = "2")]
     pub max_leases: ::core::option::Option<i64>,
-    /// The maximum number of instances and keys per lease: 1 to 100,000. The default is 10,000.
+    /// The maximum number of instances and keys per lease: 1 to 100,000. A new cluster has 50,000.
     #[prost(int64, optional, tag = "3")]
     pub max_instances_per_lease: ::core::option::Option<i64>,
     /// The maximum number of tombstones: 1,000 to 1,000,000. A tombstone rejects old incarnations of a removed

@@ -40,7 +40,7 @@ fn decode_node(bytes: &[u8]) -> io::Result<usize> {
     response.buffer()?;
     response.stat()?;
     response.error_code()?;
-    response.acl_is_open()?;
+    response.acl()?;
     Ok(bytes.len() - response.0.len())
 }
 

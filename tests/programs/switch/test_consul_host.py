@@ -1,7 +1,9 @@
 """One host of a real Consul gets a Roster agent, as in docs/operate/switch.md."""
 
 import json
+import shutil
 import signal
+import subprocess
 
 import pytest
 
@@ -113,6 +115,13 @@ def test_services_stay_if_the_new_agent_does_not_know_them(harness, server, clus
     host.agent.start()
     job.wait_for("nothing checks")
     assert reader.ids("web?passing") == ["web"]
+    # A returning Consul agent can register its services before its node has `serfHealth`.
+    for name in "web", "marker":
+        server.put("catalog/register", {"Node": "host1", "Address": "127.0.0.1", "Service": {"Service": name}})
+    eventually(lambda: reader.ids("marker"), ["marker"])
+    assert records(cluster, "web")["web:host1"].get("ttl")
+    server.put("catalog/deregister", {"Node": "host1"})
+    eventually(lambda: reader.ids("marker"), [])
     host.api.put("agent/service/deregister/web")
     job.finish()
     assert reader.ids("web") == []
@@ -150,3 +159,33 @@ def test_dry_run_names_what_will_break(harness, cluster):
     until("the node has its metadata", lambda: consul.get("catalog/nodes?node-meta=rack:7"))
     datacenter, query, meta = Import(harness, cluster, "consul", consul.client_address).run("--dry-run")["warnings"]
     assert ("--datacenter north" in datacenter, "nearest-web" in query, "rack" in meta) == (True, True, True)
+
+
+@pytest.mark.expected_logs({"cannot take over": "the test damages and removes the directory"})
+def test_damaged_or_removed_data_dir_does_not_stop_the_agent(harness, cluster, tmp_path):
+    old = tmp_path / "consul"
+    flags = ["--consul-data-dir", str(old), "--address", "127.0.0.1"]
+    dry_run = [harness.binary, "agent", *flags, "--data-dir", tmp_path / "unused", "--dry-run"]
+    assert "expected the data_dir" in subprocess.run(dry_run, capture_output=True, text=True, check=False).stderr
+    for name in "serf", "services":
+        (old / name).mkdir(parents=True)
+    (old / "services" / "empty").touch()
+    (old / "services" / "web").write_text(json.dumps({"Service": {"Service": "web"}}))
+    assert "services/empty" in subprocess.run(dry_run, capture_output=True, text=True, check=True).stderr
+    assert not (tmp_path / "unused").exists()
+    agent = Agent(harness, cluster.endpoints, *flags).start()
+    agent.close()
+    shutil.rmtree(old)
+    assert list(Api.of(agent.start()).get("agent/services")) == ["web"]
+
+
+def test_token_that_cannot_write_fails_at_the_start(harness, cluster):
+    acl = 'acl { enabled = true default_policy = "allow" tokens { master = "root" } }'
+    consul = Api(*start_consul(harness, more_flags=["-hcl", acl]), {"X-Consul-Token": "root"})
+    policy = {"Name": "reader", "Rules": 'node_prefix "" { policy = "read" }'}
+    until("Consul takes policies", lambda: consul.call("PUT", "acl/policy", policy).status == 200)
+    job = Import(harness, cluster, "consul", consul.client_address, "--copy-back")
+    job.env["CONSUL_HTTP_TOKEN"] = consul.call("PUT", "acl/token", {"Policies": [{"Name": "reader"}]}).ok()["SecretID"]
+    assert "cannot write to Consul" in job.error("--follow")
+    job.env["CONSUL_HTTP_TOKEN"] = "root"
+    job.follow().finish()

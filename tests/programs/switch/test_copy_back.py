@@ -177,3 +177,35 @@ def test_lease_that_moves_is_copied_back_and_a_dead_one_is_not(switch):
 def test_flag_that_could_do_nothing_is_an_error(switch):
     assert "--follow" in switch.job.error(code=2)
     assert "etcd mount" in switch.job.error("--follow", "--prefix", "config/", code=2)
+
+
+@pytest.mark.parametrize("system", ["etcd"])
+def test_instance_without_a_lease_moves(switch):
+    switch.source.client.put(path_of("web", 81), value_of(81))
+    switch.job.follow()
+    switch.roster.client.put(path_of("web", 81), value_of(81, moved=True))
+    switch.source.client.delete(path_of("web", 81))
+    settle(switch, "web", 81)
+
+
+@pytest.mark.parametrize("system", ["etcd"])
+def test_lost_journal_causes_no_loop(switch):
+    switch.source.register("web", 81)
+    switch.job.follow().process.kill()
+    shutil.rmtree(switch.job.state_dir)
+    switch.job.follow()
+    switch.source.deregister("web", 81)
+    settle(switch, "web")
+
+
+@pytest.mark.parametrize("system", ["consul", "eureka"])
+def test_restart_does_not_revive_what_a_program_has_left_behind(switch):
+    switch.source.register("web", 81)
+    switch.job.follow()
+    settle(switch, "web", 81)
+    switch.roster.register("web", 81)
+    switch.job.wait_for("caught up; copied back: 1")
+    switch.roster.deregister("web", 81)
+    switch.job.process.kill()
+    switch.job.follow()
+    assert switch.roster.ports("web") == []

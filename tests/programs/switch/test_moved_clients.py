@@ -52,9 +52,13 @@ def test_revoked_lease_stays_revoked_after_a_restart(etcd, roster, job):
         assert not roster.get("leader")
 
 
-def test_contender_at_the_source_waits_for_the_holder(etcd, roster, job):
+@pytest.mark.parametrize("has_locked_before", [False, True])
+def test_contender_at_the_source_waits_for_the_holder(etcd, roster, job, has_locked_before):
+    holder, contender = etcd.grant(600), etcd.grant(600)
+    if has_locked_before:
+        etcd.put(f"job/{holder:x}", lease=holder)
     job.follow()
-    holder, contender = roster.grant(600), etcd.grant(600)
+    roster.delete(f"job/{holder:x}")
     roster.put(f"job/{holder:x}", lease=holder)
     etcd.put(f"job/{contender:x}", lease=contender)
     job.wait_for("in conflict")

@@ -11,14 +11,14 @@ use super::{
     kept::KEPT_MAX_BYTES,
     template::{Placeholder, Template},
 };
-use crate::model::{Instance, InstanceId, InstanceSpec, Status};
+use crate::model::{Instance, InstanceId, InstanceSpec, Status, Text};
 
 /// The annotation that holds the value of a stand-in.
 const VALUE: &str = "mount.stand-in";
 const NO_ADDRESS: &str = "none.invalid";
 
 pub(super) fn stand_in_value(spec: &InstanceSpec) -> Option<&str> {
-    spec.annotations.get(VALUE).map(|value| value.as_str())
+    spec.annotations.get(VALUE).map(Text::as_str)
 }
 
 /// Returns true if the readers of a mount see the record, provided that it has a path there.

@@ -30,12 +30,10 @@ pub(super) struct Copier<'a> {
     pub(super) skipped: BTreeMap<(Kind, Vec<u8>), (Verdict, String)>,
     /// The last change of each key whose verdict may change when a lease in Roster ends or is renewed.
     pub(super) waiting: BTreeMap<Vec<u8>, Change>,
-    /// True if a program that has left Roster may register at the source again.
-    pub(super) expects_returns: bool,
+    /// True with `--copy-back`. A program that has left Roster may then register at the source again.
+    pub(super) copies_back: bool,
     /// True if a service is registered with both a Consul agent and a Roster agent, which may have stopped.
     pub(super) awaits_return: bool,
-    /// The digests of the source's entries whose programs have moved to Roster.
-    pub(super) left_behind: BTreeMap<Vec<u8>, u64>,
     pub(super) swapped_hosts: SwappedHosts,
 }
 

@@ -16,13 +16,14 @@ use super::{
     owners::is_abandoned,
     report::Report,
     source::{Snapshot, zookeeper},
+    swapped_hosts::host_of,
     target::{ALL_NAMESPACES, all_services, is_rejection, rejection_reason},
     verdict::{Current, Entry, Verdict, Version, decide, digest},
 };
 use crate::{
     agent::NODES_SERVICE,
     cli::{etcd::etcd_lease_id, failure::Failure},
-    model::annotations::{IMPORTED, LINGER},
+    model::annotations::{EXPIRED, IMPORTED, LINGER},
     wire::{
         instance::{spec_from_proto, spec_to_proto},
         v1::{self, register_request::Hold},
@@ -73,6 +74,7 @@ impl Copier<'_> {
                 _ => {}
             }
         }
+        self.journal.flush()?;
         let mut done = 0;
         for batch in writes.chunks(CONCURRENT_WRITES) {
             self.write_instances(batch, ttl).await?;
@@ -107,11 +109,9 @@ impl Copier<'_> {
         let known = self
             .journal
             .entries(Kind::Instance)
+            .chain(self.journal.entries(Kind::LeftBehind))
             .filter(|(name, _)| all_namespaces || name.starts_with(prefix.as_bytes()));
-        let known = known
-            .map(|(name, _)| name)
-            .chain(self.swapped_hosts.names())
-            .chain(self.left_behind.keys());
+        let known = known.map(|(name, _)| name).chain(self.swapped_hosts.names());
         let mut pairs = BTreeMap::from_iter(known.map(|name| (name.clone(), Pair::default())));
         for instance in in_roster.into_iter().filter(|it| !is_node(it)) {
             let pair = pairs.entry(name_of(&instance)).or_default();
@@ -131,7 +131,12 @@ impl Copier<'_> {
         self.awaits_return = false;
         for (name, pair) in &mut pairs {
             self.track_move(name, pair, snapshot);
-            if let Some(current) = pair.current.as_ref().filter(|_| pair.may_have_returned) {
+            let has_consul =
+                || pair.source.is_some() && host_of(name).is_some_and(|it| snapshot.live_hosts.contains(it));
+            let may_be_abandoned = |it: &&v1::Instance| {
+                pair.may_have_returned || (self.copies_back && it.annotations.contains_key(EXPIRED) && has_consul())
+            };
+            if let Some(current) = pair.current.as_ref().filter(may_be_abandoned) {
                 self.awaits_return |= current.annotations.contains_key(LINGER);
                 pair.is_abandoned = is_abandoned(&self.target.client, current).await?;
             }
@@ -144,20 +149,25 @@ impl Copier<'_> {
             .source
             .as_ref()
             .filter(|it| it.status() != v1::instance::Status::Down);
-        let digest = || serving.map(|it| version(it).digest);
+        let entry = || serving.map(|it| Entry::confirmed(version(it), 0));
         if pair.has_owner && self.journal.entry(Kind::Instance, name).is_some() {
-            self.left_behind.extend(digest().map(|digest| (name.into(), digest)));
-        } else if self.left_behind.get(name).is_some_and(|left| Some(*left) != digest()) {
-            self.left_behind.remove(name);
+            self.journal.set(Kind::LeftBehind, name, entry());
+        } else if self
+            .journal
+            .entry(Kind::LeftBehind, name)
+            .is_some_and(|left| Some(left) != entry().as_ref())
+        {
+            self.journal.set(Kind::LeftBehind, name, None);
         }
-        pair.may_have_returned = self.expects_returns && serving.is_some() && !self.left_behind.contains_key(name);
+        let is_left_behind = self.journal.entry(Kind::LeftBehind, name).is_some();
+        pair.may_have_returned = self.copies_back && serving.is_some() && !is_left_behind;
         let hosts = &mut self.swapped_hosts;
         if pair.has_owner {
             hosts.forget(name);
         } else if let Some(kept) =
             hosts.substitute(name, pair.source.as_ref(), pair.current.is_some(), &snapshot.live_hosts)
         {
-            pair.source = Some(kept);
+            (pair.source, pair.is_permanent) = (Some(kept), false);
         }
     }
 
@@ -246,7 +256,7 @@ impl Pair {
             ..Default::default()
         };
         let result = client.register(request.clone()).await;
-        let may_pass_fence = self.may_have_returned || (self.current.is_some() && !self.has_owner);
+        let may_pass_fence = self.may_have_returned || self.is_abandoned || (self.current.is_some() && !self.has_owner);
         let fence = result
             .as_ref()
             .err()

@@ -28,6 +28,8 @@ pub(super) enum Kind {
     Key = 0,
     Instance = 1,
     Lease = 2,
+    /// The source's entry of an instance whose program has moved to Roster.
+    LeftBehind = 3,
 }
 
 /// Sets the position or the deadlines, or else sets or removes an entry.

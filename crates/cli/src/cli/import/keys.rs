@@ -177,6 +177,18 @@ impl Copier<'_> {
         let mut expired = BTreeMap::new();
         for (change, slot) in changes.iter().zip(self.target.read(changes).await?) {
             let current = current(&slot);
+            // After the loss of the journal, an earlier copy must not pass for Roster's own, and be copied back.
+            if self.copies_back
+                && slot.is_mounted
+                && self.journal.entry(Kind::Key, &change.key).is_none()
+                && let Some(copy) = current.filter(|it| Some(it.lease) == change.lease())
+            {
+                self.journal.set(
+                    Kind::Key,
+                    &change.key,
+                    version(change).map(|it| Entry::confirmed(it, copy.revision)),
+                );
+            }
             let entry = self.journal.resolve(Kind::Key, &change.key, current);
             let mut verdict = decide(version(change), current, entry, self.overwrite);
             if matches!(verdict, Verdict::Conflict | Verdict::Newer) && self.source.is_bookkeeping(&change.key) {

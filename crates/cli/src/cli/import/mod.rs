@@ -377,6 +377,9 @@ impl CopyArgs {
         ])
         .to_be_bytes();
         options.id = ImportId(u32::from_be_bytes([a, b, c, d]));
+        if options.copy_back {
+            source.check_permission(options.id).await?;
+        }
         let path = match self.journal {
             Some(path) => path,
             None => journal::default_path(&subject, &identity.urls)?,

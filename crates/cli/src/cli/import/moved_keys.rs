@@ -4,7 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{copier::Copier, journal::Kind, target::Write, verdict::Verdict};
+use super::{
+    copier::Copier,
+    journal::Kind,
+    target::Write,
+    verdict::{Entry, Verdict},
+};
 use crate::cli::failure::Failure;
 
 impl Copier<'_> {
@@ -33,6 +38,11 @@ impl Copier<'_> {
             return Ok(verdict);
         }
         let has_new_lease = !self.overwrite && leases.iter().any(|lease| ![0, copied.lease].contains(lease));
+        // Without a lease, an owner only shows by writing its instance.
+        if self.copies_back && slot.is_mounted && copied.lease == 0 && verdict == Verdict::Conflict {
+            entry.has_moved = true;
+            self.journal.set(Kind::Key, &change.key, Some(entry.clone()));
+        }
         if entry.has_moved || has_new_lease {
             return Ok(if is_deletion { Verdict::Moved } else { Verdict::Conflict });
         }
@@ -78,9 +88,11 @@ impl Copier<'_> {
             .unwrap_or_default()
             .create_revision;
         Ok(self.target.oldest(queue).await?.is_some_and(|holder| {
+            // A session uses the same key each time that it locks.
+            let is_copy = |entry: &Entry| entry.revision == holder.mod_revision;
             holder.lease != 0
                 && holder.create_revision > created
-                && self.journal.entry(Kind::Key, &holder.key).is_none()
+                && !self.journal.entry(Kind::Key, &holder.key).is_some_and(is_copy)
         }))
     }
 }

@@ -160,7 +160,7 @@ fn describe(kind: Kind, verdict: Verdict, name: &str, reason: &str) -> String {
 fn noun(kind: Kind) -> &'static str {
     match kind {
         Kind::Key => "key",
-        Kind::Instance => "instance",
+        Kind::Instance | Kind::LeftBehind => "instance",
         Kind::Lease => "lease",
     }
 }

@@ -58,7 +58,7 @@ impl SwappedHosts {
         exists: bool,
         live_hosts: &BTreeSet<String>,
     ) -> Option<v1::Instance> {
-        let (_, host) = str::from_utf8(name).ok()?.rsplit_once(':')?;
+        let host = host_of(name)?;
         let seen = self.last_seen.remove(name);
         if live_hosts.contains(host) {
             self.last_seen.insert(
@@ -87,4 +87,9 @@ impl SwappedHosts {
     pub(super) fn kept_count(&self) -> usize {
         self.last_seen.values().filter(|seen| seen.is_kept).count()
     }
+}
+
+/// Returns the Consul node in the name of an instance.
+pub(super) fn host_of(name: &[u8]) -> Option<&str> {
+    Some(str::from_utf8(name).ok()?.rsplit_once(':')?.1)
 }

@@ -51,11 +51,11 @@ pub(super) struct Entry {
     pub(super) copied: Option<Version>,
     /// The value of [`Current::revision`] after that write.
     #[prost(int64, tag = "2")]
-    revision: i64,
+    pub(super) revision: i64,
     /// The later writes that may have been applied.
     #[prost(message, repeated, tag = "3")]
     pending: Vec<Version>,
-    /// True if the lease of the copy has ended at the source, and its owner renews it in Roster.
+    /// True if the key has ended at the source, and its owner keeps it in Roster.
     #[prost(bool, tag = "4")]
     pub(super) has_moved: bool,
 }

@@ -132,7 +132,7 @@ impl Import<'_> {
                 .map(|it| format!("copied back: {}", it.copy_count())),
             (failures > 0).then(|| format!("not copied back: {failures}")),
             (unchecked > 0).then(|| {
-                format!("instances that nothing checks until their agents get --consul-data-dir: {unchecked}")
+                format!("instances that nothing checks, as their agents haven't taken them over: {unchecked}")
             }),
         ];
         self.copier
@@ -142,20 +142,18 @@ impl Import<'_> {
 
     /// Removes the copies at the source, and frees those of its locks, unless the import is probably being restarted.
     pub(super) async fn stop_following(&mut self, signal: Signal) -> Result<(), Failure> {
-        if self.copy_back.is_some() {
+        if self.copy_back.is_some() && signal == Signal::TERM {
             let snapshot = self.snapshot().await?;
             let is_instance =
                 |key: &Change| key.lease().is_some() && self.copier.target.mounts.is_mounted_key(&key.key);
             let is_up = |instance: &v1::Instance| instance.status() != v1::instance::Status::Down;
-            if signal == Signal::TERM && (snapshot.instances.iter().any(is_up) || snapshot.keys.iter().any(is_instance))
-            {
+            if snapshot.instances.iter().any(is_up) || snapshot.keys.iter().any(is_instance) {
                 let note = "programs are still registered at the source, so SIGTERM leaves the copies there";
                 self.copier.progress.print(note.into());
                 return Ok(());
             }
         }
         if let Some(copy_back) = &mut self.copy_back {
-            self.copier.progress.print("removing the copies at the source".into());
             copy_back.remove_all(&mut self.copier).await?;
         }
         self.copy_back = None;

@@ -78,9 +78,9 @@ impl<'a> Import<'a> {
             writes: 0,
             skipped: Default::default(),
             waiting: Default::default(),
-            expects_returns: options.copy_back,
+            copies_back: options.copy_back,
             awaits_return: false,
-            left_behind: Default::default(),
+
             swapped_hosts: Default::default(),
         };
         Self {
@@ -127,7 +127,12 @@ impl<'a> Import<'a> {
                 signal = signals.next() => signal,
             };
             let stop = async |this: &mut Self| this.stop_following(signal).await;
-            unless_interrupted(signals, self.retry(PATIENCE, stop)).await?;
+            if let Err(failure) = unless_interrupted(signals, self.retry(PATIENCE, stop)).await {
+                self.copier
+                    .progress
+                    .print("copies may remain at the source: run this again, and press Ctrl-C".into());
+                return Err(failure);
+            }
         }
         self.copier
             .progress

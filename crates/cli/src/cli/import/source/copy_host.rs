@@ -33,6 +33,11 @@ pub(in crate::cli::import) trait CopyHost: Send + Sync {
     /// Returns the name and the content of each entry that shows the instance to the source's clients.
     fn render(&self, id: ImportId, instance: &Instance, node_mounts: &Mounts) -> Vec<(String, String)>;
 
+    /// Fails if the source lets the import write nothing. The first copy would only show that once a service has moved.
+    async fn check_permission(&self, _id: ImportId) -> Result<(), Failure> {
+        Ok(())
+    }
+
     /// Creates or updates a copy. Returns false if somebody else has an entry with that name.
     async fn put_copy(&self, id: ImportId, name: &str, content: &str) -> Result<bool, Failure>;
 

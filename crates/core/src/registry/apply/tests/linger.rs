@@ -15,7 +15,7 @@ fn registered_in(format: u32) -> RegistryHarness {
     harness
         .run(Command::SetFormat(Format::of_this_version(format)))
         .unwrap();
-    let annotations = [(LINGER.into(), "".into())].into_iter().collect();
+    let annotations = [(LINGER, "")].into_iter().collect();
     harness
         .register(
             InstanceSpec {

@@ -75,6 +75,10 @@ impl CopyHost for Consul {
         Vec::from_iter((service["Service"] != "consul").then(|| (format!("{name}/{service_id}"), body.to_string())))
     }
 
+    async fn check_permission(&self, id: ImportId) -> Result<(), Failure> {
+        self.deregister(json!({ "Node": format!("roster-{id}") })).await
+    }
+
     async fn put_copy(&self, _id: ImportId, _name: &str, content: &str) -> Result<bool, Failure> {
         self.http
             .write(Method::PUT, "/v1/catalog/register", content)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{AGENT_CHECK, CHECKS_PATH, Consul, NODES_PATH};
+use super::{AGENT_CHECK, CHECKS_PATH, Consul, NODES_PATH, TOKEN_HEADER};
 use crate::cli::{failure::Failure, import::source::copy_host::MARK};
 
 const NAMES_MAX: usize = 20;
@@ -25,6 +25,9 @@ impl Consul {
         ));
         if self.namespace.is_none() {
             return Ok(found);
+        }
+        if self.http.headers.contains_key(TOKEN_HEADER) {
+            found.push("Consul hides the prepared queries and intentions that the token may not read".into());
         }
         for (path, field, subject) in [
             (

@@ -63,6 +63,12 @@ impl CopyHost for Etcd {
         entries.filter(|(key, _)| self.keys.contains(key.as_bytes())).collect()
     }
 
+    async fn check_permission(&self, id: ImportId) -> Result<(), Failure> {
+        // No copy has this key, but etcd checks the permissions before the comparison.
+        self.remove_copy(id, &format!("{}\0", String::from_utf8_lossy(&self.keys.start)))
+            .await
+    }
+
     async fn put_copy(&self, id: ImportId, name: &str, content: &str) -> Result<bool, Failure> {
         let put = Operation::RequestPut(PutRequest {
             key: name.into(),

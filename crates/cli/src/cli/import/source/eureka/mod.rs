@@ -3,12 +3,12 @@
 mod copies;
 
 use std::{
-    hash::{DefaultHasher, Hasher as _},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use crc32c::crc32c_append;
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
@@ -34,7 +34,7 @@ pub(in crate::cli::import) struct Eureka {
     apps_path: String,
     namespace: Namespace,
     /// The fingerprint of the last response that was parsed.
-    parsed: AtomicU64,
+    parsed: AtomicU32,
 }
 
 impl Eureka {
@@ -60,7 +60,7 @@ impl Eureka {
             http: HttpClient::new(connections, headers),
             apps_path: format!("/{}/apps", path.unwrap_or(PATH_DEFAULT)),
             namespace,
-            parsed: AtomicU64::default(),
+            parsed: AtomicU32::default(),
         }
     }
 
@@ -131,15 +131,14 @@ impl Source for Eureka {
 }
 
 /// Hashes a response without the times of the heartbeats. That is much faster than parsing it.
-fn fingerprint(body: &[u8]) -> u64 {
-    let (mut hasher, mut start) = (DefaultHasher::new(), 0);
+fn fingerprint(body: &[u8]) -> u32 {
+    let (mut sum, mut start) = (0, 0);
     for index in memmem::find_iter(body, RENEWAL_FIELD) {
-        hasher.write(&body[start..index]);
+        sum = crc32c_append(sum, &body[start..index]);
         start = index + RENEWAL_FIELD.len();
         start += body[start..].iter().take_while(|byte| byte.is_ascii_digit()).count();
     }
-    hasher.write(&body[start..]);
-    hasher.finish()
+    crc32c_append(sum, &body[start..])
 }
 
 /// Returns the elements of a list. Old servers leave out the brackets around a single element.

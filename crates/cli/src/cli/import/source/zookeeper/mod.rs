@@ -118,6 +118,10 @@ impl Source for Zookeeper {
     }
 
     async fn snapshot(&self, max_bytes: usize) -> Result<Snapshot, Failure> {
+        // Otherwise, spare sessions would expire later, which looks like a change.
+        if self.state.lock().idle.len() > 1 {
+            self.close().await;
+        }
         let mut client = self.connect().await?;
         let started_at = Instant::now();
         let mut tree = Tree::new(max_bytes);

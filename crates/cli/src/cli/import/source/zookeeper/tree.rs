@@ -107,8 +107,8 @@ impl Tree {
 
     fn parse_instance(&mut self, node: &Node, mounts: &Mounts) -> Option<InstanceSpec> {
         let mount = mounts
-            .find(Adapter::Zookeeper, &node.path)
-            .ok()
+            .for_adapter(Adapter::Zookeeper)
+            .find(|mount| mount.resembles(&node.path))
             .filter(|_| node.children.is_empty())?;
         let spec = mount.parse_record(&node.path, node.data.as_deref().unwrap_or_default());
         spec.map_err(|reason| self.unparsed.add(format!("{:?} ({reason})", node.path)))
