@@ -95,14 +95,15 @@ async fn damaged_backup_is_never_restored() {
         fs::remove_file(&node.log_path).expect("the log exists");
     }
     fs::write(&file, intact).expect("the file is writable");
-    let wall_us = UNIX_EPOCH.elapsed().expect("the clock is set").as_micros();
+    let start_of_2020 = UNIX_EPOCH + Duration::from_secs(1_577_836_800);
+    let lowest = start_of_2020.elapsed().expect("the clock is set").as_secs() * 100_000;
     node.start();
     node.wait_ready().await;
     let response = put(&mut node.registry().await, new_instance("web", "new", 0)).await;
     let revision = response.header.unwrap_or_default().revision;
     assert!(
-        u128::from(revision.unsigned_abs()) > wall_us,
-        "another restore may have used revision {revision}"
+        (lowest..10_u64.pow(14)).contains(&revision.unsigned_abs()),
+        "another restore may have used revision {revision}, or Lua rounds it"
     );
 
     // Later starts ignore `--restore`, even if the backup file no longer exists.

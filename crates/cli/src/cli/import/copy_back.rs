@@ -27,7 +27,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURES_PRINTED_MAX: usize = 20;
 
-/// What the source has under a name.
+/// The state of a name at the source.
 #[derive(Clone, Copy, PartialEq)]
 enum Remote {
     /// The copy of the record with this `mod_revision`.
