@@ -1,6 +1,7 @@
 """Three nodes and an agent with all protocols, and the counts of what they hold."""
 
 import itertools
+import time
 
 from clients.agent import Agent
 from programs.consul_kv.client import Client as ConsulClient
@@ -24,6 +25,7 @@ COUNTED_METRICS = (
     "roster_watches",
 )
 SETTLE_TIMEOUT_S = 20
+STALL_S = 1
 
 
 def read_counts(address):
@@ -56,6 +58,11 @@ class Deployment:
             follower.pause()
             self.cluster.wait_ready([leader.name])
             follower.resume()
+        # Followers call each other when the leader misses two heartbeats. It stalls for four, which is too few for an
+        # election.
+        leader.pause()
+        time.sleep(STALL_S)
+        leader.resume()
         # Renewals have their own connections, from the agent to the node and from there to the leader.
         renewals = 'roster_renewals_total{outcome="renewed"}'
         before, session = self.server.metric(renewals), self.consul.session()
