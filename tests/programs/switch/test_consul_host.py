@@ -79,6 +79,7 @@ def test_host_is_swapped_with_its_checks_and_back(harness, server, cluster, read
         host.api.register("worker", Check={"TTL": "1h"})
         host.api.put("agent/check/pass/service:worker")
         host.api.put("agent/check/register", {"Name": "disk", **PASSING})
+        host.api.put("agent/check/pass/disk")
         host.api.register("paused")
         host.api.put("agent/service/maintenance/paused?enable=true")
         job.follow()

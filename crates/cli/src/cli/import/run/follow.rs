@@ -27,8 +27,8 @@ const LEASE_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_hours(1);
 /// After a comparison of the instances, the next one waits this many times as long as it took.
 const PAUSE_FACTOR: u32 = 2;
-/// The time within which a source without history reports that it has changed.
-const QUIET_TIME: Duration = Duration::from_secs(3);
+/// The number of ticks within which a source without history reports that it has changed.
+const QUIET_TICKS: u32 = 4;
 
 impl Import<'_> {
     pub(super) async fn follow(&mut self, mut snapshot: Snapshot) -> Result<Infallible, Failure> {
@@ -57,7 +57,7 @@ impl Import<'_> {
         let has_instances = self.options.copy_back || self.options.namespace.is_some();
         let started_at = Instant::now();
         let (mut tick_at, mut exchange_at, mut saved_at) = (started_at + TICK, started_at, started_at);
-        let mut needs_exchange = false;
+        let (mut needs_exchange, mut ticks) = (false, 0);
         while !self.copier.leases.take_lapse() && started_at.elapsed() < SNAPSHOT_INTERVAL {
             tokio::select! {
                 update = updates.try_next() => {
@@ -75,7 +75,8 @@ impl Import<'_> {
                     needs_exchange = false;
                 }
                 () = sleep_until(tick_at) => {
-                    needs_exchange |= self.tick(started_at.elapsed()).await?;
+                    ticks += 1;
+                    needs_exchange |= self.tick(ticks >= QUIET_TICKS).await?;
                     tick_at = Instant::now() + TICK;
                 }
             }
@@ -98,7 +99,7 @@ impl Import<'_> {
     }
 
     /// Returns true if the instances should be compared again.
-    async fn tick(&mut self, snapshot_age: Duration) -> Result<bool, Failure> {
+    async fn tick(&mut self, is_quiet: bool) -> Result<bool, Failure> {
         self.copy_leases(&[]).await?;
         let waiting = self.copier.waiting.len();
         self.copier.retry_waiting().await?;
@@ -112,7 +113,7 @@ impl Import<'_> {
                 lag @ 1.. => self.print_position(&format!("{lag} behind")),
                 _ => self.print_position("caught up"),
             }
-        } else if snapshot_age >= QUIET_TIME {
+        } else if is_quiet {
             self.print_position("caught up");
         }
         Ok(self.copier.awaits_return
