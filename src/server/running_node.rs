@@ -36,9 +36,6 @@ use crate::{
     watch::{Hub, HubLimits},
 };
 
-/// Lets a ZooKeeper session have almost 25,000 ephemeral nodes, each of which takes two keys.
-const INSTANCES_PER_LEASE_AT_START: u64 = 50_000;
-
 /// The timeout for checking the peers' cluster ids after a restart.
 const CLUSTER_ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for transferring leadership and draining calls and connections during shutdown.
@@ -409,9 +406,7 @@ fn store_first_snapshot(
         } else {
             State::default()
         };
-        let state = state.skip_lease_ids(identity.cluster_id.lease_id_offset());
-        let state = state.with_max_instances_per_lease(INSTANCES_PER_LEASE_AT_START);
-        let state = state.starting_in(Format::of_this_version(format));
+        let state = state.founding(identity.cluster_id, Format::of_this_version(format));
         return store(state).map_err(ServerError::system("cannot store the initial state"));
     };
     let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());

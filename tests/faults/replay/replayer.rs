@@ -60,11 +60,10 @@ pub(super) fn replay_log(
     let mut state = State::default();
     // Only real servers report a cluster id. They start from a snapshot, in the newest format.
     if let Some(cluster_id) = cluster_id {
+        state = state.founding(cluster_id, Format::of_this_version(FORMAT));
+        naive = NaiveModel::new(state.settings().clone());
         naive.next_id += cluster_id.lease_id_offset();
         naive.set_format(FORMAT).expect("no setting limits the format");
-        state = state
-            .skip_lease_ids(cluster_id.lease_id_offset())
-            .starting_in(Format::of_this_version(FORMAT));
         replay.first_revision = state.revision().as_i64();
         replay.first_positions = (0..=replay.first_revision).map(|_| 0).collect();
     }

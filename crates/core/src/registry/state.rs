@@ -9,7 +9,7 @@ use super::{
     access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
     tombstones::Tombstones,
 };
-use crate::model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role};
+use crate::model::{ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
@@ -18,6 +18,8 @@ const RECORD_OVERHEAD_BYTES: u64 = 1_024;
 /// determine which commands are rejected, so they are part of the log format.
 const ALL_RECORDS_MAX_BYTES: u64 = 4 << 30;
 const SMALL_RECORD_MAX_BYTES: usize = 2 << 10;
+/// Lets a ZooKeeper session have almost 25,000 ephemeral nodes, each of which takes two keys.
+const INSTANCES_PER_LEASE_AT_START: u64 = 50_000;
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
 #[derive(Clone, Debug, Default)]
@@ -238,12 +240,12 @@ impl State {
         self
     }
 
-    /// Only for the initial state of a cluster, before it is replicated.
+    /// Turns an empty state into the first state of a new cluster.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_max_instances_per_lease(mut self, limit: u64) -> Self {
-        self.settings.max_instances_per_lease = limit;
-        self
+    pub fn founding(mut self, cluster_id: ClusterId, format: Format) -> Self {
+        self.settings.max_instances_per_lease = INSTANCES_PER_LEASE_AT_START;
+        self.skip_lease_ids(cluster_id.lease_id_offset()).starting_in(format)
     }
 
     /// Drops the parts that lists and watches don't need.
