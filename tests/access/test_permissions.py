@@ -60,7 +60,9 @@ def agent(module_harness, teams):
 def call_consul(agent, secret, requests):
     for request in requests:
         response = agent.consul(secret, *json.loads(json.dumps(request).replace("SESSION", agent.teams.session)))
-        yield OK if response.status == 200 else f"{response.status} {response.text.partition(':')[0]}", response.text
+        # `force-leave` looks for the agent only after it has admitted the caller.
+        is_ok = response.status == 200 or response.text.startswith("no failed agent")
+        yield OK if is_ok else f"{response.status} {response.text.partition(':')[0]}", response.text
 
 
 def call_eureka(agent, secret, requests):
