@@ -191,6 +191,24 @@ class EtcdEvent(_message.Message):
     prev_kv: EtcdKeyValue
     def __init__(self, type: _Optional[_Union[EtcdEvent.EventType, str]] = ..., kv: _Optional[_Union[EtcdKeyValue, _Mapping]] = ..., prev_kv: _Optional[_Union[EtcdKeyValue, _Mapping]] = ...) -> None: ...
 
+class EtcdGapRange(_message.Message):
+    __slots__ = ("key", "range_end", "revision")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    range_end: bytes
+    revision: int
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class EtcdHistoryGap(_message.Message):
+    __slots__ = ("id", "ranges")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    RANGES_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    ranges: _containers.RepeatedCompositeFieldContainer[EtcdGapRange]
+    def __init__(self, id: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[EtcdGapRange, _Mapping]]] = ...) -> None: ...
+
 class EtcdKeyAttributes(_message.Message):
     __slots__ = ("flags", "lock_index", "holder")
     FLAGS_FIELD_NUMBER: _ClassVar[int]
@@ -366,18 +384,20 @@ class EtcdResponseOp(_message.Message):
     def __init__(self, response_range: _Optional[_Union[EtcdRangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[EtcdPutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[EtcdDeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[EtcdTxnResponse, _Mapping]] = ...) -> None: ...
 
 class EtcdTxnRequest(_message.Message):
-    __slots__ = ("compare", "success", "failure", "min_revision", "request_id")
+    __slots__ = ("compare", "success", "failure", "min_revision", "request_id", "history_gap")
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     SUCCESS_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_GAP_FIELD_NUMBER: _ClassVar[int]
     compare: _containers.RepeatedCompositeFieldContainer[EtcdCompare]
     success: _containers.RepeatedCompositeFieldContainer[EtcdRequestOp]
     failure: _containers.RepeatedCompositeFieldContainer[EtcdRequestOp]
     min_revision: int
     request_id: str
-    def __init__(self, compare: _Optional[_Iterable[_Union[EtcdCompare, _Mapping]]] = ..., success: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., failure: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., min_revision: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
+    history_gap: EtcdHistoryGap
+    def __init__(self, compare: _Optional[_Iterable[_Union[EtcdCompare, _Mapping]]] = ..., success: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., failure: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., min_revision: _Optional[int] = ..., request_id: _Optional[str] = ..., history_gap: _Optional[_Union[EtcdHistoryGap, _Mapping]] = ...) -> None: ...
 
 class EtcdTxnResponse(_message.Message):
     __slots__ = ("header", "succeeded", "responses")
