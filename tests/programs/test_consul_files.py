@@ -18,6 +18,8 @@ from .outside import program, start_consul
 
 pytestmark = pytest.mark.full
 
+UNUSED_FIELD_LOGS = {"ignoring a field that this kind of check": "the test passes one, which Consul accepts"}
+
 HCL = """
 # Both forms occur in Consul's manual.
 services {
@@ -80,6 +82,7 @@ def statuses(api):
 
 
 @pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.expected_logs(UNUSED_FIELD_LOGS)
 def test_json_and_hcl_files_are_loaded(start, system, tmp_path):
     with Backend() as backend:
         shop = {"name": "shop", "port": 9000, "check": backend.check("/health", Shell="/bin/sh")}
@@ -109,6 +112,7 @@ def test_consul_reload_follows_the_directory(start, system, tmp_path):
         assert statuses(api) == {"service:kept": "passing", f"service:{name}": "critical"}
 
 
+@pytest.mark.expected_logs(UNUSED_FIELD_LOGS)
 def test_reloads_and_restarts_spare_all_else(harness, cluster, tmp_path):
     write(tmp_path, "kept", "gone", service={"id": "one", "name": "before"})
     agent = new_agent(harness, cluster, tmp_path).start()

@@ -209,8 +209,8 @@ def _trigger_page_expired(harness):
 @error_case("TOO_MANY_INSTANCES", outcome="not_applied")
 def _trigger_too_many_instances(harness):
     node = harness.healthy_cluster().nodes[1]
-    lease = grant_lease(node, 60).lease.lease_id
-    for part in range(10):
+    lease = grant_lease(node, 600).lease.lease_id
+    for part in range(50):
         batch_register(node, [new_instance("many", f"{part}-{i}") for i in range(1000)], lease=lease)
     try:
         return expect_error(

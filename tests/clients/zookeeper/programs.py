@@ -37,7 +37,7 @@ def zkcli_keeps_its_session_and_watches(harness):
 
         run(f"create -e {parent}/{A} '{value_of(A)}'", f"Created {parent}/{A}")
         run(f"get -s {parent}/{A}", f"ephemeralOwner = {int(records(cluster, 'cli')[A]['leaseId']):#x}")
-        expect('"host":"10.0.0.1"')
+        expect(value_of(A))
         run(f"create -c {parent}", f"Node already exists: {parent}")
         run(f"addWatch /services/cli-later\nls -w {parent}", f"[{A}]")
 
