@@ -26,6 +26,15 @@ fn raise_delay(kind: AlarmKind) -> Duration {
     }
 }
 
+/// Returns the time for which a problem may pause without restarting its [`raise_delay`].
+fn tolerated_pause(kind: AlarmKind) -> Duration {
+    match kind {
+        // An overloaded node paces its input, so that a flood waits in the sockets for a while, where it isn't measured.
+        AlarmKind::Overloaded => Duration::from_millis(2_500),
+        _ => Duration::ZERO,
+    }
+}
+
 /// Returns the delay between the end of a problem and the clearing of its alarm.
 fn clear_delay(kind: AlarmKind) -> Duration {
     match kind {
@@ -59,7 +68,7 @@ impl Tracker {
                 <= if entry.is_raised {
                     clear_delay(*kind)
                 } else {
-                    Duration::ZERO
+                    tolerated_pause(*kind)
                 };
             if entry.is_raised && !is_kept {
                 let member = member.as_ref().map(tracing::field::display);
@@ -116,6 +125,12 @@ mod tests {
         assert_eq!(raised(NoQuorum, "#.#.###.#"), ".....##..");
         assert_eq!(raised(MemberLagging, "#.#.#"), ".....");
         assert_eq!(raised(DiskSpaceLow, ".#.#"), ".#.#");
+    }
+
+    #[test]
+    fn overload_with_short_pauses_raises_its_alarm() {
+        assert_eq!(raised(Overloaded, "###.###..###"), ".....#######");
+        assert_eq!(raised(Overloaded, "####...####."), "............");
     }
 
     #[test]
