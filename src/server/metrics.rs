@@ -86,6 +86,9 @@ fn add_resources(page: &mut Page, sources: &Sources) {
     let runtimes = sources.runtimes.iter();
     let tasks = runtimes.map(|(name, runtime)| ([("runtime", *name)], runtime.metrics().num_alive_tasks() as u64));
     page.gauges("tasks", "Asynchronous tasks that have not ended", tasks);
+    let runtimes = sources.runtimes.iter();
+    let wakeups = runtimes.filter_map(|(name, it)| Some(([("runtime", *name)], crate::metrics::task_wakeups(it)?)));
+    page.counters("task_wakeups", "Times that an asynchronous task has run", wakeups);
     let budgets = service::budget_usage().map(|(name, used)| ([("budget", name)], used as u64));
     page.gauges(
         "budget_used",

@@ -11,6 +11,7 @@
 //! | `histogram` | a histogram of durations |
 //! | `page` | the text that Prometheus scrapes |
 //! | `process` | the process's use of CPU, memory and file descriptors |
+//! | `wakeups` | how often tasks have run |
 
 mod histogram;
 pub mod http_responses;
@@ -18,9 +19,12 @@ mod page;
 mod process;
 mod requests;
 mod stages;
+mod wakeups;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+#[doc(hidden)]
+pub use self::wakeups::task_wakeups;
 pub use self::{
     histogram::{Histogram, HistogramSample},
     page::Page,

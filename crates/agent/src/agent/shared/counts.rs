@@ -5,7 +5,10 @@ use std::{sync::Arc, time::SystemTime};
 use http::StatusCode;
 use tokio::runtime::Handle;
 
-use crate::{agent::protocol::Protocol, metrics::Counter};
+use crate::{
+    agent::protocol::Protocol,
+    metrics::{Counter, task_wakeups},
+};
 
 const STATUS_CLASSES: [&str; 4] = ["2xx", "3xx", "4xx", "5xx"];
 
@@ -39,6 +42,10 @@ impl Counts {
             .iter()
             .map(|it| it.metrics().num_alive_tasks() as u64)
             .sum()
+    }
+
+    pub(in crate::agent) fn task_wakeups(&self) -> Option<u64> {
+        self.runtimes.iter().map(task_wakeups).sum()
     }
 
     /// Counts a connection, which is open until the result is dropped.

@@ -100,6 +100,9 @@ pub(in crate::agent) fn page(context: &Context) -> Page {
     );
     page.counter("agent_dns_queries", "DNS queries", counts.dns_queries.value());
     page.gauge("agent_tasks", "Asynchronous tasks that have not ended", counts.tasks());
+    if let Some(count) = counts.task_wakeups() {
+        page.counter("agent_task_wakeups", "Times that an asynchronous task has run", count);
+    }
     let budgets = budgets::usage().map(|(name, used)| ([("budget", name)], used as u64));
     page.gauges(
         "agent_budget_used",
