@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    num::NonZeroUsize,
     path::{Path, PathBuf},
 };
 
@@ -127,6 +128,9 @@ pub struct Settings {
     #[arg(long, value_name = "DURATION")]
     #[serde(deserialize_with = "config_file::text")]
     pub dns_max_age: Option<String>,
+    /// Maximum number of client connections for each protocol [default: 4096]
+    #[arg(long, value_name = "NUMBER")]
+    pub max_connections: Option<NonZeroUsize>,
     /// Log level (error, warn, info or debug), or a filter such as info,roster::agent=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
@@ -177,6 +181,7 @@ impl Settings {
             enable_script_checks: self.enable_script_checks || file.enable_script_checks,
             dns_ttl: self.dns_ttl.or(file.dns_ttl),
             dns_max_age: self.dns_max_age.or(file.dns_max_age),
+            max_connections: self.max_connections.or(file.max_connections),
             log: self.log.or(file.log),
             log_json: self.log_json.or(file.log_json),
             mounts: file.mounts,

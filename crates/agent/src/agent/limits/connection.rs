@@ -28,9 +28,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The maximum time that transmitted data may remain unacknowledged (`TCP_USER_TIMEOUT`).
 const TCP_USER_TIMEOUT_MS: u32 = 300_000;
-/// The maximum number of connections per adapter. The effective maximum may be lower, depending on the file descriptor
-/// limit.
-const CONNECTIONS_MAX: usize = 4_096;
+/// The default of `--max-connections`.
+const CONNECTIONS_DEFAULT: usize = 4_096;
 const READ_CHUNK_BYTES: usize = 1 << 10;
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -112,9 +111,19 @@ pub(in crate::agent) fn malformed(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Returns the connection limit per adapter, given the number of adapters.
-pub(in crate::agent) fn limit(adapters: usize) -> usize {
-    file_limit::max_clients(adapters * CONNECTIONS_MAX) / adapters.max(1)
+/// Returns the connection limit per adapter, given the number of adapters. They share the file descriptors evenly.
+pub(in crate::agent) fn limit(adapters: usize, configured: Option<usize>) -> usize {
+    let (adapters, wanted) = (adapters.max(1), configured.unwrap_or(CONNECTIONS_DEFAULT));
+    let limit = file_limit::max_clients(adapters.saturating_mul(wanted)) / adapters;
+    if configured.is_some() && limit < wanted {
+        tracing::warn!(
+            target: "roster::agent::connection",
+            wanted,
+            limit,
+            "too few file descriptors for --max-connections: raise their limit with ulimit -n or LimitNOFILE"
+        );
+    }
+    limit
 }
 
 /// Runs `handle` for each connection. Dropping the future closes all connections.
@@ -146,7 +155,8 @@ where
                         target: "roster::agent::connection",
                         adapter,
                         limit,
-                        "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
+                        "client limit reached: rejecting new connections; check --max-connections and the \
+                         file descriptor limit (LimitNOFILE)"
                     );
                 }
                 continue;

@@ -147,7 +147,7 @@ impl Agent {
             renewal_thread,
         } = self;
         let adapters = Arc::new(Adapters::new(Arc::clone(&context)));
-        let limit = connection::limit(listeners.len());
+        let limit = connection::limit(listeners.len(), context.config.max_connections);
         let spawn = |listener: Listener| listener.spawn(Arc::clone(&adapters), limit, context.tls.clone());
         let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
         let reload = context.tls.clone().map(ClientTls::reload_periodically);
