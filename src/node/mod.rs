@@ -10,6 +10,7 @@
 //! This module doesn't decode client requests, and depends on neither gRPC nor openraft. The rules of the registry
 //! belong to the state machine.
 
+mod active_watches;
 mod alarms;
 mod barrier;
 mod batch;
@@ -44,10 +45,12 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+pub(crate) use self::active_watches::Activity;
 pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
 pub(crate) use self::datacenters::{Datacenters, Mirror, Remote, Source, SourceError};
 pub(crate) use self::space::Shortage;
 use self::{
+    active_watches::ActiveWatches,
     barrier::BarrierHandle,
     batch::Sender,
     clock::LeaderClock,
@@ -126,6 +129,7 @@ struct Inner {
     disk_report: DiskReport,
     pins: Arc<Pins>,
     usage: Usage,
+    active_watches: ActiveWatches,
     datacenters: OnceLock<Arc<Datacenters>>,
     check_in_requested: Notify,
     role: OnceLock<Option<MemberRole>>,

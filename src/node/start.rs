@@ -40,6 +40,7 @@ impl Node {
             disk_report: Default::default(),
             pins: Arc::default(),
             usage: Usage::default(),
+            active_watches: Default::default(),
             check_in_requested: Notify::new(),
             datacenters: OnceLock::new(),
             role: OnceLock::new(),

@@ -30,6 +30,9 @@ pub const POSITION_AGE_KEY: &str = "roster-position-age-ms";
 
 /// The gRPC metadata key in which an agent names the token of its own caller. See [`v1::Author`].
 pub const ON_BEHALF_OF_KEY: &str = "roster-on-behalf-of";
+/// Metadata that makes `List` return, under the same key, a revision after which no instance has changed.
+#[doc(hidden)]
+pub const LAST_CHANGE_KEY: &str = "roster-last-change";
 
 /// Returns true if two cluster ids are equal, or belong to clusters that are related through restored backups. If so, a
 /// lease id refers to the same lease in both clusters.

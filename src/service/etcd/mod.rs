@@ -20,6 +20,7 @@ pub(super) mod require_leader;
 mod stored_txn;
 mod unsupported;
 mod watch;
+mod watch_set;
 mod watcher;
 
 use std::sync::{Arc, atomic::AtomicU64};

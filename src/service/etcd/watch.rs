@@ -1,10 +1,10 @@
 //! etcd's Watch service.
 //!
-//! Each watch tracks a position in the node's instance and key histories. The hub only signals that there are new
-//! revisions. If a history no longer contains those revisions and the range may have changed in them, the watch is
+//! Each watch tracks a position in the node's instance and key histories. The hub signals the revisions that
+//! concern it. If a history no longer contains those revisions and the range may have changed in them, the watch is
 //! canceled as compacted, and the client reads the keys again.
 
-use std::{collections::BTreeMap, future, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{
     task::{consume_budget, yield_now},
@@ -19,7 +19,8 @@ use super::{
     events::{BatchError, EventFilter, RevisionRange},
     large_revision::{LargeRevision, Measurement},
     require_leader,
-    watcher::{Watcher, next_mount_change},
+    watch_set::WatchSet,
+    watcher::Watcher,
 };
 use crate::{
     model::{KeyRange, Revision, Role, limits::KEY_MAX_BYTES},
@@ -64,7 +65,7 @@ impl Watch for EtcdApi {
             let stream = WatchSession {
                 call,
                 tx,
-                watches: BTreeMap::new(),
+                watches: WatchSet::default(),
                 next_id: 0,
                 delivered_at: Instant::now(),
                 max_events_per_response: 0,
@@ -106,7 +107,7 @@ impl QueuedResponse {
 struct WatchSession {
     call: AuthorizedCall,
     tx: Sender<QueuedResponse>,
-    watches: BTreeMap<i64, Watcher>,
+    watches: WatchSet,
     next_id: i64,
     delivered_at: Instant,
     /// The highest event count of any response sent during the current call to `deliver`.
@@ -120,12 +121,10 @@ impl WatchSession {
         let node = self.call.node.clone();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut leader_checks = tokio::time::interval(require_leader::CHECK_INTERVAL);
-        let mut key_changes = node.hub().subscribe_to_keys();
         let mut is_open = true;
-        while is_open || !self.watches.is_empty() {
+        while is_open || self.watches.count() > 0 {
             // Yield, because reading a buffered request never waits. A client could otherwise monopolize the thread.
             yield_now().await;
-            let may_have_stored_keys = self.watches.values().any(|watch| watch.filter.may_have_stored_keys);
             tokio::select! {
                 biased;
                 request = requests.message(), if is_open => match request.map_err(error::from_decoder)? {
@@ -134,21 +133,26 @@ impl WatchSession {
                 },
                 _ = progress.tick() => self.notify_progress().await?,
                 _ = leader_checks.tick(), if requires_leader => require_leader::check_open_stream(&node).await?,
-                () = future::ready(()), if self.has_backlog => self.deliver().await?,
-                () = next_mount_change(&mut self.watches) => self.deliver().await?,
-                Ok(()) = key_changes.changed(), if may_have_stored_keys => self.deliver().await?,
+                ready = self.watches.take_ready() => self.deliver(ready).await?,
             }
         }
         Ok(())
     }
 
-    /// Sends new events. If the node has many watches, sleeps afterwards so that later events are batched.
-    async fn deliver(&mut self) -> Result<(), Status> {
-        self.max_events_per_response = 0;
-        self.catch_up_each(self.call.node.revision()).await?;
+    /// Sends new events. If many watches on the node get events, sleeps afterwards so that later ones are batched.
+    async fn deliver(&mut self, ready: BTreeSet<i64>) -> Result<(), Status> {
+        (self.max_events_per_response, self.has_backlog) = (0, false);
+        let (end, mut active_watches) = (self.call.node.revision(), 0);
+        for id in ready {
+            self.catch_up(id, end).await?;
+            if let Some(watch) = self.watches.get_mut(id) {
+                active_watches = self.call.node.count_active_watch(&mut watch.activity);
+            }
+            self.watches.park(id);
+        }
         let busy = is_busy(self.max_events_per_response, self.delivered_at.elapsed());
         self.delivered_at = Instant::now();
-        let window = batching_window(self.call.node.hub().watch_count(), busy);
+        let window = batching_window(active_watches, busy);
         if window >= MIN_BATCH_WINDOW && !self.has_backlog {
             sleep(window).await;
         }
@@ -159,9 +163,13 @@ impl WatchSession {
     async fn notify_progress(&mut self) -> Result<(), Status> {
         let revision = self.call.node.revision();
         self.catch_up_each(revision).await?;
-        for (id, watch) in &self.watches {
-            if watch.wants_progress && watch.position == revision {
-                self.send(revision, *id, WatchResponse::default()).await?;
+        for id in self.watches.ids() {
+            if self
+                .watches
+                .get(id)
+                .is_some_and(|watch| watch.wants_progress && watch.position == revision)
+            {
+                self.send(revision, id, WatchResponse::default()).await?;
             }
         }
         Ok(())
@@ -170,7 +178,7 @@ impl WatchSession {
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
-            Some(RequestUnion::CancelRequest(request)) if self.watches.remove(&request.watch_id).is_some() => {
+            Some(RequestUnion::CancelRequest(request)) if self.watches.remove(request.watch_id) => {
                 let response = WatchResponse {
                     canceled: true,
                     ..Default::default()
@@ -181,7 +189,7 @@ impl WatchSession {
                 let revision = self.drain_backlog().await?;
                 // Clients resume from the revision in this response, so that revision must not be lower than the
                 // revision of any event they have already received.
-                if self.watches.values().all(|watch| watch.position <= revision) {
+                if self.watches.highest_position() <= revision {
                     self.send(revision, INVALID_WATCH_ID, WatchResponse::default()).await?;
                 }
                 Ok(())
@@ -203,7 +211,6 @@ impl WatchSession {
         }
         let filter = Arc::new(EventFilter::new(&node, &request));
         let opened = self.open(request.watch_id, &filter.range);
-        let revision = node.revision();
         let mut response = WatchResponse {
             created: true,
             ..Default::default()
@@ -212,10 +219,10 @@ impl WatchSession {
             Ok(opened) => opened,
             Err(reason) => {
                 (response.canceled, response.cancel_reason) = (true, reason);
-                return self.send(revision, INVALID_WATCH_ID, response).await;
+                return self.send(node.revision(), INVALID_WATCH_ID, response).await;
             }
         };
-        let watch = Watcher::new(&request, filter, instance_watch, share, revision);
+        let (watch, revision) = Watcher::new(&node, &request, filter, instance_watch, share);
         let position = watch.position;
         let gap = self.call.gap_after(position, &watch.filter.range);
         self.watches.insert(id, watch);
@@ -226,7 +233,9 @@ impl WatchSession {
         if position.next() < oldest {
             return self.cancel_compacted(id, oldest).await;
         }
-        self.catch_up(id, node.revision()).await
+        self.catch_up(id, node.revision()).await?;
+        self.watches.park(id);
+        Ok(())
     }
 
     /// Opens a watch on the hub. The watch id is `requested_id`, or the next unused id if that is 0 or -1.
@@ -235,10 +244,10 @@ impl WatchSession {
             return Err("mvcc: watcher range is empty".into());
         }
         let is_chosen = ![0, INVALID_WATCH_ID].contains(&requested_id);
-        if is_chosen && self.watches.contains_key(&requested_id) {
+        if is_chosen && self.watches.get(requested_id).is_some() {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
-        if self.watches.len() >= WATCHES_PER_STREAM_MAX {
+        if self.watches.count() >= WATCHES_PER_STREAM_MAX {
             return Err(format!("too many watches: at most {WATCHES_PER_STREAM_MAX} per stream"));
         }
         if range.start.len().max(range.end.len()) > KEY_MAX_BYTES + 1 {
@@ -253,7 +262,7 @@ impl WatchSession {
         if is_chosen {
             return Ok((requested_id, instance_watch, share));
         }
-        while self.watches.contains_key(&self.next_id) {
+        while self.watches.get(self.next_id).is_some() {
             self.next_id += 1;
         }
         self.next_id += 1;
@@ -274,8 +283,9 @@ impl WatchSession {
     /// Calls [`Self::catch_up`] once for each watch.
     async fn catch_up_each(&mut self, end: Revision) -> Result<(), Status> {
         self.has_backlog = false;
-        for id in self.watches.keys().copied().collect::<Vec<_>>() {
+        for id in self.watches.ids() {
             self.catch_up(id, end).await?;
+            consume_budget().await;
         }
         Ok(())
     }
@@ -283,13 +293,9 @@ impl WatchSession {
     /// Sends a watch's events up to the published revision `end`. Returns early after sending a large revision, so that
     /// a series of large revisions doesn't block the stream's requests and its other watches.
     async fn catch_up(&mut self, id: i64, end: Revision) -> Result<(), Status> {
-        while let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.position < end) {
-            watch.drain_instance_watch(end);
-            let revisions = RevisionRange {
-                after: watch.position,
-                end,
-                instances_changed_after: watch.instances_changed_after(),
-            };
+        while let Some(watch) = self.watches.get_mut(id)
+            && let Some(revisions) = watch.skip_to_changes(end)
+        {
             let (events, reached) = match watch
                 .filter
                 .next_batch(self.call.caller.limits(), &self.call.node, revisions)
@@ -336,7 +342,7 @@ impl WatchSession {
         revisions: RevisionRange,
     ) -> Result<(), Status> {
         let (revision, response) = (revisions.after.next(), WatchResponse::default());
-        let wants_fragments = self.watches.get(&id).is_some_and(|watch| watch.wants_fragments);
+        let wants_fragments = self.watches.get(id).is_some_and(|watch| watch.wants_fragments);
         let mut rest =
             match LargeRevision::measure(self.call.caller.limits(), &self.call.node, filter, revisions).await? {
                 Measurement::Whole(events) if wants_fragments => {
@@ -387,7 +393,7 @@ impl WatchSession {
     /// Cancels a watch, and reports it to the client as compacted. `oldest` is the oldest revision from which a new
     /// watch can start.
     async fn cancel_compacted(&mut self, id: i64, oldest: Revision) -> Result<(), Status> {
-        self.watches.remove(&id);
+        self.watches.remove(id);
         let response = WatchResponse {
             canceled: true,
             compact_revision: oldest.max(self.call.compact_revision()).as_i64(),

@@ -16,7 +16,7 @@ pub(in crate::service) const STREAM_BUFFER_LEN: usize = 4;
 pub(in crate::service) const UNTHROTTLED_MESSAGE_MAX_BYTES: usize = 4 << 10;
 /// The minimum interval between `max_age` checks.
 pub(in crate::service) const MIN_AGE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// The amount by which each open watch on the node lengthens the batching window.
+/// The amount by which each watch with recent changes lengthens the batching window.
 const BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 pub(in crate::service) const MAX_BATCH_WINDOW: Duration = Duration::from_millis(20);
 /// Batching windows shorter than this are skipped, because they aren't worth the cost of a timer.

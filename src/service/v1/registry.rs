@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use roster_api::LAST_CHANGE_KEY;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
@@ -156,7 +157,7 @@ impl Registry for RegistryService {
             selector: Arc::clone(&selector),
         });
         let wanted = wanted.as_ref();
-        serve_page_from(node, wanted, LIST_METHOD, &request, page, |header, page| async move {
+        let mut response = serve_page_from(node, wanted, LIST_METHOD, &request, page, |header, page| async move {
             let after = page.after().cloned();
             let records =
                 collect_instance_page(limits, &page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
@@ -172,7 +173,13 @@ impl Registry for RegistryService {
                     .unwrap_or_default(),
             })
         })
-        .await
+        .await?;
+        if wanted.is_none() && request.metadata().contains_key(LAST_CHANGE_KEY) {
+            response
+                .metadata_mut()
+                .insert(LAST_CHANGE_KEY, node.hub().instances_changed_at().0.into());
+        }
+        Ok(response)
     }
 
     async fn list_services(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {

@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 use super::watch_feed::Feed;
 use crate::{
     model::{Position, Revision, Role, datacenter::Datacenter},
-    node::{Node, NodeError, Source},
+    node::{Activity, Node, NodeError, Source},
     registry::State,
     service::{
         call::{deadline, encode, position_age},
@@ -103,6 +103,7 @@ pub(super) struct RunningWatch {
     max_age: Option<Duration>,
     opened_at: Instant,
     sent_at: Instant,
+    activity: Activity,
 }
 
 impl RunningWatch {
@@ -147,6 +148,7 @@ impl RunningWatch {
             max_age: request.max_age,
             opened_at: Instant::now(),
             sent_at: Instant::now(),
+            activity: Activity::default(),
             owner: caller.watch_owner(),
         };
         watch.name_owner();
@@ -280,7 +282,7 @@ impl RunningWatch {
             self.send(permit, revision, response);
         }
         drop(changes);
-        let window = batching_window(self.node.watch_count(), busy);
+        let window = batching_window(self.node.count_active_watch(&mut self.activity), busy);
         if self.feed.watch.reached_end() && window >= MIN_BATCH_WINDOW {
             tokio::time::sleep(time_until_window_end(self.node.uptime(), window)).await;
         }

@@ -13,7 +13,7 @@ use crate::model::{InstanceKey, Namespace, Scope, Selector, ServiceName};
 pub(super) type GroupId = usize;
 /// A service name and its namespace. `None` stands for all namespaces.
 type ServiceScope = (Option<Namespace>, ServiceName);
-type GroupsByPrefix = BTreeMap<String, BTreeSet<GroupId>>;
+type GroupsByPrefix = BTreeMap<Vec<u8>, BTreeSet<GroupId>>;
 
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
@@ -67,7 +67,8 @@ impl GroupIndex {
     pub(super) fn candidates(&self, key: &InstanceKey, cost: &Cell<usize>) -> impl Iterator<Item = GroupId> {
         let groups = [Some(key.namespace.clone()), None].into_iter().flat_map(|namespace| {
             let prefixes = self.by_prefix.get(&namespace).into_iter();
-            let by_prefix = prefixes.flat_map(|prefixes| matching_groups(prefixes, key.service.as_str(), cost));
+            let by_prefix =
+                prefixes.flat_map(|prefixes| matching_prefixes(prefixes, key.service.as_str().as_bytes(), cost));
             self.by_service
                 .get(&(namespace, key.service.clone()))
                 .into_iter()
@@ -78,19 +79,19 @@ impl GroupIndex {
 }
 
 /// Finds the keys in `prefixes` that are a prefix of `name`, and returns their groups. Uses range lookups to skip the
-/// other keys. `name` must be ASCII.
-fn matching_groups<'a>(
+/// other keys.
+pub(super) fn matching_prefixes<'a>(
     prefixes: &'a GroupsByPrefix,
-    name: &str,
+    name: &[u8],
     cost: &Cell<usize>,
 ) -> impl Iterator<Item = &'a BTreeSet<GroupId>> {
     let mut max_len = Some(name.len());
     iter::from_fn(move || {
         loop {
             let (nearest, groups) = prefixes
-                .range::<str, _>((Unbounded, Included(&name[..max_len?])))
+                .range::<[u8], _>((Unbounded, Included(&name[..max_len?])))
                 .next_back()?;
-            let common = nearest.bytes().zip(name.bytes()).take_while(|(a, b)| a == b).count();
+            let common = nearest.iter().zip(name).take_while(|(a, b)| a == b).count();
             // Add the length of the common prefix to the cost, because each B-tree lookup compares those bytes against
             // several keys.
             cost.update(|cost| cost + common);
@@ -113,11 +114,11 @@ fn service_scopes(selector: &Selector) -> Vec<ServiceScope> {
     }
 }
 
-fn prefix(selector: &Selector) -> Option<&str> {
+fn prefix(selector: &Selector) -> Option<&[u8]> {
     match &selector.scope {
         Scope::Services(_) => None,
-        Scope::Prefix(prefix) => Some(prefix),
-        Scope::All => Some(""),
+        Scope::Prefix(prefix) => Some(prefix.as_bytes()),
+        Scope::All => Some(b""),
     }
 }
 
@@ -175,17 +176,17 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn all_prefixes_of_a_name_are_found(texts in proptest::collection::btree_set("[a-c]{0,4}", 0..30), name in "[a-c]{1,5}") {
-            let prefixes = GroupsByPrefix::from_iter(texts.into_iter().zip((0..).map(|id| [id].into())));
-            let expected = prefixes.iter().rev().filter(|(prefix, _)| name.starts_with(*prefix));
-            assert!(matching_groups(&prefixes, &name, &Cell::new(0)).eq(expected.map(|(_, groups)| groups)));
+            let prefixes = GroupsByPrefix::from_iter(texts.into_iter().map(Vec::from).zip((0..).map(|id| [id].into())));
+            let expected = prefixes.iter().rev().filter(|(prefix, _)| name.as_bytes().starts_with(prefix));
+            assert!(matching_prefixes(&prefixes, name.as_bytes(), &Cell::new(0)).eq(expected.map(|(_, groups)| groups)));
         }
     }
 
     #[test]
     fn prefixes_that_almost_match_count_towards_the_cost() {
-        let prefixes = GroupsByPrefix::from_iter((0..200).map(|len| ("b".repeat(len) + "a", [len].into())));
+        let prefixes = GroupsByPrefix::from_iter((0..200).map(|len| (("b".repeat(len) + "a").into(), [len].into())));
         let cost = Cell::new(0);
-        assert_eq!(matching_groups(&prefixes, &"b".repeat(200), &cost).count(), 0);
+        assert_eq!(matching_prefixes(&prefixes, &[b'b'; 200], &cost).count(), 0);
         assert_eq!(cost.get(), 199 * 200 / 2);
     }
 }

@@ -1,9 +1,11 @@
 //! The recent changes to stored keys. This history is separate from the instance history, so that frequent key writes,
 //! such as those of a contended lock, can't evict instance changes.
 
+mod trace;
+
 use std::{collections::BTreeMap, iter, ptr, sync::Arc, time::Duration};
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use super::{Deletions, HubLimits};
 use crate::{
@@ -47,6 +49,8 @@ struct Entry {
 pub struct KeyHistory {
     keys: Keys,
     changes: OrdMap<KeyCursor, Entry>,
+    /// The changes to which no version of their key leads. See [`trace`].
+    unlinked: OrdSet<(Arc<[u8]>, Revision)>,
     size_bytes: u64,
     /// The compaction revision. The history retains all changes after this revision.
     compacted_revision: Revision,
@@ -75,6 +79,7 @@ impl KeyHistory {
             for (index, change) in changes.iter().enumerate() {
                 let revision = change.revision;
                 self.size_bytes += retained_bytes(change);
+                self.unlinked.extend(trace::unlinked(change));
                 let entry = Entry {
                     change: change.clone(),
                     published_at: state.clock(),
@@ -94,6 +99,9 @@ impl KeyHistory {
             }
             let cursor = *cursor;
             self.size_bytes -= retained_bytes(&oldest.change);
+            if let Some(unlinked) = trace::unlinked(&oldest.change) {
+                self.unlinked.remove(&unlinked);
+            }
             if cursor.revision > self.compacted_revision {
                 let entries = self.changes.range(..KeyCursor::after(cursor.revision));
                 record_deletions(entries.map(|(_, entry)| entry), &mut self.deletions);
@@ -131,10 +139,15 @@ impl KeyHistory {
     /// Returns the changes starting at `cursor`. If any of them have been compacted, returns the compaction revision as
     /// the error.
     pub fn changes_from(&self, cursor: KeyCursor) -> Result<impl Iterator<Item = &KeyChange>, Revision> {
+        self.check_available(cursor)?;
+        Ok(self.changes.range(cursor..).map(|(_, entry)| &entry.change))
+    }
+
+    fn check_available(&self, cursor: KeyCursor) -> Result<(), Revision> {
         if cursor.revision <= self.compacted_revision {
             return Err(self.compacted_revision);
         }
-        Ok(self.changes.range(cursor..).map(|(_, entry)| &entry.change))
+        Ok(())
     }
 
     /// Returns a superset of the changes in `range`. The caller must filter the result. Fails under the same conditions
@@ -148,9 +161,13 @@ impl KeyHistory {
         cursor: KeyCursor,
         range: &'a KeyRange,
     ) -> Result<impl Iterator<Item = &'a KeyChange>, Revision> {
-        self.changes_from(cursor).map(drop)?;
+        self.check_available(cursor)?;
+        let mut traced = self.trace(cursor, range);
         let mut entries = self.changes.range(cursor..);
         Ok(iter::from_fn(move || {
+            if let Some(newest_first) = &mut traced {
+                return newest_first.pop();
+            }
             let (cursor, entry) = entries.next()?;
             if let Some([lowest, highest]) = entry.bounds.as_deref()
                 && !range.contains(lowest)
@@ -334,6 +351,30 @@ mod tests {
             let range = KeyRange::new(start.as_bytes(), end.as_bytes());
             let changes = history.candidate_changes(KeyCursor::after(Revision(0)), &range);
             assert_eq!(changes.unwrap().count(), count, "{start}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn small_range_is_read_without_the_changes_of_others(
+            writes in proptest::collection::vec(proptest::collection::btree_map("[a-e]", proptest::bool::ANY, 1..3), 0..20),
+            after in 0..30_u64,
+            index in 0..2_usize,
+        ) {
+            let write = |(key, is_put): (String, bool)| match is_put {
+                true => put(&key, ""),
+                false => KeyWrite::Delete(KeyRange::new(key.as_bytes(), b"")),
+            };
+            let mut transactions = Vec::new();
+            for writes in writes {
+                transactions.push(writes.into_iter().map(write).collect());
+                transactions.extend(vec![vec![put("z", "")]; 8]);
+            }
+            transactions.extend(vec![vec![put("z", "")]; 100]);
+            let (history, range) = (history(&HubLimits::default(), transactions), KeyRange::new(b"b", b"e"));
+            let cursor = KeyCursor { revision: Revision(after + 1), index };
+            let expected = history.changes_from(cursor).unwrap().filter(|it| range.contains(it.key()));
+            assert!(history.candidate_changes(cursor, &range).unwrap().eq(expected));
         }
     }
 

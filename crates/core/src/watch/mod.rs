@@ -16,8 +16,9 @@
 //! * Resets don't loop. If the history is compacted again while a snapshot is being sent, the watcher receives a diff
 //!   between the snapshot and the current state.
 //!
-//! Changes to stored keys are recorded in a separate [`KeyHistory`]. A key watcher only tracks its position in that
-//! history. When either history compacts a revision, it notes the etcd keys that were deleted in [`Deletions`].
+//! Changes to stored keys are recorded in a separate [`KeyHistory`]. A key watcher tracks its position in that
+//! history, and a [`KeySignal`] tells it which revisions to read. When either history compacts a revision, it notes the
+//! etcd keys that were deleted in [`Deletions`].
 //!
 //! This module has no tasks and no timers, and depends on neither gRPC nor Raft.
 
@@ -33,6 +34,7 @@ mod history;
 mod hub;
 mod index;
 mod key_history;
+mod key_waiters;
 mod limits;
 mod mount_deletions;
 mod saved_deletions;
@@ -41,6 +43,8 @@ mod stats;
 pub use deletions::Deletions;
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, View, WatchChange, WatchError};
 pub use deprecated::*;
+#[doc(hidden)]
+pub use hub::{ChangedSpan, KeySignal};
 pub use hub::{Hub, InstanceHistory, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
 pub use limits::{HubLimits, QUEUE_MAX_CHANGES};

@@ -12,9 +12,8 @@ use crate::{
     service::{
         etcd::{AuthorizedCall, EtcdApi, INLINE_KEYS_MAX, error, range::has_few_keys},
         limits::shares::Share,
-        shared::watches::{MIN_BATCH_WINDOW, batching_window},
     },
-    watch::{KeyCursor, Watch},
+    watch::{KeyCursor, KeySignal, Watch},
 };
 
 /// The maximum length of a name. A candidate's key also has a slash and a lease id in hexadecimal.
@@ -30,7 +29,6 @@ pub(super) fn candidates_of(name: &[u8]) -> KeyRange {
 pub(super) struct Queue {
     pub(super) call: AuthorizedCall,
     pub(super) range: KeyRange,
-    key_changes: tokio::sync::watch::Receiver<()>,
     _reservation: (Share, Watch),
 }
 
@@ -52,7 +50,6 @@ impl Queue {
         let watch = call.node.watch_from_now(range.selector(call.node.mounts()));
         Ok(Self {
             _reservation: (share, watch.map_err(error::from_node)?),
-            key_changes: call.node.hub().subscribe_to_keys(),
             call,
             range,
         })
@@ -70,8 +67,12 @@ impl Queue {
             && let Some((other, other_created)) = self.predecessor(created).await?
         {
             let must_wait = |state: &State| has_key(state, &other, other_created) && has_key(state, key, created);
+            let [own, predecessor] = [key, &other].map(|key| KeySignal::new(node.hub(), KeyRange::new(key, &[])));
             while must_wait(&node.hub().view().state) {
-                self.keys_changed().await;
+                tokio::select! {
+                    _ = own.changed() => {}
+                    _ = predecessor.changed() => {}
+                }
             }
         }
         loop {
@@ -122,6 +123,7 @@ impl Queue {
         range: &KeyRange,
         mut after: Revision,
     ) -> Result<Option<KeyChange>, Status> {
+        let signal = KeySignal::new(self.call.node.hub(), range.clone());
         loop {
             let current = self.call.node.revision();
             let history = self.call.node.hub().key_history();
@@ -140,21 +142,8 @@ impl Queue {
             if let Some(change) = self.call.run_inline_or_scan(is_small, find).await? {
                 return Ok(Some(change));
             }
-            after = current;
-            self.keys_changed().await;
+            after = signal.changed().await.after.max(current);
         }
-    }
-
-    /// Waits until any stored key has changed. On a node with many watches, it batches the changes as they do.
-    async fn keys_changed(&mut self) {
-        let window = batching_window(self.call.node.hub().watch_count(), false);
-        if window >= MIN_BATCH_WINDOW {
-            sleep(window).await;
-        }
-        self.key_changes
-            .changed()
-            .await
-            .expect("`self.call` keeps the hub alive");
     }
 }
 

@@ -1,5 +1,6 @@
 //! The hub, which publishes each new state with its changes, and opens watches.
 
+mod key_signal;
 mod owners;
 mod watch;
 
@@ -19,7 +20,10 @@ use prost::Message as _;
 use slab::Slab;
 use tokio::sync::Notify;
 
-pub use self::watch::Watch;
+pub use self::{
+    key_signal::{ChangedSpan, KeySignal},
+    watch::Watch,
+};
 use super::{
     Changes, DeletionCheckpoint, HubLimits, HubStats, KeyHistory, MountDeletions, ResetCounts, ResetReason, Start,
     WatchError, WatcherCount,
@@ -28,6 +32,7 @@ use super::{
     group::{ChangeRef, ResumePoint, WatcherGroup, WatcherState, key_hash},
     history::{Entry, History, HistoryRange, Offset},
     index::GroupIndex,
+    key_waiters::KeyWaiters,
     saved_deletions::SavedDeletions,
 };
 use crate::{
@@ -76,6 +81,7 @@ struct Inner {
     history: History,
     groups: Slab<WatcherGroup>,
     index: GroupIndex,
+    key_waiters: KeyWaiters,
     overflows: u64,
     resets: ResetCounts,
     delivered_changes: u64,
@@ -134,7 +140,8 @@ impl Hub {
         let mut inner = self.lock();
         let start = inner.history.end;
         inner.history.append(changes.into_iter().map(Entry::from));
-        let to_wake = inner.index_changes(start, None, &self.limits);
+        let mut to_wake = inner.index_changes(start, None, &self.limits);
+        to_wake.extend(inner.key_waiters.mark(key_changes, self.limits.publish_cost));
         self.finish_publish(inner, View { state, applied }, to_wake, !key_changes.is_empty());
     }
 
@@ -201,8 +208,8 @@ impl Hub {
         // Wake all groups, even those that the diff doesn't affect. The diff omits intermediate changes, so a watch
         // without coalescing must be reset.
         inner.replacements += 1;
-        let groups = inner.groups.iter();
-        let to_wake = groups.map(|(_, group)| Arc::clone(&group.notify)).collect();
+        let mut to_wake = inner.key_waiters.mark_all(previous.state.revision());
+        to_wake.extend(inner.groups.iter().map(|(_, group)| Arc::clone(&group.notify)));
         self.finish_publish(inner, View { state, applied }, to_wake, true);
     }
 
@@ -222,7 +229,8 @@ impl Hub {
             notify.notify_waiters();
         }
         if keys_changed {
-            self.keys_changed_tx.send_replace(());
+            // Sending fails only if nobody is subscribed.
+            let _ = self.keys_changed_tx.send(());
         }
         // Freeing memory can be slow, so readers and watchers are woken first.
         drop((previous, segments, old_state));
@@ -260,7 +268,7 @@ impl Hub {
         self.key_history.load_full()
     }
 
-    /// Returns a receiver that is notified when stored keys have changed.
+    /// Returns a receiver that is notified when any stored key has changed. Prefer a [`KeySignal`].
     pub fn subscribe_to_keys(&self) -> tokio::sync::watch::Receiver<()> {
         self.keys_changed_tx.subscribe()
     }
@@ -466,6 +474,16 @@ impl Hub {
     /// Returns true if the changes of a revision are no longer in the history.
     pub fn is_compacted(&self, revision: Revision) -> bool {
         revision <= self.lock().history.compacted_revision
+    }
+
+    /// Returns an upper bound on the revision in which an instance last changed.
+    #[doc(hidden)]
+    pub fn instances_changed_at(&self) -> Revision {
+        let history = &self.lock().history;
+        match history.len {
+            0 => history.compacted_revision,
+            _ => history.get(history.end - 1).revision,
+        }
     }
 
     pub fn watch_count(&self) -> usize {

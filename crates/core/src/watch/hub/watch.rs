@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, futures::OwnedNotified};
 
 use super::{Hub, Inner};
 use crate::{
@@ -109,6 +109,12 @@ impl Watch {
             }
             notification.await;
         }
+    }
+
+    /// Completes when the next matching change is published.
+    #[doc(hidden)]
+    pub fn notified(&self) -> OwnedNotified {
+        Arc::clone(&self.notify).notified_owned()
     }
 
     /// Returns true if the watcher has fallen behind. Building its next delivery then requires a catch-up, which may be
