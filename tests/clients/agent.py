@@ -12,11 +12,20 @@ PROTOCOLS = ("consul", "dns", "redis", "zookeeper")
 
 
 class Agent:
-    """An agent that serves `PROTOCOLS`, and optionally Eureka. It keeps its ports and its data across restarts."""
+    """An agent that serves `protocols`, and optionally Eureka. It keeps its ports and its data across restarts."""
 
-    def __init__(self, harness, endpoints: str, *flags, name: str = "host1", config: str | None = None, eureka=False):
+    def __init__(
+        self,
+        harness,
+        endpoints: str,
+        *flags,
+        name: str = "host1",
+        config: str | None = None,
+        eureka=False,
+        protocols=PROTOCOLS,
+    ):
         self.name = name
-        self.ports = {protocol: free_port() for protocol in PROTOCOLS}
+        self.ports = {protocol: free_port() for protocol in protocols}
         if eureka:
             self.ports["eureka"] = free_port()
         self.process = harness.new_process("agent")

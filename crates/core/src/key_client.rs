@@ -1,6 +1,6 @@
 //! The client library's calls for stored keys, which take this crate's ranges.
 
-pub use roster_client::key_client::{KeyClient, Pages, candidate, requests, watch};
+pub use roster_client::key_client::{KeyClient, Pages, candidate, change, requests, watch};
 
 use crate::model::KeyRange;
 

@@ -146,14 +146,24 @@ class Session:
         assert length, "the server closed the connection"
         return self.file.read(int.from_bytes(length))
 
-    def send(self, name, *fields):
+    def encode_request(self, name, *fields):
         if name in ("multi", "multiRead"):
             fields = [(OPERATIONS[inner][0], False, -1, *rest) for inner, *rest in fields] + [(-1, True, -1)]
         self.xid += 1
-        self.socket.sendall(frame(encode((self.xid, OPERATIONS[name][0], *fields))))
+        return frame(encode((self.xid, OPERATIONS[name][0], *fields)))
 
-    def receive(self, name):
-        """Returns the reply to the last request, and collects the events that precede it."""
+    def send(self, *request):
+        self.socket.sendall(self.encode_request(*request))
+
+    def pipeline(self, requests):
+        """Sends all requests at once, and returns their replies."""
+        first_xid = self.xid + 1
+        self.socket.sendall(b"".join(self.encode_request(*request) for request in requests))
+        return [self.receive(name, xid) for xid, (name, *_) in enumerate(requests, first_xid)]
+
+    def receive(self, name, expected_xid=None):
+        """Returns the reply to a request, by default the last, and collects the events that precede it."""
+        expected_xid = expected_xid or self.xid
         while True:
             reader = Reader(self.read_frame())
             xid, zxid, error = reader.unpack("!iqi")
@@ -161,7 +171,7 @@ class Session:
                 break
             kind, _state = reader.unpack("!ii")
             self.events.append((EVENT_TYPES[kind], reader.string()))
-        assert xid == self.xid, f"got xid {xid}, want {self.xid}"
+        assert xid == expected_xid, f"got xid {xid}, want {expected_xid}"
         assert zxid >= self.zxid, f"the zxid went back from {self.zxid} to {zxid}"
         self.zxid = Zxid(zxid)
         reply = Reply(ERRORS[error], [] if error else reader.fields(name))

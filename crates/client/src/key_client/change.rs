@@ -1,44 +1,131 @@
-//! Waits for one change to some keys. Unlike a [`super::watch::KeyWatch`], it neither reads first nor resumes.
+//! Waits for the next change of many ranges on one stream. Unlike a [`super::watch::KeyWatch`], it neither reads first
+//! nor resumes.
+
+use std::{collections::VecDeque, time::Duration};
 
 use roster_api::etcd::{
     errors::mark_definite_errors,
-    rpc::{WatchRequest, watch_client::WatchClient, watch_request::RequestUnion},
+    rpc::{
+        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_client::WatchClient, watch_request::RequestUnion,
+    },
 };
-use tonic::{Request, metadata::MetadataValue};
-
-use super::{
-    KeyClient,
-    requests::{KeySpan, watch_request},
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
 };
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Request, Streaming, metadata::MetadataValue};
 
-impl KeyClient<'_> {
-    /// Waits until a key in `ranges` has changed after `revision`, or that revision turns out to be compacted. Returns
-    /// `None` if the watch fails.
-    pub async fn wait_for_change(self, ranges: &[impl KeySpan], revision: i64) -> Option<()> {
-        let create = |range| WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(watch_request(range, revision + 1))),
-        };
-        let send = |channel, mut request: Request<Vec<WatchRequest>>| {
+use super::requests::{KeySpan, watch_request};
+use crate::Client;
+
+/// The silence after which the node is asked for its progress. A proxy may answer pings for a node that is gone.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const PROBE: RequestUnion = RequestUnion::ProgressRequest(WatchProgressRequest {});
+const UNANSWERED_PROBES_MAX: u32 = 4;
+
+/// The first thing that happens to a watch.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// A key has changed in this revision.
+    Changed(i64),
+    /// The node no longer knows whether a key has changed.
+    Compacted,
+    Refused(String),
+}
+
+/// Dropping it ends the requests, and thereby the stream.
+pub struct ChangeStream {
+    requests: mpsc::UnboundedSender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+    /// The watches that the node has yet to confirm. A refusal has no id, but comes in this order.
+    unconfirmed: VecDeque<i64>,
+    probe_at: Instant,
+    unanswered_probes: u32,
+}
+
+impl ChangeStream {
+    pub async fn open(client: &Client) -> Option<Self> {
+        let send = |channel, mut request: Request<()>| {
             request.metadata_mut().remove("grpc-timeout");
             // This makes the node end the stream when it loses the quorum.
             request
                 .metadata_mut()
                 .insert("hasleader", MetadataValue::from_static("true"));
-            // The requests must end. Until they do, HTTP/2 keeps the stream open even if its responses are dropped. A
-            // node goes on serving the watches after the last request.
-            let request = request.map(tokio_stream::iter);
-            mark_definite_errors(async move { WatchClient::new(channel).watch(request).await })
+            let (requests, queue) = mpsc::unbounded_channel();
+            // A proxy may hold back the headers until there is a message.
+            drop(requests.send(WatchRequest {
+                request_union: Some(PROBE),
+            }));
+            let request = request.map(|()| UnboundedReceiverStream::new(queue));
+            // Nodes of earlier releases don't split a large revision.
+            let mut stub = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+            mark_definite_errors(async move { Ok(stub.watch(request).await?.map(|responses| (requests, responses))) })
         };
-        let creates: Vec<_> = ranges.iter().map(create).collect();
-        let (mut responses, _) = self.client.call_idempotent(creates, send).await.ok()?;
+        let ((requests, responses), _) = client.call_idempotent((), send).await.ok()?;
+        Some(Self {
+            requests,
+            responses,
+            unconfirmed: VecDeque::new(),
+            probe_at: Instant::now() + PROBE_INTERVAL,
+            unanswered_probes: 0,
+        })
+    }
+
+    /// Watches for a change after `revision`. `id` must be positive, and new to this stream.
+    pub fn watch(&mut self, id: i64, keys: &impl KeySpan, revision: i64) {
+        self.unconfirmed.push_back(id);
+        let request = WatchCreateRequest {
+            watch_id: id,
+            fragment: true,
+            ..watch_request(keys, revision + 1)
+        };
+        self.send(RequestUnion::CreateRequest(request));
+    }
+
+    pub fn cancel(&self, id: i64) {
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: id }));
+    }
+
+    fn send(&self, request: RequestUnion) {
+        // `next` reports the end of the stream.
+        drop(self.requests.send(WatchRequest {
+            request_union: Some(request),
+        }));
+    }
+
+    /// Returns the id and the outcome of a watch, which may have been cancelled since. Returns `None` if the stream has
+    /// failed. Cancel-safe.
+    pub async fn next(&mut self) -> Option<(i64, Outcome)> {
         loop {
-            let response = responses.message().await.ok()??;
-            if !response.events.is_empty() || response.compact_revision > 0 {
-                return Some(());
-            }
-            if response.canceled {
-                return None;
+            let response = self.receive().await?;
+            let id = if response.created {
+                self.unconfirmed.pop_front()?
+            } else {
+                response.watch_id
+            };
+            if let Some(event) = response.events.last() {
+                return Some((id, Outcome::Changed(event.kv.as_ref()?.mod_revision)));
+            } else if response.compact_revision > 0 {
+                return Some((id, Outcome::Compacted));
+            } else if response.canceled {
+                return Some((id, Outcome::Refused(response.cancel_reason)));
             }
         }
+    }
+
+    async fn receive(&mut self) -> Option<WatchResponse> {
+        while self.unanswered_probes <= UNANSWERED_PROBES_MAX {
+            let received = timeout_at(self.probe_at, self.responses.message()).await;
+            self.probe_at = Instant::now() + PROBE_INTERVAL;
+            if let Ok(response) = received {
+                self.unanswered_probes = 0;
+                return response.ok()?;
+            }
+            self.unanswered_probes += 1;
+            self.send(PROBE);
+        }
+        None
     }
 }

@@ -8,7 +8,7 @@
 //! - `…_once` reports that the outcome is unknown.
 
 pub mod candidate;
-mod change;
+pub mod change;
 mod pages;
 pub mod requests;
 pub mod watch;

@@ -11,12 +11,16 @@ use std::{convert::Infallible, io, sync::Arc};
 use futures_util::FutureExt as _;
 use tokio::net::UdpSocket;
 
-use self::{consul::kv::keeper::SessionKeeper, redis::Relay};
+use self::{
+    consul::{cache::ResponseCache, kv::keeper::SessionKeeper},
+    redis::Relay,
+};
 use super::{limits::connection::Connection, protocol::Protocol, shared::context::Context};
 
 pub(super) struct Adapters {
     context: Arc<Context>,
     consul: Arc<SessionKeeper>,
+    consul_responses: Arc<ResponseCache>,
     eureka: Arc<eureka::State>,
     redis: Arc<Relay>,
     zookeeper: Arc<zookeeper::State>,
@@ -26,6 +30,7 @@ impl Adapters {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
             consul: Arc::default(),
+            consul_responses: Arc::default(),
             eureka: Arc::default(),
             redis: Arc::default(),
             zookeeper: Arc::new(zookeeper::State::new(&context)),
@@ -41,7 +46,13 @@ impl Adapters {
         let open = self.context.counts.open_connection(protocol);
         let context = Arc::clone(&self.context);
         let session = match protocol {
-            Protocol::Consul => consul::serve(connection, context, Arc::clone(&self.consul)).boxed(),
+            Protocol::Consul => consul::serve(
+                connection,
+                context,
+                Arc::clone(&self.consul),
+                Arc::clone(&self.consul_responses),
+            )
+            .boxed(),
             Protocol::Dns => dns::serve_tcp(connection, context).boxed(),
             Protocol::Eureka => eureka::serve(connection, context, Arc::clone(&self.eureka)).boxed(),
             Protocol::Redis => redis::serve(connection, context, Arc::clone(&self.redis)).boxed(),

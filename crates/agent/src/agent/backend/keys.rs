@@ -1,12 +1,17 @@
 //! Reads and writes stored keys, within the agent's limits.
 
-use std::time::Duration;
+use std::{io, sync::Arc, time::Duration};
 
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use roster_client::{Client, Token};
+use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
 
-use super::renewal::{Renewal, renew};
+use super::{
+    key_watches::{KeyWatches, TokenHash},
+    renewal::{Renewal, renew},
+};
 pub(in crate::agent) use crate::key_client::{
     requests::{compare_mod_revision, put_operation},
     watch::Update,
@@ -14,10 +19,7 @@ pub(in crate::agent) use crate::key_client::{
 use crate::{
     agent::{
         error::{Error, Result},
-        limits::{
-            budgets::KEY_WATCHES,
-            memory::{self, Reservation},
-        },
+        limits::memory::{self, Reservation},
     },
     key_client::{
         KeyClient, Pages, requests,
@@ -38,6 +40,8 @@ const LISTING_MAX_BYTES: usize = 64 << 20;
 #[derive(Clone)]
 pub(in crate::agent) struct KeyStore {
     client: Client,
+    token: TokenHash,
+    watches: Arc<KeyWatches>,
 }
 
 /// The keys of some ranges at one revision.
@@ -56,8 +60,20 @@ pub(in crate::agent) fn range_request(range: &KeyRange) -> RangeRequest {
 }
 
 impl KeyStore {
-    pub(super) fn new(client: Client) -> Self {
-        Self { client }
+    pub(super) fn new(client: Client, watches: Arc<KeyWatches>) -> Self {
+        Self {
+            client,
+            token: None,
+            watches,
+        }
+    }
+
+    fn with_client(&self, client: Client) -> Self {
+        Self {
+            client,
+            token: self.token,
+            watches: Arc::clone(&self.watches),
+        }
     }
 
     fn keys(&self) -> KeyClient<'_> {
@@ -65,13 +81,16 @@ impl KeyStore {
     }
 
     /// Returns the keys that a caller's token can access.
-    pub(in crate::agent) fn with_call_token(&self, token: Token) -> Self {
-        Self::new(self.client.with_call_token(token))
+    pub(in crate::agent) fn with_call_token(&self, secret: &str) -> io::Result<Self> {
+        Ok(Self {
+            token: Some(Sha256::digest(secret).into()),
+            ..self.with_client(self.client.with_call_token(Token::new(secret)?))
+        })
     }
 
     /// Makes the history name the token `author` next to the agent's.
     pub(in crate::agent) fn on_behalf_of(&self, author: Option<&str>) -> Self {
-        Self::new(author.map_or_else(|| self.client.clone(), |name| self.client.on_behalf_of(name)))
+        self.with_client(author.map_or_else(|| self.client.clone(), |name| self.client.on_behalf_of(name)))
     }
 
     pub(in crate::agent) fn has_call_token(&self) -> bool {
@@ -79,11 +98,11 @@ impl KeyStore {
     }
 
     pub(in crate::agent) fn with_timeout(&self, timeout: Duration) -> Self {
-        Self::new(self.client.with_timeout(timeout))
+        self.with_client(self.client.with_timeout(timeout))
     }
 
     pub(in crate::agent) fn with_runtime(&self, runtime: Handle) -> Self {
-        Self::new(self.client.with_runtime(runtime))
+        self.with_client(self.client.with_runtime(runtime))
     }
 
     /// Reads all pages of the requests, for a response to a client.
@@ -180,10 +199,9 @@ impl KeyStore {
     /// Waits until a key in `ranges` has changed after `revision`, or that revision turns out to be compacted. Returns
     /// `None` if the watch fails.
     pub(in crate::agent) async fn wait_for_change(&self, ranges: &[KeyRange], revision: i64) -> Option<()> {
-        let _share = KEY_WATCHES.try_acquire(None, 1).ok()?;
-        // The adapter's runtime has its own connection, so watches can't use up the streams that other calls need.
-        let client = self.client.with_runtime(Handle::current());
-        KeyClient::new(&client).wait_for_change(ranges, revision).await
+        let wait = |range| self.watches.wait(&self.client, self.token, range, revision);
+        let mut changes: FuturesUnordered<_> = ranges.iter().map(wait).collect();
+        changes.next().await?
     }
 }
 

@@ -7,6 +7,7 @@
 mod access;
 mod cutoffs;
 pub(super) mod denial;
+mod key_watches;
 pub(super) mod keys;
 mod login;
 mod reads;
@@ -16,7 +17,10 @@ mod token_cache;
 mod token_lookup;
 mod writes;
 
-use std::{convert::Infallible, sync::atomic::AtomicBool};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use roster_client::Client;
 
@@ -25,12 +29,16 @@ pub(super) use self::{
     login::trim_password,
     writes::{WRITE_CONCURRENCY, lease_id_for},
 };
-use self::{keys::KeyStore, login::OldPasswords, space::Space, token_cache::TokenCache};
+use self::{key_watches::KeyWatches, keys::KeyStore, login::OldPasswords, space::Space, token_cache::TokenCache};
 pub(super) use super::copy::{
     datacenters::{Candidates, Place, Source, Topology},
+    feed::{Feed, Reader, Received, Topic},
+    messages::messages_of,
     path_index::STORED_NODE_ANNOTATION,
-    snapshot::{GeneratedMessage, PathChange, ServiceInstances, Snapshot},
-    view::{CATCH_UP_TIMEOUT, Cursor},
+    shared_read::SharedRead,
+    snapshot::{PathChange, ServiceInstances, Snapshot},
+    topics::{Feeds, Transition},
+    view::CATCH_UP_TIMEOUT,
 };
 use super::{
     config::Config,
@@ -44,6 +52,7 @@ pub(super) struct Backend {
     view: View,
     datacenters: Datacenters,
     space: Space,
+    key_watches: Arc<KeyWatches>,
     tokens: TokenCache,
     old_passwords: OldPasswords,
     /// True once the cluster is known to use log format 2.
@@ -57,6 +66,7 @@ impl Backend {
             client,
             datacenters: Datacenters::new(config),
             space: Space::default(),
+            key_watches: Arc::default(),
             tokens: TokenCache::default(),
             old_passwords: OldPasswords::default(),
             is_upgraded: false.into(),
@@ -75,7 +85,7 @@ impl Backend {
 
     /// Returns the stored keys, with the agent's token.
     pub(super) fn keys(&self) -> KeyStore {
-        KeyStore::new(self.client.clone())
+        KeyStore::new(self.client.clone(), Arc::clone(&self.key_watches))
     }
 }
 

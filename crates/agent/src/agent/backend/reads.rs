@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Backend, Cursor, Snapshot, Topology};
+use super::{Backend, Feeds, Snapshot, Topology};
 use crate::{
     agent::{error::Result, import::Import},
     model::Grant,
@@ -15,9 +15,9 @@ impl Backend {
         self.view.snapshot()
     }
 
-    /// Returns a cursor at the last known state.
-    pub(in crate::agent) fn cursor(&self) -> Result<Cursor> {
-        self.view.cursor()
+    /// Returns the changes of the view. Subscribe before reading the state, so that no later change is missed.
+    pub(in crate::agent) fn feeds(&self) -> &Feeds {
+        &self.view.feeds
     }
 
     /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.

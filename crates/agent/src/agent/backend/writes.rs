@@ -203,7 +203,12 @@ impl Backend {
 
     pub(in crate::agent) async fn revoke_for(&self, author: Option<&str>, lease_id: LeaseId) -> Result<()> {
         let header = self.client_for(author).revoke_lease(lease_id.as_i64()).await?.header;
-        self.wait_until_visible(header).await
+        tokio::select! {
+            biased;
+            result = self.wait_until_visible(header) => result,
+            // If the lease had no instances, the watch doesn't report the revision before its next progress message.
+            Ok(_) = self.view.sync() => Ok(()),
+        }
     }
 
     /// Renews a lease. Returns `None` if it has ended.

@@ -70,6 +70,10 @@ impl PathIndex {
         }
     }
 
+    pub(super) fn mounts(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
+        self.mounts.iter().flat_map(move |mounts| mounts.for_adapter(adapter))
+    }
+
     pub(in crate::agent) fn clear(&mut self) {
         self.shown.records.clear();
         self.drained.clear();

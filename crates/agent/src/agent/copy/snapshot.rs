@@ -102,10 +102,10 @@ pub struct Snapshot {
     /// switches to a different cluster.
     pub(in crate::agent) sequence: u64,
     /// The Redis messages for the change that produced this snapshot, shared by all subscribers.
-    pub(in crate::agent) messages: OnceLock<Vec<GeneratedMessage>>,
+    pub(in crate::agent) messages: Arc<OnceLock<Vec<GeneratedMessage>>>,
     /// The changes to ZooKeeper nodes since the previous snapshot. The list is computed once and shared by all
     /// sessions.
-    pub(in crate::agent) node_changes: OnceLock<Vec<PathChange>>,
+    pub(in crate::agent) node_changes: Arc<OnceLock<Vec<PathChange>>>,
     pub(in crate::agent) paths: PathIndex,
     pub(in crate::agent) nodes: NodeIndex,
     /// The leases whose records changed when the cluster was last restored from a backup.
@@ -135,6 +135,13 @@ pub(in crate::agent) enum Change {
 }
 
 impl Change {
+    pub(super) fn key(&self) -> &InstanceKey {
+        match self {
+            Self::Put(instance) => instance.key(),
+            Self::Remove(key) => key,
+        }
+    }
+
     pub(in crate::agent) fn from_proto(change: v1::Change) -> Option<Self> {
         let key = change
             .instance
@@ -164,6 +171,14 @@ impl Snapshot {
             paths,
             nodes,
             ..Self::default()
+        }
+    }
+
+    /// Returns the same instances at a later revision.
+    pub(super) fn at_revision(&self, revision: Revision) -> Self {
+        Self {
+            revision,
+            ..self.clone()
         }
     }
 
@@ -316,10 +331,7 @@ impl Snapshot {
 
     fn apply_changes(&mut self, changes: impl IntoIterator<Item = Change>, revision: Revision) {
         for change in changes {
-            let key: &InstanceKey = match &change {
-                Change::Put(instance) => instance.key(),
-                Change::Remove(key) => key,
-            };
+            let key = change.key();
             let service = self.services.entry(key.service_key()).or_default();
             let was_empty = service.instances.is_empty();
             service.changed_at = revision;
@@ -348,8 +360,7 @@ impl Snapshot {
         }
         (self.revision, self.changed_at) = (revision, revision);
         self.sequence += 1;
-        self.messages.take();
-        self.node_changes.take();
+        (self.messages, self.node_changes) = Default::default();
     }
 
     fn update_case_folded_index(&mut self, key: &InstanceKey, has_instances: bool) {

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use roster_api::{
+    LAST_CHANGE_KEY,
     limits::NAME_MAX_BYTES,
     time::{duration_from_proto, duration_to_proto},
 };
 use roster_client::{Client, Options, Watcher};
+use tonic::Request;
 
 use super::snapshot::Snapshot;
 use crate::{
@@ -14,13 +16,13 @@ use crate::{
     model::{Scope, Selector, Text, datacenter::CURRENT_MAX_AGE},
     wire::{
         selector::selector_to_proto,
-        v1::{self, r#match::Op, watch_request::Start},
+        v1::{self, r#match::Op, registry_client::RegistryClient, watch_request::Start},
     },
 };
 
 /// The interval between progress messages on the watch. If a revision changes no instance (for example, a lease grant),
-/// the view only learns of it from a progress message. Writes wait for the view to catch up, so the interval is as
-/// short as the API allows.
+/// the watch only reports it in a progress message. Calls may wait for that, so the interval is as short
+/// as the API allows.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between the round trips that measure the age of the view.
 const AGE_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,6 +34,15 @@ const NODE_MAX_AGE: Duration = Duration::from_secs(5);
 /// No write waits for the view of a mirror.
 const MIRROR_PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 const MIRROR_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The position of the cluster at a linearizable read.
+#[derive(Clone, Default)]
+pub(super) struct Latest {
+    pub(super) cluster_id: String,
+    pub(super) revision: i64,
+    /// No instance has changed between this revision and `revision`.
+    pub(super) changed_at: i64,
+}
 
 pub(super) struct Subscription {
     pub(super) client: Client,
@@ -79,8 +90,27 @@ impl Subscription {
     }
 
     /// Makes a minimal linearizable read to learn the cluster id and the current revision.
-    pub(super) async fn read_header(&self) -> Result<v1::Header, roster_client::Error> {
-        Ok(self.client.list(self.empty_list()).await?.header.unwrap_or_default())
+    pub(super) async fn read_latest(&self) -> Result<Latest, roster_client::Error> {
+        let send = |channel, mut request: Request<v1::ListRequest>| async move {
+            request.metadata_mut().insert(LAST_CHANGE_KEY, 1.into());
+            let response = RegistryClient::new(channel).list(request).await?;
+            // A node of an earlier release doesn't report it.
+            let changed_at = response
+                .metadata()
+                .get(LAST_CHANGE_KEY)
+                .and_then(|it| it.to_str().ok()?.parse().ok());
+            Ok(response.map(|list| {
+                let v1::Header {
+                    cluster_id, revision, ..
+                } = list.header.unwrap_or_default();
+                Latest {
+                    cluster_id,
+                    revision,
+                    changed_at: revision.min(changed_at.unwrap_or(revision)),
+                }
+            }))
+        };
+        Ok(self.client.call_idempotent(self.empty_list(), send).await?.0)
     }
 
     pub(super) fn is_from_stale_mirror(&self, message: &v1::WatchResponse) -> bool {

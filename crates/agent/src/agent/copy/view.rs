@@ -8,20 +8,22 @@ use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
 use roster_client::{Client, WatchEvent};
 use tokio::{
-    sync::{broadcast, watch},
+    sync::watch,
     time::{Instant, sleep, timeout},
 };
 
 use super::{
+    shared_read::SharedRead,
     snapshot::{Change, Snapshot},
-    subscription::Subscription,
+    subscription::{Latest, Subscription},
+    topics::{Feeds, Transition},
 };
 use crate::{
     agent::{
         error::{Error, Result},
         import::Import,
     },
-    model::Text,
+    model::{InstanceKey, Revision, Text},
     throttle::Throttle,
 };
 
@@ -37,9 +39,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// While its node's mirror is stale, a view looks for a better node at this interval.
 const MIRROR_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The number of snapshots that are buffered for cursors. A cursor that lags by more than this number skips to the
-/// newest snapshot.
-const CURSOR_BACKLOG: usize = 256;
+/// A step with more changes wakes all readers, because finding its topics would delay the view.
+const TRACKED_CHANGES_MAX: usize = 4_096;
 
 /// The current snapshot, and the task that updates it.
 pub(in crate::agent) struct View {
@@ -48,7 +49,9 @@ pub(in crate::agent) struct View {
     empty: Snapshot,
     /// `None` until the agent has loaded the registry.
     current: watch::Sender<Option<Arc<Snapshot>>>,
-    changes: broadcast::Sender<Arc<Snapshot>>,
+    /// A change is in the feeds before `current` shows it.
+    pub(in crate::agent) feeds: Feeds,
+    latest: SharedRead<Latest>,
     warnings: Throttle,
 }
 
@@ -83,7 +86,8 @@ impl View {
             subscription,
             empty,
             current: watch::Sender::new(None),
-            changes: broadcast::Sender::new(CURSOR_BACKLOG),
+            feeds: Feeds::new(),
+            latest: SharedRead::default(),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
     }
@@ -122,8 +126,19 @@ impl View {
 
     /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.
     pub(in crate::agent) async fn sync(&self) -> Result<Arc<Snapshot>> {
-        let header = self.subscription.read_header().await?;
-        self.wait_for_revision(&header.cluster_id, header.revision).await
+        let latest = self.latest.run(Box::pin(self.subscription.read_latest())).await?;
+        self.wait_for_revision(&latest.cluster_id, latest.changed_at).await?;
+        // The later revisions have changed no instance, so there is no need to wait for the next progress message.
+        self.current.send_if_modified(|current| {
+            let unchanged = latest.changed_at..latest.revision;
+            let behind = current
+                .as_mut()
+                .filter(|it| it.cluster_id == latest.cluster_id && unchanged.contains(&it.revision.as_i64()));
+            behind
+                .map(|it| *it = Arc::new(it.at_revision(Revision::from_i64(latest.revision))))
+                .is_some()
+        });
+        self.wait_for_revision(&latest.cluster_id, latest.revision).await
     }
 
     /// Waits until the view includes a revision.
@@ -141,14 +156,6 @@ impl View {
         let mut current = self.current.subscribe();
         let result = current.wait_for(|view| view.as_deref().is_some_and(&condition)).await;
         (result.ok().and_then(|view| view.clone())).expect("`self` holds the sender, and the condition excludes `None`")
-    }
-
-    /// Returns a cursor at the last known state.
-    pub(in crate::agent) fn cursor(&self) -> Result<Cursor> {
-        // Subscribe first, so that no later snapshot is missed.
-        let changes = self.changes.subscribe();
-        let snapshot = self.snapshot()?;
-        Ok(Cursor { snapshot, changes })
     }
 
     /// Keeps the view current.
@@ -173,6 +180,8 @@ impl View {
         let mut next = self.snapshot().as_deref().unwrap_or(&self.empty).clone();
         let mut search_at = Instant::now() + self.subscription.stale_mirror_age();
         let mut changes = Vec::new();
+        // The instances that have changed since the last published snapshot, or `None` if any may have.
+        let mut changed = Some(Vec::new());
         loop {
             let event = watcher.next_with(|index, received| {
                 if index == 0 {
@@ -181,7 +190,13 @@ impl View {
                 changes.extend(take(received).into_iter().filter_map(Change::from_proto));
             });
             match event.await? {
-                WatchEvent::Step(step) => next.apply_step(&step, take(&mut changes)),
+                WatchEvent::Step(step) => {
+                    changed.take_if(|keys| step.snapshot || keys.len() + changes.len() > TRACKED_CHANGES_MAX);
+                    if let Some(keys) = &mut changed {
+                        keys.extend(changes.iter().map(Change::key).cloned());
+                    }
+                    next.apply_step(&step, take(&mut changes));
+                }
                 WatchEvent::Progress(message) => {
                     next.record_progress(&message);
                     if self.subscription.is_from_stale_mirror(&message) && Instant::now() >= search_at {
@@ -206,12 +221,22 @@ impl View {
                 {
                     next.rolled_back_leases = next.changed_leases(&old);
                 }
-                self.publish(Arc::new(next.clone()));
+                self.publish(Arc::new(next.clone()), changed.replace(Vec::new()).as_deref());
             }
         }
     }
 
-    fn publish(&self, snapshot: Arc<Snapshot>) {
+    fn publish(&self, mut snapshot: Arc<Snapshot>, changed: Option<&[InstanceKey]>) {
+        let older = self.snapshot().ok().filter(|older| older.sequence != snapshot.sequence);
+        let deliver = older.map(|older| {
+            self.feeds.prepare(
+                Transition {
+                    older,
+                    newer: Arc::clone(&snapshot),
+                },
+                changed,
+            )
+        });
         self.current.send_modify(|current| {
             if let Some(current) = current
                 .as_ref()
@@ -225,12 +250,11 @@ impl View {
                     "the cluster has been replaced"
                 );
             }
-            if current
-                .as_ref()
-                .is_none_or(|current| current.sequence != snapshot.sequence)
-            {
-                // Sending fails only if no `Cursor` is subscribed to the channel.
-                let _ = self.changes.send(Arc::clone(&snapshot));
+            if let Some(deliver) = deliver {
+                deliver();
+            } else if let Some(current) = current.as_ref().filter(|it| it.revision > snapshot.revision) {
+                // `sync` has got ahead of the progress messages.
+                Arc::make_mut(&mut snapshot).revision = current.revision;
             }
             *current = Some(snapshot);
         });
@@ -251,71 +275,5 @@ impl View {
                 "cannot watch the cluster, so local data is stale"
             );
         }
-    }
-}
-
-/// Yields the view's snapshots in order. Skips snapshots if the reader falls behind.
-pub(in crate::agent) struct Cursor {
-    pub(in crate::agent) snapshot: Arc<Snapshot>,
-    changes: broadcast::Receiver<Arc<Snapshot>>,
-}
-
-impl Cursor {
-    /// Waits for a change, moves to the new snapshot and returns the previous one. Cancel-safe.
-    pub(in crate::agent) async fn advance(&mut self) -> Arc<Snapshot> {
-        loop {
-            match self.changes.recv().await {
-                Ok(next) if next.sequence > self.snapshot.sequence => {
-                    return std::mem::replace(&mut self.snapshot, next);
-                }
-                Ok(_) => {}
-                Err(broadcast::error::RecvError::Lagged(_)) => self.skip_backlog(),
-                Err(broadcast::error::RecvError::Closed) => return std::future::pending().await,
-            }
-        }
-    }
-
-    /// Like [`Cursor::advance`], but returns `None` if the cursor has seen all changes.
-    pub(in crate::agent) fn try_advance(&mut self) -> Option<Arc<Snapshot>> {
-        loop {
-            match self.changes.try_recv() {
-                Ok(next) if next.sequence > self.snapshot.sequence => {
-                    return Some(std::mem::replace(&mut self.snapshot, next));
-                }
-                Ok(_) => {}
-                Err(broadcast::error::TryRecvError::Lagged(_)) => self.skip_backlog(),
-                Err(_) => return None,
-            }
-        }
-    }
-
-    /// Discards all buffered snapshots except the newest. If the cursor resumed at the oldest snapshot, it would
-    /// immediately lag and skip again. Skipping is expensive, because the reader must then compute its own diff: only
-    /// diffs between consecutive snapshots are shared among readers.
-    fn skip_backlog(&mut self) {
-        while self.changes.len() > 1 {
-            drop(self.changes.try_recv());
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lagging_cursor_skips_to_the_newest_snapshot() {
-        let (sender, changes) = broadcast::channel(4);
-        let mut cursor = Cursor {
-            snapshot: Arc::default(),
-            changes,
-        };
-        let mut snapshot = Snapshot::default();
-        for _ in 0..10 {
-            snapshot.sequence += 1;
-            sender.send(Arc::new(snapshot.clone())).unwrap();
-        }
-        assert_eq!(cursor.try_advance().unwrap().sequence, 0);
-        assert_eq!(cursor.snapshot.sequence, 10);
     }
 }

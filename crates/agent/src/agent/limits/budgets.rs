@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use super::memory;
 use crate::budget::Budget;
 
-/// The watches of blocking queries for keys. Each takes a stream, and a node limits the streams of a connection.
+/// The streams for the watches of blocking queries for keys. A node limits the streams of a connection.
 pub(in crate::agent) static KEY_WATCHES: LazyLock<Budget> = LazyLock::new(|| Budget::new(1_000));
 /// The writes in progress on Consul's port.
 pub(in crate::agent) static CONSUL_WRITES: LazyLock<Budget> = LazyLock::new(|| Budget::new(1_024));

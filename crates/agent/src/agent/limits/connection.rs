@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::{
@@ -91,6 +92,17 @@ impl Connection {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+    }
+
+    /// Like [`Self::read`], but returns `None` instead of waiting.
+    pub(in crate::agent) fn read_if_ready<T>(
+        &mut self,
+        decode: impl Fn(&mut BytesMut) -> io::Result<Option<T>>,
+    ) -> io::Result<Option<T>> {
+        let request = self.read(decode).now_or_never();
+        // The time until the next read doesn't count against the client.
+        self.deadline = None;
+        request.transpose()
     }
 
     pub(in crate::agent) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {

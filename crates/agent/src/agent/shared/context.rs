@@ -52,10 +52,14 @@ impl Context {
 
     /// Starts a client's call: counts it if it has no token, and fails if it needs one.
     pub(in crate::agent) fn admit(&self, protocol: Protocol, access: &Access) -> error::Result<()> {
+        self.count_call(protocol, access);
+        access.require_login()
+    }
+
+    pub(in crate::agent) fn count_call(&self, protocol: Protocol, access: &Access) {
         if !access.has_token() {
             self.counts.anonymous_calls[protocol as usize].increment();
         }
-        access.require_login()
     }
 }
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use super::{
-    output::JsonResponse, params::Params, query::Query, remote_read::RemoteRead, render::Renderer, scheduling::Cost,
-    token::Access,
+    cache::ResponseCache, output::JsonResponse, params::Params, query::Query, remote_read::RemoteRead,
+    render::Renderer, scheduling::Cost, token::Access,
 };
 use crate::agent::{backend::Snapshot, error::Result, shared::context::Context};
 
 pub(super) async fn serve(
     context: &Arc<Context>,
+    cache: Arc<ResponseCache>,
     query: Query,
     params: &Params,
     access: Access,
@@ -40,7 +41,7 @@ pub(super) async fn serve(
             source: &source,
         };
         Ok(JsonResponse {
-            body: renderer.render()?,
+            body: cache.render(&renderer)?,
             index: Some((index, source.snapshot.age().unwrap_or_default())),
             ..JsonResponse::default()
         })
@@ -58,11 +59,15 @@ async fn wait_for_index(context: &Context, query: &Query, params: &Params) -> Re
     if params.flag("consistent")? || is_ahead(&*backend.snapshot()?) {
         backend.sync().await?;
     }
-    let mut cursor = backend.cursor()?;
+    // If the client's index is still ahead after the sync, it is from another cluster, so don't block.
+    let must_wait = |snapshot: &Snapshot| query.index(context, snapshot) <= seen && !is_ahead(snapshot);
+    if let Some(snapshot) = Some(backend.snapshot()?).filter(|it| !must_wait(it)) {
+        return Ok(snapshot);
+    }
+    let mut changes = query.subscribe(backend.feeds());
     let changed = async {
-        // If the client's index is still ahead after the sync, it is from another cluster, so don't block.
-        while query.index(context, &cursor.snapshot) <= seen && !is_ahead(&cursor.snapshot) {
-            cursor.advance().await;
+        while backend.snapshot().is_ok_and(|it| must_wait(&it)) {
+            changes.receive().await;
         }
     };
     // A timeout isn't an error: the client just receives the unchanged result.

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::Snapshot,
-        consul_model::CheckStatus,
+        backend::{Snapshot, Topic},
+        consul_model::{CheckStatus, service_name},
         error::{Error, Result},
         local::{Host, LocalService, unknown_id_error},
         shared::context::Context,
@@ -112,9 +112,14 @@ impl LocalRead {
         };
         let deadline = Instant::now() + params.wait_limit()?;
         // Each change of a service is followed by a write of its record.
-        let mut cursor = self.context.backend.cursor()?;
+        let mut changes = self.context.backend.feeds().consul.reader();
+        let name = self
+            .context
+            .local
+            .read_host(&self.host, |host| Some(host?.services.get(id)?.definition.name.clone()));
+        changes.subscribe(name.map_or(Topic::ALL, |name| Topic::service(&service_name(&name))));
         while self.current_service(id)?.content_hash.as_deref() == Some(seen) {
-            if timeout_at(deadline, cursor.advance()).await.is_err() {
+            if timeout_at(deadline, changes.receive()).await.is_err() {
                 break;
             }
         }

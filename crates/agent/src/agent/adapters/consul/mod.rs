@@ -1,5 +1,6 @@
 //! Consul's HTTP API for services, checks, keys and sessions. `docs/use/consul.md` lists the differences.
 
+pub(super) mod cache;
 mod catalog;
 mod catalog_write;
 pub(in crate::agent) mod config_dir;
@@ -31,9 +32,8 @@ use serde_json::{Value as Json, json};
 use tracing::Instrument as _;
 
 pub use self::fuzz::fuzz_parsers;
-#[doc(hidden)]
-pub use self::{catalog_write::instance_from_consul, output::instance_to_consul};
 use self::{
+    cache::ResponseCache,
     input::{CatalogDeregistration, CatalogRegistration},
     kv::keeper::SessionKeeper,
     local_read::{HealthOf, LocalRead},
@@ -43,6 +43,8 @@ use self::{
     query::Query,
     token::Access,
 };
+#[doc(hidden)]
+pub use self::{catalog_write::instance_from_consul, output::instance_to_consul};
 use crate::{
     agent::{
         backend,
@@ -70,6 +72,7 @@ const VERSION: &str = "1.17.0";
 struct Caller {
     context: Arc<Context>,
     session_keeper: Arc<SessionKeeper>,
+    cache: Arc<ResponseCache>,
     peer: IpAddr,
     is_tls: bool,
     host: String,
@@ -84,6 +87,7 @@ pub(super) async fn serve(
     connection: Connection,
     context: Arc<Context>,
     session_keeper: Arc<SessionKeeper>,
+    cache: Arc<ResponseCache>,
 ) -> io::Result<()> {
     let is_local =
         connection.peer.is_loopback() || connection.stream.local_addr()?.ip().to_canonical() == connection.peer;
@@ -103,6 +107,7 @@ pub(super) async fn serve(
         may_run_scripts: is_local && context.config.enable_script_checks,
         context,
         session_keeper,
+        cache,
         peer: connection.peer,
         is_tls: connection.stream.is_tls(),
         host,
@@ -294,7 +299,7 @@ impl Caller {
     async fn read(&self, head: &Parts, path: &str, params: &Params, access: Access) -> Result<JsonResponse> {
         let context = &self.context;
         if let Some(query) = Query::parse(path, params, &self.host)? {
-            return catalog::serve(context, query, params, access).await;
+            return catalog::serve(context, Arc::clone(&self.cache), query, params, access).await;
         }
         let topology = context.backend.topology();
         if path == "/v1/catalog/datacenters" {

@@ -1,6 +1,6 @@
 //! A query under `/v1/health` or `/v1/catalog`, and the entries and nodes that it selects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     filter::{Filter, Shape},
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{Snapshot, Source},
+        backend::{Feeds, Reader, Snapshot, Source, Topic},
         consul_model::{CONSUL_SERVICE, CheckStatus, Entry, NodeRef, agreed_node, service_name},
         error::{Error, Result},
         import::Import,
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The form of a query's results.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Results {
     HealthEntries,
     CatalogEntries,
@@ -41,10 +41,13 @@ pub(super) enum Scope {
     Nothing,
 }
 
+pub(super) type Variant = (Results, bool, Vec<String>, Vec<(String, String)>, [Option<String>; 2]);
+
 pub(super) struct Query {
     pub(super) results: Results,
     pub(super) scope: Scope,
     pub(super) filter: Filter,
+    filter_text: Option<String>,
     only_passing: bool,
     tags: Vec<String>,
     node_meta: Vec<(String, String)>,
@@ -91,6 +94,7 @@ impl Query {
                 scope
             },
             filter: Filter::parse(params.first("filter"), shape)?,
+            filter_text: params.first("filter").map(String::from),
             only_passing: params.flag("passing")?,
             tags: params.all("tag").map(String::from).collect(),
             node_meta: node_meta.map(|(key, value)| (key.into(), value.into())).collect(),
@@ -114,13 +118,52 @@ impl Query {
     /// Returns Consul's blocking-query index for the result: the revision of its last change, plus one. Clients
     /// busy-loop on index 0. Clamping to 1 would hide the first registration, because two revisions would share an index.
     pub(super) fn index(&self, context: &Context, snapshot: &Snapshot) -> u64 {
-        let shows_health = self.only_passing || matches!(self.results, Results::AllChecks(_));
         let revision = match &self.scope {
             Scope::Service(name) => snapshot.service_changed_at(&context.config.namespace, name),
-            Scope::All | Scope::Node(_) if !shows_health => snapshot.catalog_changed_at,
+            Scope::All | Scope::Node(_) if !self.shows_health() => snapshot.catalog_changed_at,
             Scope::All | Scope::Node(_) | Scope::Nothing => snapshot.changed_at,
         };
         revision.0 + 1
+    }
+
+    fn shows_health(&self) -> bool {
+        self.only_passing || matches!(self.results, Results::AllChecks(_))
+    }
+
+    /// Returns a reader that gets an item whenever the result may have changed.
+    pub(super) fn subscribe(&self, feeds: &Feeds) -> Reader<()> {
+        let topics: BTreeSet<_> = match &self.scope {
+            Scope::Service(name) => [Topic::service(name)].into(),
+            // A registered service `consul` replaces the one on the agent's node.
+            Scope::Node(name) => [Topic::node(name), Topic::service(CONSUL_SERVICE)].into(),
+            Scope::All if self.shows_health() => [Topic::ALL].into(),
+            Scope::All => [Topic::catalog()].into(),
+            Scope::Nothing => BTreeSet::new(),
+        };
+        let mut reader = feeds.consul.reader();
+        reader.set_topics(&topics);
+        reader
+    }
+
+    /// Returns the conditions and the order of the results, in a form that can be compared.
+    pub(super) fn variant(&self) -> Variant {
+        let Self {
+            results,
+            scope: _,
+            filter: _,
+            filter_text,
+            only_passing,
+            tags,
+            node_meta,
+            near,
+        } = self;
+        (
+            *results,
+            *only_passing,
+            tags.clone(),
+            node_meta.clone(),
+            [filter_text.clone(), near.clone()],
+        )
     }
 
     /// Returns true if the query visits at most `limit` instances.
@@ -227,7 +270,7 @@ impl Query {
 
 /// Returns the services that a name stands for. Consul ignores case, but with tokens, another spelling may belong to
 /// another team. It then only counts if the exact one doesn't exist.
-fn spellings<'a>(context: &Context, snapshot: &'a Snapshot, name: &str) -> Vec<&'a ServiceKey> {
+pub(super) fn spellings<'a>(context: &Context, snapshot: &'a Snapshot, name: &str) -> Vec<&'a ServiceKey> {
     let namespace = &context.config.namespace;
     let keys = snapshot.services_ignoring_case(namespace.as_str(), name);
     let keys: Vec<_> = keys.filter(|key| key.0 == *namespace).collect();

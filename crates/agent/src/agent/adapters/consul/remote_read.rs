@@ -52,13 +52,21 @@ impl RemoteRead<'_> {
     pub(super) async fn wait_for_index(&self) -> Result<(Source, u64)> {
         let is_any = self.validate()?;
         let (seen, limit) = self.params.blocking()?.unwrap_or_default();
+        // The names of the datacenters aren't known before the agent has loaded its own.
+        self.context.backend.snapshot()?;
         let started_at = Instant::now();
         let mut last_choice = None;
         let mut first_cluster = None;
         loop {
             // Subscribe first, so that no later change is missed.
-            let mut cursors = vec![self.context.backend.cursor()?];
-            cursors.extend(self.context.backend.topology().cursors());
+            let mut readers = vec![self.query.subscribe(self.context.backend.feeds())];
+            readers.extend(
+                self.context
+                    .backend
+                    .topology()
+                    .remote_feeds()
+                    .map(|feeds| self.query.subscribe(feeds)),
+            );
             let source = self.choose(&mut last_choice).await?;
             let snapshot = &source.snapshot;
             let rank = is_any.then_some(source.rank);
@@ -71,7 +79,7 @@ impl RemoteRead<'_> {
             if has_moved || index > seen || Instant::now() >= deadline {
                 return Ok((source, index));
             }
-            let changed = select_all(cursors.iter_mut().map(|cursor| Box::pin(cursor.advance())));
+            let changed = select_all(readers.iter_mut().map(|reader| Box::pin(reader.receive())));
             drop(timeout_at(deadline.min(Instant::now() + RECHECK_INTERVAL), changed).await);
         }
     }

@@ -12,10 +12,10 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::Source,
+        backend::{ServiceInstances, Source},
         consul_model::{CheckState, CheckStatus, Entry, has_failed},
         error::Result,
-        local::{Check, Host},
+        local::{Check, Host, LocalService},
         shared::context::Context,
     },
     model::Status,
@@ -190,6 +190,21 @@ impl Renderer<'_> {
         checks
     }
 
+    /// Returns all that [`add_local_details`] can add to a service, by the positions of its instances.
+    pub(super) fn local_checks(&self, service: &ServiceInstances) -> Vec<(usize, Vec<CheckState<'static>>)> {
+        let mut checks = Vec::new();
+        for (index, entry) in service.consul_entries().enumerate() {
+            self.read_host(entry.node_and_id().0, |host| {
+                if let Some(host) = host
+                    && let Some(service) = own_service(entry, host)
+                {
+                    checks.push((index, host.states_for(service).map(|check| check.to_static()).collect()));
+                }
+            });
+        }
+        checks
+    }
+
     /// Returns the checks of a node. For a host of this agent, they are known even if it has no services.
     fn node_checks<'e>(&self, name: &str, entries: &[Entry<'e>]) -> Vec<CheckState<'e>> {
         let has_agent = entries.is_empty() || entries.iter().any(|entry| !entry.is_external());
@@ -220,11 +235,15 @@ impl Renderer<'_> {
     }
 }
 
+fn own_service<'h>(entry: Entry<'_>, host: &'h Host) -> Option<&'h LocalService> {
+    let service = host.services.get(entry.id());
+    service.filter(|service| service.lease_if_owner(entry.instance).is_some())
+}
+
 /// Adds what only the agent that runs the checks knows: their latest output, or the checks themselves if the record has
 /// no annotation. The result stays consistent with the record's status.
 fn add_local_details(checks: &mut Vec<CheckState<'_>>, entry: Entry<'_>, host: &Host) {
-    let service = host.services.get(entry.id());
-    let Some(service) = service.filter(|service| service.lease_if_owner(entry.instance).is_some()) else {
+    let Some(service) = own_service(entry, host) else {
         return;
     };
     if entry.annotation.is_some() {

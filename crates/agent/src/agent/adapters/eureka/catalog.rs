@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher as _, RandomState},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -32,7 +33,7 @@ const RETENTION: Duration = Duration::from_secs(180);
 const REMOVALS_MAX: usize = 10_000;
 const CACHED_RESPONSE_MAX_BYTES: usize = 32 << 20;
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Query {
     All,
     Delta,
@@ -66,6 +67,13 @@ impl Entry {
             secure_vips: info.texts.remove(SECURE_VIP).unwrap_or_default(),
         }
     }
+
+    /// Returns the queries that find this entry by something other than its application.
+    fn lookups(&self, name: &Name) -> impl Iterator<Item = Query> + use<'_> {
+        let vips = self.vips.split(',').map(|vip| Query::Vip(vip.into()));
+        let secure_vips = self.secure_vips.split(',').map(|vip| Query::SecureVip(vip.into()));
+        vips.chain(secure_vips).chain([Query::Instance(name.id.clone())])
+    }
 }
 
 #[derive(Default)]
@@ -75,6 +83,10 @@ pub(super) struct Catalog {
     /// it must mean the same on all agents.
     version: u64,
     entries: BTreeMap<Name, Entry>,
+    /// The entries by the hashes of their [lookups](Entry::lookups). A name is only `None` in the bound of a range.
+    index: BTreeSet<(u64, Option<Arc<Name>>)>,
+    hasher: RandomState,
+    status_counts: BTreeMap<InstanceStatus, usize>,
     written: BTreeMap<Name, Instant>,
     removed: BTreeMap<Name, (Instant, Arc<Instance>)>,
     /// The responses to the queries that all clients repeat.
@@ -84,11 +96,12 @@ pub(super) struct Catalog {
 impl Catalog {
     pub(super) fn advance(&mut self, snapshot: Arc<Snapshot>, namespace: &Namespace, now: Instant) {
         for name in changed_names(&self.snapshot, &snapshot, namespace) {
+            let previous = self.remove(&name);
             if let Some(record) = record::find(&snapshot, namespace, &name) {
                 self.removed.remove(&name);
                 self.written.insert(name.clone(), now);
-                self.entries.insert(name, Entry::new(record));
-            } else if let Some(entry) = self.entries.remove(&name) {
+                self.insert(name, Entry::new(record));
+            } else if let Some(entry) = previous {
                 self.written.remove(&name);
                 if self.removed.len() < REMOVALS_MAX {
                     self.removed.insert(name, (now, entry.record));
@@ -98,6 +111,36 @@ impl Catalog {
             self.cache.clear();
         }
         self.snapshot = snapshot;
+    }
+
+    fn insert(&mut self, name: Name, entry: Entry) {
+        self.index.extend(self.index_keys(&name, &entry));
+        *self.status_counts.entry(entry.status).or_default() += 1;
+        self.entries.insert(name, entry);
+    }
+
+    fn remove(&mut self, name: &Name) -> Option<Entry> {
+        let entry = self.entries.remove(name)?;
+        for key in self.index_keys(name, &entry) {
+            self.index.remove(&key);
+        }
+        self.status_counts.entry(entry.status).and_modify(|count| *count -= 1);
+        Some(entry)
+    }
+
+    fn index_keys(&self, name: &Name, entry: &Entry) -> Vec<(u64, Option<Arc<Name>>)> {
+        let shared = Some(Arc::new(name.clone()));
+        entry
+            .lookups(name)
+            .map(|query| (self.hasher.hash_one(query), shared.clone()))
+            .collect()
+    }
+
+    /// Returns at least the entries that a lookup finds, ordered by name.
+    fn candidates(&self, query: &Query) -> impl Iterator<Item = (&Name, &Entry)> + Clone {
+        let hash = self.hasher.hash_one(query);
+        let keys = self.index.range((hash, None)..).take_while(move |key| key.0 == hash);
+        keys.filter_map(|(_, name)| self.entries.get_key_value(name.as_deref()?))
     }
 
     pub(super) fn expire_changes(&mut self, now: Instant) {
@@ -139,15 +182,23 @@ impl Catalog {
             list.split(',').any(|other| other == vip) && policy.allows_vip(vip, entry.record.key()) && may_read(entry)
         };
         let response = match query {
-            Query::All => self.list(format, policy, |_| true)?,
+            Query::All => self.list(format, policy, self.entries.iter())?,
             Query::Delta => self.delta(format, policy)?,
-            Query::Vip(vip) => self.list(format, policy, |entry| has_vip(entry, &entry.vips, vip))?,
-            Query::SecureVip(vip) => self.list(format, policy, |entry| has_vip(entry, &entry.secure_vips, vip))?,
+            Query::Vip(vip) => self.list(
+                format,
+                policy,
+                self.candidates(query).filter(|(_, it)| has_vip(it, &it.vips, vip)),
+            )?,
+            Query::SecureVip(vip) => self.list(
+                format,
+                policy,
+                self.candidates(query)
+                    .filter(|(_, it)| has_vip(it, &it.secure_vips, vip)),
+            )?,
             Query::Application(app) => return self.application(format, policy, access, app),
             Query::Instance(id) => {
                 let found = self
-                    .entries
-                    .iter()
+                    .candidates(query)
                     .find(|(name, entry)| name.id == *id && may_read(entry));
                 return Ok(found.map(|(_, entry)| output::instance(format, policy, &entry.record)));
             }
@@ -169,14 +220,21 @@ impl Catalog {
             .transpose()
     }
 
-    fn list(&self, format: Format, policy: &Policy, is_wanted: impl Fn(&Entry) -> bool) -> Result<String> {
-        let entries = self.entries.iter().filter(|(_, entry)| is_wanted(entry));
-        let hash_code = hash_code(entries.clone().map(|(_, entry)| entry));
+    fn list<'a>(
+        &self,
+        format: Format,
+        policy: &Policy,
+        entries: impl Iterator<Item = (&'a Name, &'a Entry)> + Clone,
+    ) -> Result<String> {
+        let mut counts = BTreeMap::new();
+        for (_, entry) in entries.clone() {
+            *counts.entry(entry.status).or_default() += 1;
+        }
         output::applications(
             format,
             policy,
             self.version,
-            &hash_code,
+            &hash_code(&counts),
             &Vec::from_iter(entries.map(item)),
         )
     }
@@ -194,7 +252,7 @@ impl Catalog {
         let (replaced, removed): (Vec<_>, Vec<_>) = removed.partition(|it| addresses.contains(&address(it.record)));
         let mut items = Vec::from_iter(replaced.into_iter().chain(written.map(item)).chain(removed));
         items.sort_by_key(|item| item.app);
-        output::applications(format, policy, self.version, &hash_code(self.entries.values()), &items)
+        output::applications(format, policy, self.version, &hash_code(&self.status_counts), &items)
     }
 }
 
@@ -210,14 +268,11 @@ fn address(record: &Instance) -> (&str, Option<u16>) {
     (record.spec.host(), record.spec.ports.first().map(|port| port.number))
 }
 
-/// Counts the instances by status, as in `DOWN_1_UP_5_`.
-fn hash_code<'a>(entries: impl Iterator<Item = &'a Entry>) -> String {
-    let mut counts = BTreeMap::<_, usize>::new();
-    for entry in entries {
-        *counts.entry(entry.status).or_default() += 1;
-    }
+/// Formats the numbers of instances by status, as in `DOWN_1_UP_5_`.
+fn hash_code(counts: &BTreeMap<InstanceStatus, usize>) -> String {
     counts
         .iter()
+        .filter(|(_, count)| **count > 0)
         .map(|(status, count)| format!("{}_{count}_", status.name()))
         .collect()
 }
@@ -268,6 +323,23 @@ mod tests {
         let mut snapshot = Snapshot::clone(&catalog.snapshot);
         snapshot.apply(&[change], snapshot.revision.next());
         catalog.advance(snapshot.into(), &Namespace::default(), now);
+    }
+
+    #[test]
+    fn lookup_only_visits_its_results() {
+        let mut catalog = Catalog::default();
+        for (id, exists) in [("a", true), ("b", true), ("c", true), ("c", false)] {
+            change(&mut catalog, id, exists, Instant::now());
+        }
+        let queries = [
+            Query::Vip("web".into()),
+            Query::Vip("db".into()),
+            Query::Instance("a".into()),
+        ];
+        assert_eq!(queries.map(|query| catalog.candidates(&query).count()), [2, 0, 1]);
+        change(&mut catalog, "a", false, Instant::now());
+        change(&mut catalog, "b", false, Instant::now());
+        assert!(catalog.index.is_empty());
     }
 
     #[test]

@@ -71,7 +71,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, rel
                 }
                 Err(error) => return Err(error),
             },
-            messages = state.subscriptions.next(&state.context, &state.access) => (messages?, None),
+            messages = state.subscriptions.next(&state.access) => (messages?, None),
             error = state.access.ended() => {
                 audit(Protocol::Redis, connection.peer, &state.access, "connection", &error);
                 return Err(io::Error::other(error));

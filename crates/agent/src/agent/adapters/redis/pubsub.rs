@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -16,14 +15,13 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{Access, Cursor, GeneratedMessage, PathChange, Snapshot},
+        backend::{Access, Reader, Received, Topic, Transition, messages_of},
         error::{Error, Result},
         limits::budgets::REDIS_PATTERN_COST,
         shared::context::Context,
     },
     budget::{Budget, Share},
-    model::{Instance, Role},
-    mount::Adapter,
+    model::Role,
 };
 
 /// The limit on the total size of the messages that one update of the view generates for one subscriber.
@@ -42,14 +40,13 @@ pub(super) struct Subscriptions {
     channels: BTreeSet<String>,
     patterns: BTreeSet<String>,
     reserved_cost: Share,
-    /// The position in the view up to which messages have been generated, or `None` if there are no subscriptions.
-    cursor: Option<Cursor>,
-    inbox: Option<Inbox>,
+    /// The changes of the view and the relay's messages, or `None` if there are no subscriptions.
+    readers: Option<(Reader<Transition>, Inbox)>,
 }
 
 impl Subscriptions {
     pub(super) fn is_active(&self) -> bool {
-        self.cursor.is_some()
+        self.readers.is_some()
     }
 
     /// Runs `subscribe`, `psubscribe`, `unsubscribe` or `punsubscribe`.
@@ -90,12 +87,12 @@ impl Subscriptions {
                     result => result?,
                 }
             }
-            let cursor = context.backend.cursor()?;
+            context.backend.snapshot()?;
             if is_pattern {
                 self.reserve_matching_cost(names, &REDIS_PATTERN_COST)?;
             }
-            self.cursor.get_or_insert(cursor);
-            self.inbox.get_or_insert_with(|| relay.inbox());
+            self.readers
+                .get_or_insert_with(|| (context.backend.feeds().redis.reader(), relay.inbox()));
         }
         let names: Vec<String> = match names {
             [] => self.names(is_pattern).iter().cloned().collect(),
@@ -110,16 +107,24 @@ impl Subscriptions {
             relay.count_subscriber(is_pattern, &name, change);
             replies.push(vec![command.into(), name.into(), Reply::count(self.count())]);
         }
+        self.update_topics();
         if is_pattern && is_removal {
             self.reserve_matching_cost(&[], &REDIS_PATTERN_COST)?;
         }
         if replies.is_empty() {
             replies.push(vec![command.into(), Reply::Null, Reply::count(self.count())]);
         }
-        if self.count() == 0 {
-            (self.cursor, self.inbox) = (None, None);
-        }
         Ok(Reply::Pushes(replies))
+    }
+
+    fn update_topics(&mut self) {
+        let channels = self.channels.iter().map(|name| Topic::channel(name));
+        let topics = BTreeSet::from_iter(channels.chain(self.patterns.iter().map(|pattern| Topic::pattern(pattern))));
+        self.readers.take_if(|_| topics.is_empty());
+        if let Some((changes, inbox)) = &mut self.readers {
+            changes.set_topics(&topics);
+            inbox.set_topics(&topics);
+        }
     }
 
     pub(super) fn close(&mut self, relay: &Relay) {
@@ -162,22 +167,19 @@ impl Subscriptions {
 
     /// Waits for messages. Fails if they are too large, or if some were lost.
     /// The subscriber is then disconnected, as it would be in Redis. Cancel-safe.
-    pub(super) async fn next(&mut self, context: &Context, access: &Access) -> io::Result<Reply> {
-        let (Some(cursor), Some(inbox)) = (&mut self.cursor, &mut self.inbox) else {
+    pub(super) async fn next(&mut self, access: &Access) -> io::Result<Reply> {
+        let Some((changes, inbox)) = &mut self.readers else {
             return std::future::pending().await;
         };
-        let previous = tokio::select! {
-            previous = cursor.advance() => previous,
-            message = inbox.recv() => {
-                let message = message.ok().flatten().ok_or_else(|| io::Error::other("messages were lost"))?;
+        let Transition { older, newer } = tokio::select! {
+            change = changes.receive() => change.into(),
+            message = inbox.receive() => {
+                let Received::Item(Some(message)) = message else { return Err(io::Error::other("messages were lost")) };
                 let may_read = access.allows_key(Role::Read, key_of_channel(&message.channel).as_bytes());
                 return self.pushes(may_read.then_some((&*message.channel, &*message.text)));
             }
         };
-        let (snapshot, own_messages) = (Arc::clone(&cursor.snapshot), OnceLock::new());
-        let has_skipped = snapshot.sequence != previous.sequence + 1;
-        let messages = if has_skipped { &own_messages } else { &snapshot.messages };
-        let messages = messages.get_or_init(|| messages_between(context, &previous, &snapshot));
+        let messages = messages_of(&older, &newer);
         let readable = messages
             .iter()
             .filter(|it| access.allows_instance(Role::Read, &it.subject));
@@ -204,26 +206,6 @@ impl Subscriptions {
         }
         Ok(Reply::Pushes(pushes))
     }
-}
-
-/// Returns the pub/sub messages for the changes between two snapshots.
-fn messages_between(context: &Context, older: &Snapshot, newer: &Snapshot) -> Vec<GeneratedMessage> {
-    let (mounts, mut messages) = (context.config.mounts.for_adapter(Adapter::RedisHash), Vec::new());
-    for mount in mounts.filter(|mount| mount.publishes()) {
-        let message = |event, record: &Instance| {
-            let (channel, text) = mount.message(event, record)?;
-            let subject = record.key().clone();
-            Some(GeneratedMessage { subject, channel, text })
-        };
-        for PathChange { before, after, .. } in newer.path_changes(older, mount, |_| true) {
-            messages.extend(match (before, after) {
-                (Some(before), Some(after)) if mount.has_same_value(&before, &after) => None,
-                (_, Some(after)) => message("register", &after),
-                (before, None) => before.and_then(|before| message("deregister", &before)),
-            });
-        }
-    }
-    messages
 }
 
 /// Estimates the cost of matching `pattern` against a channel name, in byte comparisons. The part of the pattern after

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::{
-    sync::{Notify, broadcast, watch},
+    sync::{Notify, watch},
     task::yield_now,
     time::{sleep, timeout},
 };
@@ -17,7 +17,7 @@ use super::glob::matches_glob;
 use crate::{
     agent::{
         backend::{
-            Backend,
+            Backend, Feed, Reader, Topic,
             denial::Denial,
             keys::{Update, put_operation},
         },
@@ -43,7 +43,7 @@ pub(super) struct Message {
 }
 
 /// Yields `None` if messages were lost.
-pub(super) type Inbox = broadcast::Receiver<Option<Arc<Message>>>;
+pub(super) type Inbox = Reader<Option<Arc<Message>>>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Status {
@@ -53,11 +53,11 @@ enum Status {
 }
 
 pub(in crate::agent) struct Relay {
-    messages: broadcast::Sender<Option<Arc<Message>>>,
+    messages: Feed<Option<Arc<Message>>>,
     status: watch::Sender<Status>,
     wanted: Notify,
     /// The number of this agent's subscribers to each channel, and to each pattern.
-    counts: Mutex<[BTreeMap<String, usize>; 2]>,
+    counts: Mutex<BTreeMap<(Topic, String), usize>>,
     write_denial: Mutex<Option<Denial>>,
     warnings: Throttle,
 }
@@ -65,7 +65,7 @@ pub(in crate::agent) struct Relay {
 impl Default for Relay {
     fn default() -> Self {
         Self {
-            messages: broadcast::Sender::new(BACKLOG),
+            messages: Feed::new(BACKLOG),
             status: watch::Sender::new(Status::Starting),
             wanted: Notify::new(),
             counts: Mutex::default(),
@@ -88,9 +88,15 @@ impl Relay {
         if !is_stored || *self.status.borrow() == Status::NotAllowed {
             self.deliver(message);
         }
-        let [channels, patterns] = &*self.counts.lock();
-        let matching = patterns.iter().filter(|(pattern, _)| matches_glob(pattern, channel));
-        Ok(matching.map(|(_, count)| count).chain(channels.get(channel)).sum())
+        let (counts, exact) = (self.counts.lock(), Topic::channel(channel));
+        let of_topic = |topic| {
+            counts
+                .range((topic, String::new())..)
+                .take_while(move |(key, _)| key.0 == topic)
+        };
+        let candidates = Topic::of_message(channel).flat_map(of_topic);
+        let matching = candidates.filter(|((topic, name), _)| *topic == exact || matches_glob(name, channel));
+        Ok(matching.map(|(_, count)| count).sum())
     }
 
     /// Writes the message to the key. Returns false if the token may not.
@@ -121,13 +127,18 @@ impl Relay {
     }
 
     pub(super) fn count_subscriber(&self, is_pattern: bool, name: &str, change: isize) {
-        let counts = &mut self.counts.lock()[usize::from(is_pattern)];
-        let count = counts.remove(name).unwrap_or(0).saturating_add_signed(change);
-        counts.extend((count > 0).then(|| (name.into(), count)));
+        let topic = if is_pattern {
+            Topic::pattern(name)
+        } else {
+            Topic::channel(name)
+        };
+        let (key, mut counts) = ((topic, name.to_owned()), self.counts.lock());
+        let count = counts.remove(&key).unwrap_or(0).saturating_add_signed(change);
+        counts.extend((count > 0).then_some((key, count)));
     }
 
     pub(super) fn inbox(&self) -> Inbox {
-        self.messages.subscribe()
+        self.messages.reader()
     }
 
     /// Waits until inboxes get all later messages.
@@ -156,7 +167,7 @@ impl Relay {
                 Status::Starting
             };
             if self.status.send_replace(status) == Status::Watching {
-                drop(self.messages.send(None));
+                self.messages.publish(&None, None);
             }
             sleep(RETRY_DELAY).await;
             while error.is_not_allowed() && denial.holds(backend) {
@@ -169,7 +180,7 @@ impl Relay {
         let mut watch = backend.keys().watch(&KeyRange::new(KEY.as_bytes(), &[]), 0).await?;
         if self.status.send_replace(Status::Watching) == Status::NotAllowed {
             // The subscribers have missed the messages of other agents.
-            drop(self.messages.send(None));
+            self.messages.publish(&None, None);
         }
         loop {
             let events = match watch.next().await? {
@@ -192,8 +203,8 @@ impl Relay {
     }
 
     fn deliver(&self, message: Message) {
-        // Sending fails only if nobody is subscribed.
-        drop(self.messages.send(Some(Arc::new(message))));
+        let topics = Topic::of_message(&message.channel).collect();
+        self.messages.publish(&Some(Arc::new(message)), Some(&topics));
     }
 
     fn log_missing_grant(&self) {

@@ -28,18 +28,24 @@ pub(super) fn check_acls(config: &Config, own_id: &str, request: &mut Request) {
         Request::Multi(operations) => operations.as_mut_slice(),
         _ => return,
     };
-    let is_honoured = |acl: &Acl| match acl {
+    for Operation { path, action } in operations {
+        match action {
+            _ if is_honoured(config, own_id, action) => {}
+            Action::Create { .. } if !config.keys => log_ignored_acl(path),
+            _ => *action = Action::Rejected(ErrorCode::InvalidAcl),
+        }
+    }
+}
+
+/// Returns false if the action has an ACL that the agent can't enforce.
+pub(super) fn is_honoured(config: &Config, own_id: &str, action: &Action) -> bool {
+    let (Action::Create { acl, .. } | Action::SetAcl { acl, .. }) = action else {
+        return true;
+    };
+    match acl {
         Acl::Open => true,
         Acl::Owners(ids) => config.policy.is_closed() && ids.iter().all(|id| id == own_id),
         Acl::Other => false,
-    };
-    for Operation { path, action } in operations {
-        match action {
-            Action::Create { acl, .. } | Action::SetAcl { acl, .. } if is_honoured(acl) => {}
-            Action::Create { .. } if !config.keys => log_ignored_acl(path),
-            Action::Create { .. } | Action::SetAcl { .. } => *action = Action::Rejected(ErrorCode::InvalidAcl),
-            _ => {}
-        }
     }
 }
 

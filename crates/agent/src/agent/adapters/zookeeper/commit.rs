@@ -1,6 +1,6 @@
 //! Writes a draft in one transaction, whose comparisons repeat what the draft has read.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -11,11 +11,12 @@ use super::{
     draft::Draft,
     fence::Fence,
     long_paths::{stored_key, stored_value},
-    path::PATH_MAX_BYTES,
+    path::{self, PATH_MAX_BYTES},
     reply::Event,
     store::NodeStore,
     stored::{CONTENTION_KEY, DATA_KEYS, EVENTS_KEY, PENDING, STATS_KEYS, Stats},
     tree::Tree,
+    wire::{Action, Operation},
 };
 use crate::{
     agent::{
@@ -67,7 +68,8 @@ impl Committer<'_> {
             if let Some(fence) = self.fence.filter(|_| !draft.events.is_empty()) {
                 fence.prepare_write(self.store).await?;
             }
-            let mut txn = transaction(&draft, self.fence, is_full)?;
+            draft.fences.extend(self.fence.map(Fence::compare));
+            let mut txn = transaction(&draft, is_full)?;
             let reports_contention = is_retry && !is_full && contended.len() <= KEY_MAX_BYTES;
             txn.failure
                 .extend(reports_contention.then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
@@ -81,13 +83,29 @@ impl Committer<'_> {
                 result => result.map_err(explain_full)?,
             };
             let revision = response.header.unwrap_or_default().revision;
-            self.store.wait_for_revision(revision).await?;
+            if has_succeeded(&response) && !draft.events.is_empty() {
+                self.store.wait_for_write(revision).await?;
+            } else {
+                self.store.wait_for_revision(revision).await?;
+            }
             (*last_commit, is_retry) = (started_at.elapsed(), true);
             if has_succeeded(&response) {
                 return Ok((result, revision));
             }
         }
         Err(Error::Busy)
+    }
+}
+
+/// Returns the node on which the operation most likely conflicts with others.
+pub(super) fn contended_path(operation: Option<&Operation>) -> &str {
+    match operation {
+        Some(Operation {
+            path,
+            action: Action::Create { .. } | Action::Delete { .. },
+        }) => path::split(path).0,
+        Some(operation) => &operation.path,
+        None => path::ROOT,
     }
 }
 
@@ -110,14 +128,24 @@ fn only_deletes(draft: &Draft<'_>) -> bool {
     !draft.events.is_empty() && draft.events.iter().all(|(event, _)| matches!(event, Event::Deleted))
 }
 
-fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Result<TxnRequest> {
+fn transaction(draft: &Draft<'_>, is_full: bool) -> Result<TxnRequest> {
     if draft.read.len() > NODES_MAX || draft.read.iter().any(|path| path.len() > PATH_MAX_BYTES) {
         return Err(Error::TooLarge(format!(
             "a write may involve {NODES_MAX} nodes, including parents, and a path may have {PATH_MAX_BYTES} bytes"
         )));
     }
-    let (mut compares, mut writes) = (Vec::from_iter(fence.map(Fence::compare)), Vec::new());
-    for path in draft.read.iter().map(String::as_str) {
+    let (mut compares, mut writes) = (draft.fences.clone(), Vec::new());
+    // If no node has two events, the order of the keys gives all of them.
+    let mut with_events = BTreeSet::new();
+    let in_order = Vec::from_iter(
+        draft
+            .events
+            .iter()
+            .map(|(_, path)| path)
+            .filter(|path| with_events.insert(*path)),
+    );
+    let others = draft.read.iter().filter(|path| !with_events.contains(path));
+    for path in others.chain(in_order).map(String::as_str) {
         let [data_key, stats_key] = [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
         let before = draft.base.stored.entries.get(path);
         compares.push(compare_mod_revision(
@@ -147,14 +175,15 @@ fn transaction(draft: &Draft<'_>, fence: Option<&Fence>, is_full: bool) -> Resul
             children: node.children.len(),
             ..node.stats
         };
-        writes.push(put_node_key(&stats_key, json!(stats).to_string().into(), node.lease));
+        let stats = serde_json::to_vec(&stats).expect("the stats only have numbers and booleans");
+        writes.push(put_node_key(&stats_key, stats.into(), node.lease));
     }
     if is_full && only_deletes(draft) {
         // Like the end of a session, this leaves the parents' stats alone. The order of the keys gives the events.
         let keys_of = |path| [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
         let keys = draft.events.iter().flat_map(|(_, path)| keys_of(path));
         writes = keys.map(|key| delete_node_key(&key)).collect();
-    } else if draft.events.len() > 1 {
+    } else if draft.events.len() > with_events.len() {
         writes.push(put_operation(EVENTS_KEY, json!(draft.events).to_string(), 0));
     }
     let txn = nest(compares, writes);

@@ -11,6 +11,7 @@ use super::{
     tree::Tree,
     wire::{Action, Mode, Operation, check_version},
 };
+use crate::wire::etcd::Compare;
 
 pub(super) struct Draft<'a> {
     pub(super) base: Tree<'a>,
@@ -19,7 +20,9 @@ pub(super) struct Draft<'a> {
     pub(super) read: BTreeSet<String>,
     pub(super) events: Vec<(Event, String)>,
     /// The lease of ephemeral nodes, with its id in etcd's API.
-    lease: i64,
+    pub(super) lease: i64,
+    /// The conditions that tie the writes to their sessions.
+    pub(super) fences: Vec<Compare>,
     now_ms: u64,
 }
 
@@ -32,6 +35,7 @@ impl<'a> Draft<'a> {
             read: BTreeSet::new(),
             events: Vec::new(),
             lease,
+            fences: Vec::new(),
             now_ms: now.as_millis().try_into().unwrap_or(u64::MAX),
         }
     }
@@ -46,7 +50,8 @@ impl<'a> Draft<'a> {
         results
     }
 
-    fn run(&mut self, Operation { path, action }: &Operation) -> Result<Written, ErrorCode> {
+    /// Only a `setACL` can change the nodes and then fail.
+    pub(super) fn run(&mut self, Operation { path, action }: &Operation) -> Result<Written, ErrorCode> {
         let mut path = path.clone();
         match action {
             Action::Rejected(code) => return Err(*code),
@@ -98,11 +103,11 @@ impl<'a> Draft<'a> {
     fn create(&mut self, mut path: String, data: Option<Bytes>, mode: Mode) -> Result<String, ErrorCode> {
         let parent = path::split(&path).0.to_owned();
         self.check(&parent, None)?;
-        self.store_directory(&parent);
+        let (number, owner) = self
+            .stored(&parent)
+            .map_or((0, 0), |it| (it.stats.created.max(it.sequence_floor), it.lease));
         if mode.is_sequential {
-            let parent = self.edit(&parent);
-            parent.stats.created = parent.stats.created.max(parent.sequence_floor);
-            path = format!("{path}{:010}", parent.stats.created);
+            path = format!("{path}{number:010}");
         }
         if !path::is_valid(&path) {
             return Err(ErrorCode::BadArguments);
@@ -110,8 +115,12 @@ impl<'a> Draft<'a> {
         if self.stored(&path).is_some() || self.base.is_implied(&path) {
             return Err(ErrorCode::NodeExists);
         }
-        if self.edit(&parent).lease != 0 {
+        if owner != 0 {
             return Err(ErrorCode::NoChildrenForEphemerals);
+        }
+        self.store_directory(&parent);
+        if mode.is_sequential {
+            self.edit(&parent).stats.created = number;
         }
         self.insert(&path, data, mode);
         Ok(path)
@@ -175,5 +184,17 @@ impl<'a> Draft<'a> {
         let node = self.nodes.entry(path);
         (node.stats.version, node.stats_revision) = (node.version(), PENDING);
         node
+    }
+}
+
+impl Written {
+    /// Puts the revision of the commit in the place of [`PENDING`].
+    pub(super) fn resolve_zxids(&mut self, revision: i64) {
+        let stat = &mut self.stat;
+        let zxids = [&mut stat.created_zxid, &mut stat.modified_zxid, &mut stat.children_zxid];
+        zxids
+            .into_iter()
+            .filter(|zxid| **zxid == PENDING)
+            .for_each(|zxid| *zxid = revision);
     }
 }

@@ -87,7 +87,7 @@ impl Fence {
         };
         let response = store.keys.run_once(txn).await?;
         store
-            .wait_for_revision(response.header.unwrap_or_default().revision)
+            .wait_for_write(response.header.unwrap_or_default().revision)
             .await?;
         self.is_stored.store(true, Ordering::Relaxed);
         Ok(())
@@ -105,6 +105,16 @@ impl Fence {
             }
             result => result,
         }
+    }
+
+    /// Returns a copy for another task, unless the key has yet to be stored.
+    pub(super) fn stored_copy(&self) -> Option<Self> {
+        self.is_stored().then(|| Self {
+            key: self.key.clone(),
+            value: self.value.clone(),
+            lease_id: self.lease_id,
+            is_stored: true.into(),
+        })
     }
 
     fn is_stored(&self) -> bool {

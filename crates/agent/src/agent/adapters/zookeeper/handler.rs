@@ -1,20 +1,23 @@
 //! Serves the requests of one connection in order. The events for a change precede any response that reflects it.
 
-use std::{cmp::Ordering, io, pin::pin, slice, time::Duration};
+use std::{cmp::Ordering, io, mem, pin::pin, slice, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument as _;
 
 use super::{
-    acl::{check_acls, digest_id},
+    acl::{check_acls, digest_id, is_honoured},
     authorize::Permissions,
+    batch::Batches,
     commit::NODES_MAX,
+    fence::Fence,
     imported::{check_path, check_request},
+    pipeline::Pipeline,
     position::Position,
     reply::{ErrorCode, RequestResult, Writer, Written, encode_event, encode_response},
     session::Session,
     store::NodeStore,
-    wire::{Action, Credentials, Operation, Request, code, decode_request},
+    wire::{Action, Credentials, Operation, Request, code},
     writes::Writes,
 };
 use crate::{
@@ -37,6 +40,10 @@ const PING_XID: i32 = -2;
 pub(super) struct Handler<'a> {
     pub(super) context: &'a Context,
     pub(super) nodes: Option<&'a NodeStore>,
+    pub(super) batches: Option<&'a Arc<Batches>>,
+    pub(super) pipeline: Pipeline,
+    /// The responses to the writes that were committed along with the current request.
+    pub(super) later_responses: Vec<u8>,
     pub(super) session: &'a Session,
     pub(super) access: Access,
     /// The caller's id in `digest` ACLs.
@@ -67,7 +74,7 @@ impl<'a> Handler<'a> {
         let mut deadline = Instant::now() + session.timeout;
         loop {
             let (xid, request) = tokio::select! {
-                request = connection.read(decode_request) => request.inspect_err(log_unreadable)?,
+                request = self.pipeline.next(connection) => request.inspect_err(log_unreadable)?,
                 result = self.position.advance() => {
                     result.map_err(io::Error::other)?;
                     // Otherwise the client's next ping is due, and the events precede the response to that.
@@ -132,7 +139,9 @@ impl<'a> Handler<'a> {
                 session.wait_until_may_send().await;
             }
             let response = encode_response(xid, zxid, result);
-            connection.write(&[self.take_events(), response].concat()).await?;
+            connection
+                .write(&[self.take_events(), response, mem::take(&mut self.later_responses)].concat())
+                .await?;
             if is_close {
                 return Ok(None);
             }
@@ -233,14 +242,18 @@ impl<'a> Handler<'a> {
         }
     }
 
-    fn prepare<'w>(&self, access: &'w Access, operations: &[Operation]) -> Writes<'w>
-    where
-        'a: 'w,
-    {
+    fn track_ephemeral_nodes(&self, operations: &[Operation]) {
         let mut actions = operations.iter().map(|operation| &operation.action);
         if actions.any(|action| matches!(action, Action::Create { mode, .. } if mode.is_ephemeral)) {
             self.session.track_ephemeral_node();
         }
+    }
+
+    fn prepare<'w>(&self, access: &'w Access, operations: &[Operation]) -> Writes<'w>
+    where
+        'a: 'w,
+    {
+        self.track_ephemeral_nodes(operations);
         Writes {
             context: self.context,
             access,
@@ -252,12 +265,59 @@ impl<'a> Handler<'a> {
     async fn write(&mut self, operation: &Operation) -> RequestResult<Writer> {
         let result = if self.position.is_for_own_parent(operation) {
             self.position.write_own_parent(operation)
+        } else if let Some(result) = Box::pin(self.write_in_batch(operation)).await? {
+            result
         } else {
             let access = self.access.clone();
             let writes = self.prepare(&access, slice::from_ref(operation));
             self.call_cluster(Box::pin(writes.run(operation))).await?
         };
         Ok(result.map(|written| encode_result(operation, &written).1))
+    }
+
+    /// Commits a write together with those that follow it. Returns `None` if it has to run alone.
+    async fn write_in_batch(&mut self, first: &Operation) -> Result<Option<Result<Written, ErrorCode>>> {
+        let batches = self.batches.filter(|batches| batches.accepts(first));
+        let Some((batches, fence)) = batches.zip(self.session.fence.as_ref().and_then(Fence::stored_copy)) else {
+            return Ok(None);
+        };
+        let (config, access) = (&self.context.config, self.access.clone());
+        let permissions = Permissions {
+            mounts: &config.mounts,
+            access: &access,
+        };
+        let (tree, mut operations) = (self.position.tree_and_watches().0, vec![first.clone()]);
+        // A request that is refused ends the batch, and then gets its error like any other.
+        for request in self.pipeline.requests() {
+            match request {
+                Request::Write(operation)
+                    if batches.accepts(operation)
+                        && is_honoured(config, &self.digest_id, &operation.action)
+                        && permissions
+                            .check_request(tree, request)
+                            .and(check_request(config, request))
+                            .is_ok() =>
+                {
+                    operations.push(operation.clone());
+                }
+                _ => break,
+            }
+        }
+        self.track_ephemeral_nodes(&operations);
+        let mut results = self
+            .call_cluster(batches.run(fence, access.token_name(), operations))
+            .await?
+            .into_iter();
+        let (first, zxid) = (results.next(), self.position.zxid());
+        for result in results {
+            let Some((xid, Request::Write(operation))) = self.pipeline.pop() else {
+                unreachable!("the batch came from the pipeline")
+            };
+            self.context.count_call(Protocol::Zookeeper, &access);
+            let result = result.map(|written| encode_result(&operation, &written).1);
+            self.later_responses.extend(encode_response(xid, zxid, result));
+        }
+        Ok(first)
     }
 
     async fn write_all(&mut self, operations: &[Operation]) -> RequestResult<Writer> {
@@ -288,7 +348,7 @@ impl<'a> Handler<'a> {
     }
 
     fn take_events(&mut self) -> Vec<u8> {
-        let events = std::mem::take(&mut self.position.watches.events).into_iter();
+        let events = mem::take(&mut self.position.watches.events).into_iter();
         let (mounts, access) = (&self.context.config.mounts, &self.access);
         let events = events.filter(|(_, path)| Permissions { mounts, access }.shows(path));
         events.flat_map(|(event, path)| encode_event(event, &path)).collect()

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! handler ──► position ──► tree ◄── the agent's view, and `store`'s copy of the stored nodes
-//!    └──────► writes ──┬─► instances
-//!                      └─► draft ──► commit
+//!    ├──────► writes ──┬─► instances
+//!    └──────► batch ───┴─► draft ──► commit
 //! ```
 
 mod acl;
 mod authorize;
+mod batch;
 mod commit;
 mod containers;
 mod draft;
@@ -18,6 +19,7 @@ mod instances;
 mod long_paths;
 mod other_data;
 mod path;
+mod pipeline;
 mod position;
 mod provisional;
 mod reads;
@@ -41,13 +43,14 @@ use tokio::time::timeout;
 pub use self::long_paths::{stored_key, stored_value};
 pub use self::wire::{decode_handshake, decode_request};
 use self::{
+    batch::Batches,
     commit::Committer,
     handler::Handler,
+    pipeline::Pipeline,
     position::Position,
     provisional::Advances,
     reply::encode_connect_response,
     session::{Session, Sessions},
-    store::NodeStore,
     wire::{FRAME_MAX_BYTES, Handshake},
 };
 use crate::agent::{
@@ -62,23 +65,23 @@ pub(super) struct State {
     sessions: Sessions,
     advances: Advances,
     /// `None` unless the agent serves ZooKeeper with `--keys`.
-    nodes: Option<NodeStore>,
+    batches: Option<Arc<Batches>>,
 }
 
 impl State {
-    pub(super) fn new(context: &Context) -> Self {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
         let stores_nodes = context.config.keys && context.config.serves(Protocol::Zookeeper);
         Self {
             sessions: Sessions::default(),
             advances: Advances::default(),
-            nodes: stores_nodes.then(|| NodeStore::new(context.backend.keys())),
+            batches: stores_nodes.then(|| Arc::new(Batches::new(Arc::clone(context)))),
         }
     }
 }
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, state: Arc<State>) -> io::Result<()> {
     let (backend, policy) = (&context.backend, &context.config.policy);
-    let nodes = state.nodes.as_ref();
+    let nodes = state.batches.as_ref().map(|batches| &batches.store);
     // A connection makes way for new ones until it has the token that it needs.
     let eviction_guard = connection.eviction_guard.take_if(|_| policy.anonymous.is_none());
     let (has_read_only_flag, request) = match timeout(READ_TIMEOUT, connection.read(decode_handshake)).await?? {
@@ -103,6 +106,9 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
     let mut handler = Handler {
         context: &context,
         nodes,
+        batches: state.batches.as_ref(),
+        pipeline: Pipeline::default(),
+        later_responses: Vec::new(),
         session: &session,
         access: Access::anonymous(policy),
         digest_id: String::new(),
@@ -138,7 +144,7 @@ pub(super) async fn run(context: &Context, state: &State) -> Infallible {
     let report_loaded = || {
         context.are_nodes_loaded.send_replace(true);
     };
-    let Some(store) = &state.nodes else {
+    let Some(Batches { store, .. }) = state.batches.as_deref() else {
         report_loaded();
         return future::pending().await;
     };

@@ -1,21 +1,21 @@
 //! The state of the tree that one connection sees. It only moves on after the connection's watches have fired.
+//!
+//! Between requests, it only follows the changes at and below the watched paths. No others affect their events.
 
-use std::{future, mem, sync::Arc};
-
-use tokio::sync::broadcast::{Receiver, error::TryRecvError};
+use std::sync::Arc;
 
 use super::{
     path,
     reply::{ErrorCode, Event, Written},
-    store::NodeStore,
+    store::{NodeStore, StoredChange},
     stored::StoredNodes,
     tree::{Tree, mounts_below},
-    watches::{Watches, out_of_memory},
+    watches::{Changes, Watches, out_of_memory},
     wire::{Action, Operation},
 };
 use crate::{
     agent::{
-        backend::{Cursor, Snapshot},
+        backend::{Reader, Received, Snapshot, Topic, Transition},
         error::{Error, Result},
         limits::memory::{Reservation, reserve_watch},
         shared::context::Context,
@@ -27,10 +27,9 @@ pub(super) struct Position<'a> {
     context: &'a Context,
     nodes: Option<&'a NodeStore>,
     session: LeaseId,
-    pub(super) cursor: Cursor,
+    pub(super) snapshot: Arc<Snapshot>,
     /// Without `--keys`, these are the parents of instances that this connection has created.
     pub(super) stored: Arc<StoredNodes>,
-    stored_changes: Option<Receiver<Arc<StoredNodes>>>,
     own_parents: Vec<Reservation>,
     pub(super) watches: Watches,
 }
@@ -41,18 +40,20 @@ impl<'a> Position<'a> {
             context,
             nodes,
             session,
-            cursor: context.backend.cursor()?,
+            snapshot: context.backend.snapshot()?,
             stored: Arc::default(),
-            stored_changes: None,
             own_parents: Vec::new(),
-            watches: Watches::default(),
+            watches: Watches::new(Changes {
+                instances: context.backend.feeds().zookeeper.reader(),
+                stored: nodes.map(NodeStore::reader),
+            }),
         })
     }
 
     pub(super) fn tree_and_watches(&mut self) -> (Tree<'_>, &mut Watches) {
         let tree = Tree {
             mounts: &self.context.config.mounts,
-            snapshot: &self.cursor.snapshot,
+            snapshot: &self.snapshot,
             stored: &self.stored,
             session: Some(self.session),
         };
@@ -61,7 +62,7 @@ impl<'a> Position<'a> {
 
     /// Returns the revision up to which all events have fired.
     pub(super) fn zxid(&self) -> i64 {
-        let of_instances = self.cursor.snapshot.revision.as_i64();
+        let of_instances = self.snapshot.revision.as_i64();
         match self.nodes {
             Some(_) => of_instances.min(self.stored.revision),
             None => of_instances,
@@ -70,66 +71,60 @@ impl<'a> Position<'a> {
 
     /// Waits for a change, and fires its events. Cancel-safe.
     pub(super) async fn advance(&mut self) -> Result<()> {
-        if self.watches.is_empty() {
-            // An idle receiver would keep old states in memory.
-            self.stored_changes = None;
-            return future::pending().await;
-        }
-        let next_stored = async { Some(self.stored_changes.as_mut()?.recv().await) };
+        self.watches.changes.unsubscribe(Topic::ALL);
+        let Changes { instances, stored } = &mut self.watches.changes;
+        let next_stored = async { Some(stored.as_mut()?.receive().await) };
         tokio::select! {
-            older = self.cursor.advance() => self.fire_instance_events(&older),
-            Some(next) = next_stored => self.move_to(next.map_err(|_| Error::Outdated)?)?,
+            change = instances.receive() => self.follow_instances(change.into()),
+            Some(change) = next_stored => self.follow_stored(change)?,
         }
         Ok(())
     }
 
-    /// Moves to the agent's current state.
+    /// Moves to the agent's current state. Watches may be added to that until the next call of [`Self::advance`].
     pub(super) async fn catch_up(&mut self) -> Result<()> {
-        let (backend, store) = (&self.context.backend, self.nodes);
-        if self.watches.is_empty() {
-            self.cursor = backend.cursor()?;
-            if let Some(store) = store {
-                (self.stored_changes, self.stored) = (Some(store.subscribe()), store.nodes());
-            }
-            return Ok(());
+        self.watches.changes.subscribe(Topic::ALL);
+        let (snapshot, stored) = (self.context.backend.snapshot()?, self.nodes.map(NodeStore::nodes));
+        while let Some(change) = self.watches.changes.stored.as_mut().and_then(Reader::try_receive) {
+            self.follow_stored(change)?;
         }
-        let (snapshot, stored) = (backend.snapshot()?, store.map(NodeStore::nodes));
-        while let Some(next) = self.stored_changes.as_mut().map(Receiver::try_recv) {
-            match next {
-                Err(TryRecvError::Empty) => break,
-                next => self.move_to(next.map_err(|_| Error::Outdated)?)?,
+        while let Some(change) = self.watches.changes.instances.try_receive() {
+            self.follow_instances(change.into());
+            if !self.watches.is_empty() {
+                // Yield, so that a long backlog doesn't delay the session's renewals, which run on this task.
+                tokio::task::yield_now().await;
             }
         }
-        while let Some(older) = self.cursor.try_advance() {
-            self.fire_instance_events(&older);
-            // Yield, so that a long backlog doesn't delay the session's renewals, which run on this task.
-            tokio::task::yield_now().await;
+        // States without events for this connection aren't queued.
+        if snapshot.sequence >= self.snapshot.sequence {
+            self.snapshot = snapshot;
         }
-        // States without events aren't queued.
-        if snapshot.sequence == self.cursor.snapshot.sequence {
-            self.cursor.snapshot = snapshot;
-        }
-        if let Some(stored) = stored.filter(|stored| stored.sequence == self.stored.sequence) {
+        if let Some(stored) = stored.filter(|stored| stored.sequence >= self.stored.sequence) {
             self.stored = stored;
         }
         Ok(())
     }
 
-    fn fire_instance_events(&mut self, older: &Snapshot) {
-        let (tree, watches) = self.tree_and_watches();
-        watches.fire_for_instances(tree, older);
+    fn follow_instances(&mut self, Transition { older, newer }: Transition) {
+        self.snapshot = newer;
+        if !self.watches.is_empty() {
+            let (tree, watches) = self.tree_and_watches();
+            watches.fire_for_instances(tree, &older);
+        }
     }
 
     /// Fails if events were missed. The client then reconnects, and restores its watches.
-    fn move_to(&mut self, next: Arc<StoredNodes>) -> Result<()> {
-        if next.sequence <= self.stored.sequence {
+    fn follow_stored(&mut self, change: Received<StoredChange>) -> Result<()> {
+        let Received::Item(Some(next)) = change else {
+            let store = self.nodes.filter(|_| self.watches.is_empty()).ok_or(Error::Outdated)?;
+            self.stored = store.nodes();
             return Ok(());
+        };
+        if next.sequence > self.stored.sequence {
+            self.stored = next;
+            let (tree, watches) = self.tree_and_watches();
+            watches.fire_for_stored(tree);
         }
-        if mem::replace(&mut self.stored, next).sequence + 1 != self.stored.sequence {
-            return Err(Error::Outdated);
-        }
-        let (tree, watches) = self.tree_and_watches();
-        watches.fire_for_stored(tree);
         Ok(())
     }
 

@@ -126,7 +126,7 @@ impl Position<'_> {
     ) -> RequestResult<Writer> {
         let (tree, _) = self.tree_and_watches();
         let (mounts, session) = (tree.mounts.clone(), tree.session);
-        let (snapshot, stored) = (Arc::clone(&self.cursor.snapshot), Arc::clone(&self.stored));
+        let (snapshot, stored) = (Arc::clone(&self.snapshot), Arc::clone(&self.stored));
         scan(move || {
             work(Tree {
                 mounts: &mounts,

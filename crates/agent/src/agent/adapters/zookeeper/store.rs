@@ -3,7 +3,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{Notify, broadcast, watch},
+    sync::{Notify, watch},
     task::yield_now,
     time::{sleep, timeout},
 };
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     agent::{
         backend::{
-            CATCH_UP_TIMEOUT,
+            CATCH_UP_TIMEOUT, Feed, Reader, SharedRead, Topic,
             keys::{KeyStore, Update, range_request},
         },
         error::{Error, Result},
@@ -30,12 +30,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval at which the node is asked for its progress while a request waits for it.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A state that has events, or `None` if events were missed.
+pub(super) type StoredChange = Option<Arc<StoredNodes>>;
+
 pub(super) struct NodeStore {
     pub(super) keys: KeyStore,
     pub(super) turns: Turns,
     /// Has the revision 0 until it is loaded.
     current: watch::Sender<Arc<StoredNodes>>,
-    changes: broadcast::Sender<Arc<StoredNodes>>,
+    changes: Feed<StoredChange>,
+    latest: SharedRead<i64>,
     wants_progress: Arc<Notify>,
 }
 
@@ -45,7 +49,8 @@ impl NodeStore {
             keys,
             turns: Turns::default(),
             current: watch::Sender::default(),
-            changes: broadcast::Sender::new(BACKLOG),
+            changes: Feed::new(BACKLOG),
+            latest: SharedRead::default(),
             wants_progress: Arc::default(),
         }
     }
@@ -54,15 +59,23 @@ impl NodeStore {
         self.current.borrow().clone()
     }
 
-    /// Returns a receiver of each later state that has events.
-    pub(super) fn subscribe(&self) -> broadcast::Receiver<Arc<StoredNodes>> {
-        self.changes.subscribe()
+    /// Returns a reader for the topics of subtrees. It has a change before [`Self::nodes`] shows it.
+    pub(super) fn reader(&self) -> Reader<StoredChange> {
+        self.changes.reader()
     }
 
     /// Returns a state that includes every write that was acknowledged before this call.
     pub(super) async fn sync(&self) -> Result<Arc<StoredNodes>> {
         let read = range_request(&KeyRange::new(KEYS.as_bytes(), &[]));
-        self.wait_for_revision(self.keys.list(vec![read]).await?.revision).await
+        let read = async { self.keys.list(vec![read]).await.map(|listing| listing.revision) };
+        self.wait_for_revision(self.latest.run(Box::pin(read)).await?).await
+    }
+
+    /// Waits for a revision that has changed the keys. Its events come without a request for the node's progress.
+    pub(super) async fn wait_for_write(&self, revision: i64) -> Result<Arc<StoredNodes>> {
+        let mut current = self.current.subscribe();
+        drop(timeout(PROGRESS_INTERVAL, current.wait_for(|nodes| nodes.revision >= revision)).await);
+        self.wait_for_revision(revision).await
     }
 
     pub(super) async fn wait_for_revision(&self, revision: i64) -> Result<Arc<StoredNodes>> {
@@ -123,10 +136,13 @@ impl NodeStore {
 
     fn publish(&self, nodes: &StoredNodes) {
         let nodes = Arc::new(nodes.clone());
+        let steps = nodes.sequence - self.nodes().sequence;
+        let find_topics = || nodes.events.iter().flat_map(|(_, path)| Topic::of_path(path)).collect();
+        let topics = (steps == 1 && self.changes.has_subscriptions()).then(find_topics);
         self.current.send_modify(|current| {
-            if current.sequence != nodes.sequence {
-                // Sending fails only if no connection has watches.
-                let _ = self.changes.send(Arc::clone(&nodes));
+            if steps > 0 {
+                self.changes
+                    .publish(&(steps == 1).then(|| Arc::clone(&nodes)), topics.as_ref());
             }
             *current = nodes;
         });

@@ -21,7 +21,7 @@ pub(super) const DATA_KEYS: &str = "/zookeeper/nodes";
 pub(super) const STATS_KEYS: &str = "/zookeeper/stats";
 /// Followed by a session's id, the key that names its current connection.
 pub(super) const SESSION_KEYS: &str = "/zookeeper/sessions/";
-/// The events of the last `multi`. Its other keys only show the net effect.
+/// The events of the last `multi` that changed a node twice. Its other keys only show the net effect.
 pub(super) const EVENTS_KEY: &str = "/zookeeper/events";
 /// The path of a node on which an agent's write keeps losing against those of other agents.
 pub(super) const CONTENTION_KEY: &str = "/zookeeper/contention";

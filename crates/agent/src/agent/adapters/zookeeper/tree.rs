@@ -45,6 +45,11 @@ pub(super) fn mounts_below<'a>(mounts: &'a Mounts, path: &str) -> impl Iterator<
     mounts.filter(|mount| !path.is_empty() && mount.is_ancestor_path(path::as_prefix(path)))
 }
 
+/// Returns true if an instance can be at or below `path`.
+pub(super) fn is_in_mount(mounts: &Mounts, path: &str) -> bool {
+    mount_at(mounts, path).is_some() || mounts_below(mounts, path).next().is_some()
+}
+
 /// Returns true if the mount's path starts with `path`, without any placeholder.
 fn is_literal(mount: &Mount, path: &str) -> bool {
     let mut links = path::self_and_ancestors(path)

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use super::{
     path::{self, PATH_MAX_BYTES, self_and_ancestors},
     reply::{ErrorCode, Event, limit_exceeded},
+    store::StoredChange,
     tree::Tree,
     wire::{RestoredWatch, WatchKind},
 };
 use crate::{
     agent::{
-        backend::{PathChange, Snapshot},
+        backend::{PathChange, Reader, Snapshot, Topic, Transition},
         limits::memory::{Reservation, reserve_watch},
     },
     mount::Adapter,
@@ -22,14 +23,45 @@ pub(super) fn out_of_memory() -> ErrorCode {
     limit_exceeded("the memory for the watches of this agent's clients is used up")
 }
 
-#[derive(Default)]
+/// The changes that reach a connection.
+pub(super) struct Changes {
+    pub(super) instances: Reader<Transition>,
+    pub(super) stored: Option<Reader<StoredChange>>,
+}
+
+impl Changes {
+    pub(super) fn subscribe(&mut self, topic: Topic) {
+        self.instances.subscribe(topic);
+        if let Some(stored) = &mut self.stored {
+            stored.subscribe(topic);
+        }
+    }
+
+    pub(super) fn unsubscribe(&mut self, topic: Topic) {
+        self.instances.unsubscribe(topic);
+        if let Some(stored) = &mut self.stored {
+            stored.unsubscribe(topic);
+        }
+    }
+}
+
 pub(super) struct Watches {
+    /// Has the subtrees of all watched paths.
+    pub(super) changes: Changes,
     kinds: BTreeMap<String, (Vec<WatchKind>, Reservation)>,
     /// The events that have fired, but haven't been sent.
     pub(super) events: Vec<(Event, String)>,
 }
 
 impl Watches {
+    pub(super) fn new(changes: Changes) -> Self {
+        Self {
+            changes,
+            kinds: BTreeMap::new(),
+            events: Vec::new(),
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.kinds.is_empty()
     }
@@ -52,6 +84,7 @@ impl Watches {
         };
         if !kinds.contains(&kind) {
             kinds.push(kind);
+            self.changes.subscribe(Topic::subtree(path));
         }
         Ok(())
     }
@@ -64,6 +97,7 @@ impl Watches {
         let existed = kinds.extract_if(.., |kind| removed.contains(kind)).count() > 0;
         if kinds.is_empty() {
             self.kinds.remove(path);
+            self.changes.unsubscribe(Topic::subtree(path));
         }
         existed
     }

@@ -64,14 +64,14 @@ pub struct RestoredWatch {
     pub(super) existed: bool,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub(super) path: String,
     pub(super) action: Action,
 }
 
 /// The effect of a write. A `version` of `None` matches any node.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Create {
         data: Option<Bytes>,
@@ -97,7 +97,7 @@ pub(super) enum Action {
     Rejected(ErrorCode),
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Acl {
     /// Allows everything to everybody.
     Open,

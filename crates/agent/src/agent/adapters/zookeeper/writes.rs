@@ -3,15 +3,14 @@
 use std::{collections::BTreeSet, slice};
 
 use super::{
-    commit::{Committer, explain_full},
+    commit::{Committer, contended_path, explain_full},
     draft::Draft,
     instances::{MountedNode, log_plain_node},
     path,
     reply::{ErrorCode, RequestResult, Written},
     session::Session,
     store::NodeStore,
-    stored::PENDING,
-    tree::{mount_at, mounts_below},
+    tree::{is_in_mount, mount_at},
     wire::{Action, Operation},
 };
 use crate::{
@@ -122,15 +121,10 @@ impl<'a> Writes<'a> {
         spec: &InstanceSpec,
         is_ephemeral: bool,
     ) -> RequestResult<Written> {
-        if let Some(committer) = self.committer() {
-            // As in ZooKeeper, the parents must outlive the node.
-            let store_parents = |draft: &mut Draft<'_>| {
-                draft.store_directory(path::split(node.path).0);
-                draft.stored(node.path).is_some()
-            };
-            if let (true, _) = committer.commit(node.path, store_parents).await? {
-                return Ok(Err(ErrorCode::NodeExists));
-            }
+        if let Some(committer) = self.committer()
+            && store_parents(committer, node.path).await?
+        {
+            return Ok(Err(ErrorCode::NodeExists));
         }
         let lease_id = is_ephemeral.then_some(self.session.lease_id);
         let result = node.create(spec, lease_id).await.map_err(explain_full)?;
@@ -154,8 +148,7 @@ impl<'a> Writes<'a> {
         operations: &[Operation],
     ) -> Result<Result<Vec<Written>, (usize, ErrorCode)>> {
         let mounts = &self.context.config.mounts;
-        let is_in_mount = |path: &str| mount_at(mounts, path).is_some() || mounts_below(mounts, path).next().is_some();
-        if operations.iter().any(|operation| is_in_mount(&operation.path)) {
+        if operations.iter().any(|operation| is_in_mount(mounts, &operation.path)) {
             self.context.backend.sync().await?;
         }
         for Operation { path, action } in operations {
@@ -168,22 +161,12 @@ impl<'a> Writes<'a> {
                 node.authorize().await?;
             }
         }
-        let contended = match operations.last() {
-            Some(Operation {
-                path,
-                action: Action::Create { .. } | Action::Delete { .. },
-            }) => path::split(path).0,
-            Some(operation) => &operation.path,
-            None => path::ROOT,
-        };
+        let contended = contended_path(operations.last());
         let (mut result, revision) = committer.commit(contended, |draft| draft.run_all(operations)).await?;
-        for Written { stat, .. } in result.iter_mut().flatten() {
-            let zxids = [&mut stat.created_zxid, &mut stat.modified_zxid, &mut stat.children_zxid];
-            zxids
-                .into_iter()
-                .filter(|zxid| **zxid == PENDING)
-                .for_each(|zxid| *zxid = revision);
-        }
+        result
+            .iter_mut()
+            .flatten()
+            .for_each(|written| written.resolve_zxids(revision));
         let paths: BTreeSet<&String> = match &result {
             Ok(written) => written.iter().map(|written| &written.path).collect(),
             // This may be the retry of a write whose agent died before it had updated the instance.
@@ -198,4 +181,18 @@ impl<'a> Writes<'a> {
         }
         Ok(result)
     }
+}
+
+/// Stores the parents of an instance, which must outlive it as in ZooKeeper. Returns true if a stored node has its path.
+async fn store_parents(committer: Committer<'_>, path: &str) -> Result<bool> {
+    let (parent, nodes) = (path::split(path).0, committer.store.sync().await?);
+    committer.fence.map(|fence| fence.check(&nodes)).transpose()?;
+    if nodes.get(parent).is_some() {
+        return Ok(nodes.get(path).is_some());
+    }
+    let store = |draft: &mut Draft<'_>| {
+        draft.store_directory(parent);
+        draft.stored(path).is_some()
+    };
+    Ok(committer.commit(path, store).await?.0)
 }

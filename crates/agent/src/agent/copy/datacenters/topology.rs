@@ -8,10 +8,7 @@ use tokio::time::Instant;
 use super::candidates::{Candidates, Fallback, Source};
 use crate::{
     agent::{
-        copy::{
-            snapshot::Snapshot,
-            view::{Cursor, View},
-        },
+        copy::{snapshot::Snapshot, topics::Feeds, view::View},
         error::{Error, Result},
         import::Import,
     },
@@ -151,11 +148,10 @@ impl Topology {
         }
     }
 
-    /// Returns a cursor for each remote that has been loaded.
-    pub(in crate::agent) fn cursors(&self) -> impl Iterator<Item = Cursor> {
+    pub(in crate::agent) fn remote_feeds(&self) -> impl Iterator<Item = &Feeds> {
         self.remotes
             .iter()
-            .filter_map(|remote| remote.view.as_ref()?.cursor().ok())
+            .filter_map(|remote| Some(&remote.view.as_ref()?.feeds))
     }
 
     /// Returns the states that can answer a read. `covers` returns true if an import has what the read asks for.

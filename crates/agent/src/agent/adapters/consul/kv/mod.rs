@@ -14,7 +14,6 @@ mod session_routes;
 use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use percent_encoding::percent_decode_str;
-use roster_client::Token;
 
 use self::{
     call::{Call, Reply, text},
@@ -53,11 +52,11 @@ pub(super) async fn serve(
     }
     context.backend.topology().require_local(params.first("dc"))?;
     let secret = token::presented(head, &params).filter(|secret| access.has_token() || token::is_from_roster(secret));
-    let token = secret.map(Token::new).transpose();
-    let store = match token.map_err(|error| Error::Invalid(format!("invalid token: {error}")))? {
-        Some(token) => context.backend.keys().with_call_token(token),
-        None => context.backend.keys(),
-    };
+    let store = secret
+        .map(|secret| context.backend.keys().with_call_token(secret))
+        .transpose();
+    let store = store.map_err(|error| Error::Invalid(format!("invalid token: {error}")))?;
+    let store = store.unwrap_or_else(|| context.backend.keys());
     let session_store = if context.config.policy.checks_passwords {
         context.backend.keys().on_behalf_of(access.token_name())
     } else {

@@ -1,0 +1,98 @@
+"""Writes that wait are committed together, with the results and events that they would have one by one."""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import pytest
+
+from .deployment import Deployment
+from .wire import EPHEMERAL, OPEN_ACL, PERSISTENT, RECURSIVE_WATCH, SEQUENTIAL, Session
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(scope="module")
+def deployment(module_harness):
+    with Deployment(module_harness) as deployment:
+        yield deployment
+
+
+@pytest.fixture
+def connect(deployment):
+    with ExitStack() as sessions:
+        yield lambda agent=0: sessions.enter_context(closing(Session(deployment.addresses[agent])))
+
+
+def create(path, mode=PERSISTENT, data=b"", acl=OPEN_ACL):
+    return "create2", path, data, acl, mode
+
+
+def stats(replies):
+    assert {reply.error for reply in replies} == {"OK"}
+    return [reply.fields[-1] for reply in replies]
+
+
+def test_pipelined_creates_share_commits(connect):
+    session = connect()
+    session.ok(*create("/many"))
+    replies = session.pipeline([create("/many/", SEQUENTIAL)] * 500)
+    assert [reply.fields[0] for reply in replies] == [f"/many/{number:010}" for number in range(500)]
+    zxids = [stat.czxid for stat in stats(replies)]
+    assert zxids == sorted(zxids) and len(set(zxids)) < 50
+
+
+def random_requests(rng, root):
+    for _ in range(400):
+        path = "/".join([root, *rng.choices("abcd", k=rng.randint(1, 2))])
+        version = rng.choice([-1, -1, 0, 1])
+        mode = rng.choice([PERSISTENT, PERSISTENT, PERSISTENT, EPHEMERAL, SEQUENTIAL])
+        requests = [create(path, mode), ("delete", path, version), ("setData", path, rng.randbytes(2), version)]
+        yield rng.choices([*requests, ("getData", path, False)], [5, 5, 3, 1])[0]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pipeline_equals_single_requests(connect, seed):
+    def comparable(field):
+        return (field.version, field.cversion, field.numChildren) if hasattr(field, "czxid") else field
+
+    def run(root, send):
+        writer, watcher = connect(0), connect(1)
+        writer.ok(*create(root))
+        watcher.ok("sync", "/")
+        watcher.ok("addWatch", root, RECURSIVE_WATCH)
+        replies = send(writer, list(random_requests(random.Random(seed), root)))
+        watcher.ok("sync", "/")
+        results = [(reply.error, *map(comparable, reply.fields)) for reply in replies]
+        assert len(watcher.events) > 30
+        return [repr(it).replace(root, "") for it in results + watcher.events]
+
+    one_by_one = run(f"/single{seed}", lambda session, requests: [session.call(*it) for it in requests])
+    assert run(f"/together{seed}", Session.pipeline) == one_by_one
+
+
+def test_each_version_of_a_node_has_its_own_zxid(connect):
+    replies = connect().pipeline([create("/versions"), *[("setData", "/versions", b"", -1)] * 20])
+    assert len({stat.mzxid for stat in stats(replies)}) == 21
+
+
+@pytest.mark.parametrize("mode, count", [(EPHEMERAL, 1), (EPHEMERAL | SEQUENTIAL, 5)])
+def test_candidates_have_their_own_zxids_and_owners(connect, mode, count):
+    def join(session):
+        created = stats(session.pipeline([create(f"/lock{mode}/{session.id}", mode)] * count))
+        assert {stat.ephemeralOwner for stat in created} == {session.id}
+        return [stat.czxid for stat in created]
+
+    sessions = [connect() for _ in range(10)]
+    sessions[0].ok(*create(f"/lock{mode}"))
+    with ThreadPoolExecutor(len(sessions)) as pool:
+        assert len(set().union(*pool.map(join, sessions))) == len(sessions) * count
+
+
+@pytest.mark.expected_logs({"rejecting a ZooKeeper": "the test sends a restricted ACL and too long a path"})
+def test_refused_write_fails_alone(connect):
+    refused = [create("/mixed/secret", acl=[(1, "world", "anyone")]), create("/mixed/" + "x" * 20_000)]
+    requests = [create("/mixed"), refused[0], create("/mixed/a"), refused[1], create("/mixed/b")]
+    replies = connect().pipeline([*requests, ("getChildren", "/mixed", False)])
+    assert [reply.error for reply in replies] == ["OK", "InvalidACL", "OK", "BadArguments", "OK", "OK"]
+    assert replies[-1].fields == [["a", "b"]]
