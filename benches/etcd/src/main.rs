@@ -1,8 +1,8 @@
-//! Compares Roster with etcd and Consul, and measures Roster under floods and with a million instances.
+//! Compares Roster with etcd, Consul and ZooKeeper, and measures Roster under floods and with a million instances.
 //!
 //! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. Both are built on
 //!   `roster-bench` and print the same JSON object.
-//! - `fleet` and `lookup` are workloads that call Roster and the other systems with the same code.
+//! - `fleet`, `lookup` and `zookeeper` are workloads that call Roster and the other systems with the same code.
 //! - `compare` starts clusters of three nodes, runs those commands in turn, and prints one table.
 //! - `flood` measures Roster with ever more callers, beside short leases.
 //! - `echo` measures gRPC overhead against a no-op server.
@@ -20,6 +20,7 @@ mod http;
 mod lookup;
 mod report;
 mod scale;
+mod zookeeper;
 
 use std::process::ExitCode;
 
@@ -45,6 +46,7 @@ enum Command {
     Etcd(etcd::EtcdArgs),
     Fleet(fleet::FleetArgs),
     Lookup(lookup::LookupArgs),
+    Zookeeper(zookeeper::ZookeeperArgs),
     Compare(compare::CompareArgs),
     Flood(flood::FloodArgs),
     Echo(echo::EchoArgs),
@@ -62,6 +64,7 @@ async fn main() -> ExitCode {
         Command::Etcd(args) => args.run().await,
         Command::Fleet(args) => args.run().await,
         Command::Lookup(args) => args.run().await,
+        Command::Zookeeper(args) => args.run().await,
         Command::Compare(args) => args.run().await,
         Command::Flood(args) => args.run().await,
         Command::Echo(args) => args.run().await,

@@ -16,7 +16,8 @@ pub(crate) use super::system::System;
 use super::{
     process::{kill, spawn},
     security::{Certificates, create_etcd_token, create_roster_token},
-    system::{ConsulAddresses, agent_arguments, consul_arguments, etcd_arguments, get_json},
+    system::{ExtraAddresses, agent_arguments, consul_arguments, etcd_arguments, get_json},
+    zookeeper,
 };
 use crate::{
     error::{Error, ResultExt as _},
@@ -39,8 +40,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) options: &'a [&'a str],
     /// Delays each sync with strace, because etcd doesn't call the C library.
     pub(crate) has_slow_syncs: bool,
-    /// Starts an agent beside each of Roster's nodes.
-    pub(crate) has_agents: bool,
+    /// Starts an agent beside each of Roster's nodes, which serves the clients of this system.
+    pub(crate) agents_for: Option<System>,
     /// Requires TLS and a token. This `roster` binary creates the certificates.
     pub(crate) secured_by: Option<&'a Path>,
 }
@@ -61,7 +62,7 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     nodes: Vec<Node>,
     agent_pids: Vec<u32>,
-    consul_addresses: Vec<ConsulAddresses>,
+    extra_addresses: Vec<ExtraAddresses>,
     connector: Connector,
     /// The certificate of the CA and the clients' token, if the cluster is secure.
     pub(super) credentials: Option<(PathBuf, String)>,
@@ -91,15 +92,15 @@ impl Cluster {
             None => None,
         };
         let connector = certificates.as_ref().map(Certificates::connector).transpose()?;
-        let consul_addresses = addresses
+        let extra_addresses = addresses
             .iter()
-            .map(|&[.., http, dns, gossip]| ConsulAddresses { http, dns, gossip });
+            .map(|&[.., client, dns, gossip]| ExtraAddresses { client, dns, gossip });
         let mut cluster = Self {
             system,
             dir,
             nodes: Vec::new(),
             agent_pids: Vec::new(),
-            consul_addresses: consul_addresses.collect(),
+            extra_addresses: extra_addresses.collect(),
             connector: connector.unwrap_or_default(),
             credentials: None,
         };
@@ -113,8 +114,10 @@ impl Cluster {
         } else {
             cluster.wait_until_ready().await?;
         }
-        if setup.has_agents && system == System::Roster {
-            cluster.start_agents(binary, &members).await?;
+        if let Some(replaced) = setup.agents_for
+            && system == System::Roster
+        {
+            cluster.start_agents(binary, &members, replaced).await?;
         }
         Ok(cluster)
     }
@@ -127,7 +130,7 @@ impl Cluster {
         setup: Setup<'_>,
         tls: Option<&Path>,
     ) -> Result<(), Error> {
-        let (member, consul) = (&members[index], self.consul_addresses[index]);
+        let (member, extra) = (&members[index], self.extra_addresses[index]);
         let wrapper = SLOW_SYNCS.split(' ').filter(|_| setup.has_slow_syncs);
         let mut command = Vec::from_iter(wrapper.map(str::to_owned).chain([binary.display().to_string()]));
         match self.system {
@@ -136,11 +139,12 @@ impl Cluster {
                 command.extend(tls.map(|directory| format!("--tls={}", directory.display())));
             }
             System::Etcd => command.extend(etcd_arguments(member, members, tls)),
-            System::Consul => command.extend(consul_arguments(member, consul, &self.consul_addresses)),
+            System::Zookeeper => command.extend(zookeeper::prepare(index, members, &self.extra_addresses)?),
+            System::Consul => command.extend(consul_arguments(member, extra, &self.extra_addresses)),
         }
         command.extend(setup.options.iter().map(|&option| option.to_owned()));
         let client_address = match (self.system, tls) {
-            (System::Consul, _) => consul.http.to_string(),
+            (System::Consul | System::Zookeeper, _) => extra.client.to_string(),
             (_, Some(_)) => format!("https://{}", member.addresses.client),
             (_, None) => member.addresses.client.to_string(),
         };
@@ -166,23 +170,31 @@ impl Cluster {
         Ok(token)
     }
 
-    async fn start_agents(&mut self, binary: &Path, members: &[harness::Node]) -> Result<(), Error> {
-        for (member, addresses) in members.iter().zip(&self.consul_addresses) {
-            let command = [vec![binary.display().to_string()], agent_arguments(member, *addresses)].concat();
+    async fn start_agents(&mut self, binary: &Path, members: &[harness::Node], replaced: System) -> Result<(), Error> {
+        for (member, addresses) in members.iter().zip(&self.extra_addresses) {
+            let command = [
+                vec![binary.display().to_string()],
+                agent_arguments(member, *addresses, replaced),
+            ]
+            .concat();
             self.agent_pids.push(spawn(&command, &member.log_path)?);
-            let address = addresses.http.to_string();
-            poll(&address, async || get_json(&address, "/readyz").await).await?;
+            let address = addresses.client.to_string();
+            let check = async || match replaced {
+                System::Zookeeper => zookeeper::mode(&address).await.map(drop),
+                _ => get_json(&address, "/readyz").await.map(drop),
+            };
+            poll(&address, check).await?;
         }
         Ok(())
     }
 
-    /// Returns the addresses of Consul's HTTP API and those of DNS, as comma-separated lists.
-    pub(super) fn consul_endpoints(&self) -> [String; 2] {
-        let list = |address: fn(&ConsulAddresses) -> SocketAddr| {
-            let addresses = self.consul_addresses.iter();
+    /// Returns the addresses of Consul's or ZooKeeper's API, and those of DNS, as comma-separated lists.
+    pub(super) fn extra_endpoints(&self) -> [String; 2] {
+        let list = |address: fn(&ExtraAddresses) -> SocketAddr| {
+            let addresses = self.extra_addresses.iter();
             Vec::from_iter(addresses.map(|it| address(it).to_string())).join(",")
         };
-        [list(|it| it.http), list(|it| it.dns)]
+        [list(|it| it.client), list(|it| it.dns)]
     }
 
     pub(crate) fn endpoints(&self) -> String {

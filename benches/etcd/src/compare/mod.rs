@@ -1,4 +1,4 @@
-//! Runs the same workloads on Roster and on etcd or Consul in turn, and prints one table.
+//! Runs the same workloads on Roster and on etcd, Consul or ZooKeeper in turn, and prints one table.
 
 pub(crate) mod cluster;
 pub(crate) mod process;
@@ -6,6 +6,7 @@ mod security;
 mod system;
 mod table;
 mod workloads;
+mod zookeeper;
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +30,7 @@ use self::{
 };
 use crate::error::{Error, ResultExt as _};
 
-/// Runs the same workloads on clusters of Roster and of etcd or Consul in turn, and prints one table
+/// Runs the same workloads on clusters of Roster and of etcd, Consul or ZooKeeper in turn, and prints one table
 #[derive(Args, Debug)]
 pub(crate) struct CompareArgs {
     /// Path of the roster binary
@@ -41,6 +42,9 @@ pub(crate) struct CompareArgs {
     /// Path of the consul binary; without it, Roster runs those workloads alone
     #[arg(long)]
     consul: Option<PathBuf>,
+    /// Path of the java binary for Debian's ZooKeeper; without it, Roster runs those workloads alone
+    #[arg(long)]
+    java: Option<PathBuf>,
     /// Data directory for both clusters
     #[arg(long)]
     dir: PathBuf,
@@ -60,6 +64,8 @@ pub(crate) struct CompareArgs {
     #[arg(long)]
     results: Option<PathBuf>,
 }
+
+const JVM_WARMUP_SECONDS: &str = "40";
 
 /// The results of all rounds, keyed by workload id and system name.
 type Results = BTreeMap<(&'static str, &'static str), Vec<Value>>;
@@ -88,6 +94,15 @@ impl CompareArgs {
         outcome
     }
 
+    fn binary(&self, system: System) -> Option<&Path> {
+        match system {
+            System::Roster => Some(&self.roster),
+            System::Etcd => Some(&self.etcd),
+            System::Consul => self.consul.as_deref(),
+            System::Zookeeper => self.java.as_deref(),
+        }
+    }
+
     fn is_selected(&self, workload: &WorkloadSpec) -> bool {
         self.only.is_empty() || self.only.iter().any(|id| workload.matches(id))
     }
@@ -98,11 +113,10 @@ impl CompareArgs {
         let started_at = Instant::now();
         for workload in WORKLOADS.iter().filter(|workload| self.is_selected(workload)) {
             for round in 1..=self.rounds {
-                let is_available = |system: &System| *system != System::Consul || self.consul.is_some();
                 let other = workload
                     .baseline
                     .system()
-                    .filter(|it| !self.roster_only && is_available(it));
+                    .filter(|it| !self.roster_only && self.binary(*it).is_some());
                 for system in [System::Roster].into_iter().chain(other) {
                     let minutes = started_at.elapsed().as_secs() / 60;
                     eprintln!(
@@ -126,21 +140,29 @@ impl CompareArgs {
         let WorkloadSpec { id, arguments, .. } = *workload;
         let dir = self.dir.join(format!("{}-{id}", system.name().to_lowercase()));
         remove_dir_if_exists(&dir)?;
-        let binary = match system {
-            System::Roster => &self.roster,
-            System::Etcd => &self.etcd,
-            System::Consul => self.consul.as_ref().ok_or("--consul: expected a binary")?,
-        };
+        let binary = self.binary(system).ok_or("expected a binary")?;
         let setup = Setup {
             options: &[],
             has_slow_syncs: id == SLOW_DISKS_ID,
-            has_agents: workload.baseline.system() == Some(System::Consul),
+            agents_for: workload.baseline.system().filter(|it| *it != System::Etcd),
             secured_by: arguments.contains(&SECURE_OPTION).then_some(&self.roster),
         };
         let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;
         let command = match arguments.first().copied() {
             Some("fleet") => fleet_command(system, &cluster, setup, arguments).await?,
             Some("lookup") => self.lookup_command(&cluster, setup, arguments)?,
+            Some("zookeeper") => {
+                let mut command = own_command(&cluster, setup, arguments)?;
+                command.args([
+                    "--warmup-seconds",
+                    if system == System::Zookeeper {
+                        JVM_WARMUP_SECONDS
+                    } else {
+                        "2"
+                    },
+                ]);
+                command
+            }
             _ => self.bench_command(system, &cluster, arguments)?,
         };
         let mut result = run_for_report(command).await?;
@@ -158,7 +180,7 @@ impl CompareArgs {
 
     fn lookup_command(&self, cluster: &Cluster, setup: Setup<'_>, arguments: &[&str]) -> Result<Command, Error> {
         let mut command = own_command(cluster, setup, arguments)?;
-        let [_, dns] = cluster.consul_endpoints();
+        let [_, dns] = cluster.extra_endpoints();
         command.args(["--dns", &dns, "--seconds", &self.seconds.to_string()]);
         Ok(command)
     }
@@ -204,9 +226,9 @@ impl CompareArgs {
 
 /// Returns the command for one of this program's own workloads.
 fn own_command(cluster: &Cluster, setup: Setup<'_>, arguments: &[&str]) -> Result<Command, Error> {
-    let [consul_endpoints, _] = cluster.consul_endpoints();
-    let endpoints = if setup.has_agents {
-        consul_endpoints
+    let [extra_endpoints, _] = cluster.extra_endpoints();
+    let endpoints = if setup.agents_for.is_some() {
+        extra_endpoints
     } else {
         cluster.endpoints()
     };

@@ -7,6 +7,7 @@ use roster_api::transport::Connector;
 use roster_client::{Endpoint, Options, Token};
 use serde_json::Value;
 
+use super::zookeeper;
 use crate::{
     error::Error,
     grpc,
@@ -24,13 +25,16 @@ pub(crate) enum System {
     Roster,
     Etcd,
     Consul,
+    Zookeeper,
 }
 
-/// The addresses of a Consul server, or of one of Roster's agents.
+/// The addresses of a Consul or ZooKeeper server, or of one of Roster's agents.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ConsulAddresses {
-    pub(super) http: SocketAddr,
+pub(super) struct ExtraAddresses {
+    /// Consul's HTTP API, or ZooKeeper's protocol.
+    pub(super) client: SocketAddr,
     pub(super) dns: SocketAddr,
+    /// ZooKeeper holds its elections here.
     pub(super) gossip: SocketAddr,
 }
 
@@ -40,6 +44,7 @@ impl System {
             Self::Roster => "Roster",
             Self::Etcd => "etcd",
             Self::Consul => "Consul",
+            Self::Zookeeper => "ZooKeeper",
         }
     }
 
@@ -57,6 +62,7 @@ impl System {
                     client.list_services(Default::default()).await?;
                 }
                 Self::Etcd => drop(etcd_client(address, connector, None).await?.get("a", None).await?),
+                Self::Zookeeper => drop(zookeeper::mode(address).await?),
                 Self::Consul => {
                     let nodes = get_json(address, "/v1/catalog/nodes?consistent").await?;
                     let count = nodes.as_array().map_or(0, Vec::len);
@@ -87,6 +93,7 @@ impl System {
                 status.header().map(ResponseHeader::member_id) == Some(status.leader())
             }
             Self::Consul => get_json(address, "/v1/agent/self").await?["Stats"]["consul"]["leader"] == "true",
+            Self::Zookeeper => zookeeper::mode(address).await? == "leader",
         })
     }
 }
@@ -154,7 +161,7 @@ pub(super) fn etcd_arguments(node: &harness::Node, members: &[harness::Node], tl
 
 /// Returns the arguments of a Consul server with the timings that are recommended for production. It accepts any number
 /// of connections from one address.
-pub(super) fn consul_arguments(node: &harness::Node, own: ConsulAddresses, all: &[ConsulAddresses]) -> Vec<String> {
+pub(super) fn consul_arguments(node: &harness::Node, own: ExtraAddresses, all: &[ExtraAddresses]) -> Vec<String> {
     let mut arguments = vec![
         "agent".into(),
         "-server".into(),
@@ -163,7 +170,7 @@ pub(super) fn consul_arguments(node: &harness::Node, own: ConsulAddresses, all: 
         format!("-data-dir={}", node.data_dir.display()),
         "-bind=127.0.0.1".into(),
         format!("-server-port={}", node.addresses.peer.port()),
-        format!("-http-port={}", own.http.port()),
+        format!("-http-port={}", own.client.port()),
         format!("-dns-port={}", own.dns.port()),
         format!("-serf-lan-port={}", own.gossip.port()),
         "-serf-wan-port=-1".into(),
@@ -179,13 +186,17 @@ pub(super) fn consul_arguments(node: &harness::Node, own: ConsulAddresses, all: 
 }
 
 /// Returns the arguments of the agent that runs beside one of Roster's nodes.
-pub(super) fn agent_arguments(node: &harness::Node, own: ConsulAddresses) -> Vec<String> {
+pub(super) fn agent_arguments(node: &harness::Node, own: ExtraAddresses, replaced: System) -> Vec<String> {
+    let (protocol, option) = match replaced {
+        System::Zookeeper => ("zookeeper", "--keys".into()),
+        _ => ("consul", format!("--dns={}", own.dns)),
+    };
     vec![
         "agent".into(),
         format!("--name={}", node.name),
         format!("--data-dir={}-agent", node.data_dir.display()),
         format!("--endpoints={}", node.addresses.client),
-        format!("--consul={}", own.http),
-        format!("--dns={}", own.dns),
+        format!("--{protocol}={}", own.client),
+        option,
     ]
 }

@@ -106,6 +106,7 @@ fn row_cells(results: &Results, workload: &WorkloadSpec, metric: &Metric, first:
     let other = match workload.baseline {
         Baseline::Etcd => results.get(&(workload.id, "etcd")),
         Baseline::Consul => results.get(&(workload.id, "Consul")),
+        Baseline::Zookeeper => results.get(&(workload.id, "ZooKeeper")),
         Baseline::OtherEtcdWorkload(id) => results.get(&(id, "etcd")),
         Baseline::OtherRosterWorkload(id) => results.get(&(id, "Roster")),
         Baseline::None => None,

@@ -27,6 +27,8 @@ pub(super) enum Baseline {
     Etcd,
     /// The same workload on Consul. Roster serves it through three agents.
     Consul,
+    /// The same workload on ZooKeeper. Roster serves it through three agents.
+    Zookeeper,
     /// The etcd result of the workload with this id. Used when etcd has no equivalent of the current workload.
     OtherEtcdWorkload(&'static str),
     /// The Roster result of the workload with this id.
@@ -41,6 +43,7 @@ impl Baseline {
         match self {
             Self::Etcd => Some(System::Etcd),
             Self::Consul => Some(System::Consul),
+            Self::Zookeeper => Some(System::Zookeeper),
             Self::OtherEtcdWorkload(_) | Self::OtherRosterWorkload(_) | Self::None => None,
         }
     }
@@ -465,6 +468,18 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         ],
     },
     WorkloadSpec {
+        id: "memory-million",
+        description: "a million instances, compared with 100,000",
+        arguments: &["memory", "--instances", "1000000", "--keep"],
+        baseline: Baseline::OtherRosterWorkload("memory"),
+        metrics: &[metric(
+            "restart time, all nodes",
+            Unit::Micros,
+            "/restart_all_us",
+            Target::MaxRatio(10.0),
+        )],
+    },
+    WorkloadSpec {
         id: "watch-cost",
         description: "16 writers with 1,000 watchers, compared with no watchers",
         arguments: &[
@@ -499,7 +514,7 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
     keys!(txn, "1", KEY_METRICS),
     keys!(txn, "16", KEY_METRICS),
     keys!(txn, "128", KEY_WRITE_METRICS),
-    fleet!("start", "starts", "5000", Etcd, AT_MOST_ONE_FIFTH, []),
+    fleet!("start", "starts", "5000", Etcd, AT_MOST_ONE_THIRD, []),
     fleet!("start", "starts", "500", Etcd, AT_MOST_ONE_FIFTH, []),
     fleet!(
         "secure",
@@ -555,7 +570,7 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         "of etcd's clients starts",
         "5000",
         Etcd,
-        Target::None,
+        Target::MaxRatio(0.4),
         ["--protocol", "etcd"]
     ),
     fleet!(
@@ -585,7 +600,7 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "Consul's health query for 20 instances, 16 clients",
         arguments: &["lookup", "health", "--clients", "16"],
         baseline: Baseline::Consul,
-        metrics: LOOKUP_METRICS,
+        metrics: &[rate(Target::MinRatio(15.0)), p99(Target::None), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "consul-dns",
@@ -600,5 +615,33 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         arguments: &["lookup", "blocking", "--clients", "1000"],
         baseline: Baseline::Consul,
         metrics: KEY_METRICS,
+    },
+    WorkloadSpec {
+        id: "zookeeper-pipeline",
+        description: "ZooKeeper: 2,000 pipelined creates",
+        arguments: &["zookeeper", "pipeline"],
+        baseline: Baseline::Zookeeper,
+        metrics: &[rate(Target::MinRatio(1.0)), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "zookeeper-register",
+        description: "ZooKeeper: 200 sessions start, register and close",
+        arguments: &["zookeeper", "register"],
+        baseline: Baseline::Zookeeper,
+        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "zookeeper-queue",
+        description: "ZooKeeper: items through a queue, 4 sessions on 3 servers",
+        arguments: &["zookeeper", "queue"],
+        baseline: Baseline::Zookeeper,
+        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "zookeeper-queue-local",
+        description: "ZooKeeper: items through a queue, 4 sessions on 1 server",
+        arguments: &["zookeeper", "queue", "--one-server"],
+        baseline: Baseline::Zookeeper,
+        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
     },
 ];

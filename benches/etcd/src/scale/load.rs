@@ -21,7 +21,7 @@ use tokio::{
     time::{Interval, interval, interval_at},
 };
 
-use super::samples::{CallKind, LatencySamples};
+use super::samples::{CallKind, LatencySamples, TimeRange};
 use crate::error::{Error, ResultExt as _};
 
 /// The TTL of the leases, which is Roster's default. Each lease is renewed three times per TTL.
@@ -36,7 +36,9 @@ const SENT_AT_KEY: &str = "sent";
 /// The state shared by all load tasks.
 pub(super) struct LoadGenerator {
     pub(super) client: Client,
-    pub(super) samples: LatencySamples,
+    pub(super) samples: Arc<LatencySamples>,
+    /// The times in which [`Self::watch_all`] has received a snapshot.
+    pub(super) full_loads: Mutex<Vec<TimeRange>>,
     pub(super) stop: AtomicBool,
     /// The number of instances per service.
     pub(super) instances_per_service: usize,
@@ -289,6 +291,7 @@ impl LoadGenerator {
             ..Default::default()
         };
         let mut watcher = Watcher::new(self.client.clone(), request).without_view();
+        let mut from = Instant::now();
         while self.is_running() {
             let Ok(event) = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await else {
                 continue;
@@ -296,6 +299,17 @@ impl LoadGenerator {
             if let WatchEvent::Step(step) = event.context("the watch of all services failed")? {
                 let count = step.changes().filter(|change| is_unexpected_expiry(change)).count() as u64;
                 self.expired.fetch_add(count, Ordering::Relaxed);
+                let is_snapshot = step.snapshot;
+                drop(step);
+                let range = TimeRange {
+                    from,
+                    to: Instant::now(),
+                };
+                self.full_loads
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .extend(is_snapshot.then_some(range));
+                from = range.to;
             }
         }
         Ok(())

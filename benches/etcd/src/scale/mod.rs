@@ -1,8 +1,8 @@
 //! Measures Roster with a million instances.
 //!
 //! The benchmark fills a cluster and keeps the instances alive under load for several minutes. During that time it
-//! kills a follower and leaves it down long enough to need a snapshot to catch up. Per-call cost is measured twice: at
-//! 10,000 instances and at full size.
+//! kills a follower and leaves it down long enough to need a snapshot to catch up. Latency and per-call cost are measured
+//! twice: at 10,000 instances and at full size.
 
 mod load;
 mod report;
@@ -40,6 +40,7 @@ use crate::{
 const INSTANCES_PER_SERVICE: usize = 100;
 /// The number of instances for the baseline measurement.
 const BASELINE_INSTANCES: usize = 10_000;
+const BASELINE_DURATION: Duration = Duration::from_secs(30);
 /// The number of renewal tasks. The leases are sharded across them.
 const RENEWER_COUNT: usize = 10;
 const WRITER_COUNT: usize = 16;
@@ -96,6 +97,7 @@ struct LoadEvents {
     snapshots: Vec<(usize, TimeRange)>,
     /// The killed follower's downtime and catch-up time.
     follower_outage: Option<(Duration, Duration)>,
+    catch_up: Option<TimeRange>,
     caught_up_by_snapshot: bool,
 }
 
@@ -142,18 +144,8 @@ impl ScaleArgs {
             ..Default::default()
         };
         let mut cluster = Cluster::start_with(kind, &self.roster, dir, setup).await?;
-        let client = || -> Result<Client, Error> { Ok(Client::new(cluster.endpoints().parse()?, Options::default())) };
-        let load = Arc::new(LoadGenerator {
-            client: client()?,
-            samples: LatencySamples::default(),
-            stop: AtomicBool::new(false),
-            instances_per_service: INSTANCES_PER_SERVICE,
-            services: self.instances / INSTANCES_PER_SERVICE,
-            watched_services: WATCHER_COUNT,
-            not_found: 0.into(),
-            expired: 0.into(),
-            error_counts: Mutex::default(),
-        });
+        let client = Client::new(cluster.endpoints().parse()?, Options::default());
+        let load = load_generator(client, Arc::default(), self.instances);
         let leases: Vec<Arc<Mutex<Vec<i64>>>> = (0..RENEWER_COUNT).map(|_| Arc::default()).collect();
         let mut renewers = JoinSet::new();
         for (index, shard) in leases.iter().enumerate() {
@@ -171,6 +163,8 @@ impl ScaleArgs {
             &leases,
         )
         .await?;
+        self.print_progress(format_args!("running the load on {BASELINE_INSTANCES} instances"));
+        let baseline = run_baseline(&load).await?;
         let costs_small = self.measure_costs(&cluster).await?;
         self.print_progress(format_args!("registering {} instances", self.instances));
         let (started_at, before) = (Instant::now(), disk_bytes_written(&cluster)?);
@@ -192,26 +186,9 @@ impl ScaleArgs {
         self.print_progress(format_args!("running {} minutes of load", self.minutes));
         let not_found = load.not_found.load(Ordering::Relaxed);
         let written_before = disk_bytes_written(&cluster)?;
-        let mut tasks = JoinSet::new();
-        for index in 0..WRITER_COUNT {
-            let load = load.clone();
-            tasks.spawn(async move {
-                load.write((index, WRITER_COUNT), CALL_INTERVAL).await;
-                Ok(())
-            });
-        }
-        for index in 0..LISTER_COUNT {
-            let load = load.clone();
-            tasks.spawn(async move {
-                load.list((index, LISTER_COUNT), CALL_INTERVAL).await;
-                Ok(())
-            });
-        }
-        for index in 0..load.watched_services {
-            tasks.spawn(load.clone().watch(index));
-        }
-        tasks.spawn(load.clone().watch_all());
+        let (load_start, mut tasks) = (Instant::now(), start_clients(&load));
         let events = self.run_load(&mut cluster).await?;
+        let under_load = TimeRange::since(load_start);
         let written_after = disk_bytes_written(&cluster)?;
         let final_rss = resident_bytes(&cluster)?;
         load.stop.store(true, Ordering::Relaxed);
@@ -232,6 +209,8 @@ impl ScaleArgs {
             args: self,
             load: &load,
             events,
+            baseline,
+            under_load,
             fill_stats,
             costs: [costs_small, costs_large],
             initial_rss,
@@ -319,6 +298,7 @@ impl ScaleArgs {
                 if is_caught_up(cluster, node).await.unwrap_or(false) {
                     events.follower_outage = events.follower_outage.map(|(downtime, _)| (downtime, since.elapsed()));
                     events.caught_up_by_snapshot = cluster.log_output(node)?.contains("snapshot installed");
+                    events.catch_up = Some(TimeRange::since(since));
                     recovering_node = None;
                 } else if now > end + CONVERGENCE_TIMEOUT {
                     return Err(Error("the follower did not catch up".into()));
@@ -360,6 +340,62 @@ impl ScaleArgs {
             }
         }
     }
+}
+
+fn load_generator(client: Client, samples: Arc<LatencySamples>, instances: usize) -> Arc<LoadGenerator> {
+    Arc::new(LoadGenerator {
+        client,
+        samples,
+        full_loads: Mutex::default(),
+        stop: AtomicBool::new(false),
+        instances_per_service: INSTANCES_PER_SERVICE,
+        services: instances / INSTANCES_PER_SERVICE,
+        watched_services: WATCHER_COUNT,
+        not_found: 0.into(),
+        expired: 0.into(),
+        error_counts: Mutex::default(),
+    })
+}
+
+/// Starts the writers, listers and watchers.
+fn start_clients(load: &Arc<LoadGenerator>) -> JoinSet<Result<(), Error>> {
+    let mut tasks = JoinSet::new();
+    for index in 0..WRITER_COUNT {
+        let load = load.clone();
+        tasks.spawn(async move {
+            load.write((index, WRITER_COUNT), CALL_INTERVAL).await;
+            Ok(())
+        });
+    }
+    for index in 0..LISTER_COUNT {
+        let load = load.clone();
+        tasks.spawn(async move {
+            load.list((index, LISTER_COUNT), CALL_INTERVAL).await;
+            Ok(())
+        });
+    }
+    for index in 0..load.watched_services {
+        tasks.spawn(load.clone().watch(index));
+    }
+    tasks.spawn(load.clone().watch_all());
+    tasks
+}
+
+/// Runs the clients on the first instances, and returns the time in which they did.
+async fn run_baseline(main: &LoadGenerator) -> Result<TimeRange, Error> {
+    let load = load_generator(main.client.clone(), Arc::clone(&main.samples), BASELINE_INSTANCES);
+    let (start, tasks) = (Instant::now(), start_clients(&load));
+    tokio::time::sleep(BASELINE_DURATION).await;
+    let range = TimeRange::since(start);
+    load.stop.store(true, Ordering::Relaxed);
+    tasks.join_all().await.into_iter().try_for_each(|result| result)?;
+    let errors = load.error_counts.lock()?;
+    if !errors.is_empty() {
+        return Err(Error(format!(
+            "calls failed with {BASELINE_INSTANCES} instances: {errors:?}"
+        )));
+    }
+    Ok(range)
 }
 
 struct FillStats {

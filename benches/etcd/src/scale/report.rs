@@ -19,8 +19,16 @@ pub(super) const COST_WORKLOADS: [(&str, &[&str]); 4] = [
 ];
 /// The maximum ratio of per-call cost at full size to per-call cost at 10,000 instances.
 const COST_RATIO_MAX: f64 = 1.5;
-/// The maximum ratio of p99 latency during snapshots to p99 latency outside snapshots.
-const SNAPSHOT_SLOWDOWN_MAX: f64 = 2.0;
+/// The maximum ratio of the p99 in each phase at full size to the p99 at 10,000 instances.
+const P99_RATIO_MAX: f64 = 5.0;
+/// The JSON field and the heading of each phase at full size.
+const PHASES: [(&str, &str); 5] = [
+    ("overall", "overall"),
+    ("during_snapshots", "snapshots"),
+    ("during_catch_up", "a follower catches up"),
+    ("during_full_load", "a watcher loads all"),
+    ("otherwise", "otherwise"),
+];
 /// The number of slowest calls to report for each kind of call. The list shows whether slow calls coincide with
 /// snapshots.
 const SLOWEST_CALL_COUNT: usize = 40;
@@ -29,6 +37,8 @@ pub(super) struct RunData<'a> {
     pub(super) args: &'a ScaleArgs,
     pub(super) load: &'a LoadGenerator,
     pub(super) events: LoadEvents,
+    pub(super) baseline: TimeRange,
+    pub(super) under_load: TimeRange,
     pub(super) fill_stats: FillStats,
     pub(super) costs: [Value; 2],
     pub(super) initial_rss: Vec<u64>,
@@ -79,11 +89,17 @@ pub(super) fn to_json(run: RunData<'_>) -> Result<Value, Error> {
     } = run;
     let ranges: Vec<TimeRange> = events.snapshots.iter().map(|(_, range)| *range).collect();
     let mut calls = json!({});
+    let full_loads = load.full_loads.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let busy = [&ranges, events.catch_up.as_slice(), &full_loads].concat();
     for kind in CallKind::ALL {
-        let (during, outside) = load.samples.split_by_overlap(kind, &ranges);
+        let summary = |ranges: &[TimeRange], excluded| latency_summary(&load.samples.during(kind, ranges, excluded));
         calls[kind.name()] = json!({
-            "during_snapshots": latency_summary(&during),
-            "otherwise": latency_summary(&outside),
+            "baseline": summary(&[run.baseline], &[]),
+            "overall": summary(&[run.under_load], &[]),
+            "during_snapshots": summary(&ranges, &full_loads),
+            "during_catch_up": summary(events.catch_up.as_slice(), &full_loads),
+            "during_full_load": summary(&full_loads, &[]),
+            "otherwise": summary(&[run.under_load], &busy),
             "slowest": slow_calls_to_json(load.samples.slowest(kind, SLOWEST_CALL_COUNT), &events.snapshots),
         });
     }
@@ -103,7 +119,7 @@ pub(super) fn to_json(run: RunData<'_>) -> Result<Value, Error> {
         Some(_) if !events.caught_up_by_snapshot => failures.push("the follower caught up without a snapshot".into()),
         Some(_) => {}
     }
-    let writes = load.samples.count(CallKind::Write) as u64;
+    let writes = load.samples.during(CallKind::Write, &[run.under_load], &[]).len();
     let growth: Vec<u64> = run
         .final_rss
         .iter()
@@ -127,6 +143,7 @@ pub(super) fn to_json(run: RunData<'_>) -> Result<Value, Error> {
         "snapshots": events.snapshots.iter().map(|(node, range)| json!({
             "node": node + 1, "took_us": to_micros(range.duration()),
         })).collect::<Vec<_>>(),
+        "full_loads_us": Vec::from_iter(full_loads.iter().map(|range| to_micros(range.duration()))),
         "follower": events.follower_outage.map(|(downtime, catch_up_time)| json!({
             "away_us": to_micros(downtime),
             "caught_up_after_us": to_micros(catch_up_time),
@@ -192,42 +209,7 @@ pub(super) fn print(result: &Value) {
     }
     println!("{table}\n");
 
-    let mut table = Table::new();
-    table.load_style(ASCII_MARKDOWN);
-    table.set_header([
-        "under load",
-        "calls",
-        "p50",
-        "p99",
-        "p99 during snapshots",
-        "ratio",
-        "target",
-        "met",
-    ]);
-    for kind in CallKind::ALL {
-        let calls = &result["calls"][kind.name()];
-        let lookup = |path: &str| number_at(calls, path);
-        let (p99, during) = (lookup("/otherwise/p99_us"), lookup("/during_snapshots/p99_us"));
-        let ratio = p99.zip(during).map(|(p99, during)| during / p99);
-        let text = |value: Option<f64>| value.map_or("-".into(), format_fractional_micros);
-        table.add_row([
-            kind.name().into(),
-            format!(
-                "{:.0}",
-                lookup("/otherwise/count").unwrap_or_default() + lookup("/during_snapshots/count").unwrap_or_default()
-            ),
-            text(lookup("/otherwise/p50_us")),
-            text(p99),
-            text(during),
-            ratio.map_or("-".into(), |ratio| format!("{ratio:.2} ×")),
-            format!("≤ {SNAPSHOT_SLOWDOWN_MAX} ×"),
-            verdict_cell(
-                ratio.is_some(),
-                ratio.is_some_and(|ratio| ratio <= SNAPSHOT_SLOWDOWN_MAX),
-            ),
-        ]);
-    }
-    println!("{table}\n");
+    println!("{}\n", latency_table(result));
 
     let size = |value: Option<f64>| value.map_or("-".into(), |value| format_bytes(value.round() as i64));
     let list = |field: &str| -> String {
@@ -265,6 +247,14 @@ pub(super) fn print(result: &Value) {
             format_micros(snapshot["took_us"].as_u64().unwrap_or_default())
         );
     }
+    for duration in result["full_loads_us"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_u64)
+    {
+        println!("a watcher loaded all instances in {}", format_micros(duration));
+    }
     if let Some(follower) = result["follower"].as_object() {
         let format_field = |field: &str| format_micros(follower[field].as_u64().unwrap_or_default());
         println!(
@@ -279,6 +269,34 @@ pub(super) fn print(result: &Value) {
     for failure in result["broken"].as_array().into_iter().flatten() {
         println!("FAILED: {}", failure.as_str().unwrap_or_default());
     }
+}
+
+fn latency_table(result: &Value) -> Table {
+    let mut table = Table::new();
+    table.load_style(ASCII_MARKDOWN);
+    let target = format!("all ≤ {P99_RATIO_MAX} ×");
+    table.set_header(
+        ["p99 under load", "small"]
+            .into_iter()
+            .chain(PHASES.map(|it| it.1))
+            .chain([&*target]),
+    );
+    for kind in CallKind::ALL {
+        let p99 = |phase: &str| number_at(&result["calls"][kind.name()][phase], "/p99_us");
+        let (baseline, phases) = (p99("baseline"), PHASES.map(|(phase, _)| p99(phase)));
+        let is_met = phases.iter().all(|p99| *p99 <= baseline.map(|it| it * P99_RATIO_MAX));
+        let cells = [baseline]
+            .into_iter()
+            .chain(phases)
+            .map(|it| it.map_or("-".into(), format_fractional_micros));
+        table.add_row(
+            [kind.name().into()]
+                .into_iter()
+                .chain(cells)
+                .chain([verdict_cell(baseline.is_some(), is_met)]),
+        );
+    }
+    table
 }
 
 fn verdict_cell(has_target: bool, met: bool) -> String {

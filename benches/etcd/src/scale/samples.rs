@@ -1,4 +1,4 @@
-//! Records the start and end time of each call, so that latency during snapshots can be reported separately.
+//! Records the start and end time of each call, so that the latency in each phase can be reported separately.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -44,6 +44,13 @@ pub(super) struct TimeRange {
 }
 
 impl TimeRange {
+    pub(super) fn since(from: Instant) -> Self {
+        Self {
+            from,
+            to: Instant::now(),
+        }
+    }
+
     fn overlaps(self, other: Self) -> bool {
         self.from < other.to && other.from < self.to
     }
@@ -69,27 +76,18 @@ impl LatencySamples {
             .push((kind, range));
     }
 
-    pub(super) fn count(&self, kind: CallKind) -> usize {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        samples.iter().filter(|(sample_kind, _)| *sample_kind == kind).count()
-    }
-
-    /// Returns two latency histograms, in microseconds: one for calls that overlap any of `ranges`, and one for the
-    /// rest.
-    pub(super) fn split_by_overlap(&self, kind: CallKind, ranges: &[TimeRange]) -> (Histogram<u64>, Histogram<u64>) {
-        let empty = || Histogram::<u64>::new(3).expect("three digits are a valid precision");
-        let (mut during, mut outside) = (empty(), empty());
+    /// Returns the latencies, in microseconds, of the calls that overlap any of `ranges`, and none of `excluded`.
+    pub(super) fn during(&self, kind: CallKind, ranges: &[TimeRange], excluded: &[TimeRange]) -> Histogram<u64> {
+        let mut latencies = Histogram::new(3).expect("three digits are a valid precision");
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for (_, call) in samples.iter().filter(|(sample_kind, _)| *sample_kind == kind) {
-            let us = u64::try_from(call.duration().as_micros()).unwrap_or(u64::MAX);
-            let latencies = if ranges.iter().any(|range| range.overlaps(*call)) {
-                &mut during
-            } else {
-                &mut outside
-            };
-            latencies.record(us).expect("the histogram resizes itself");
+            let overlaps = |ranges: &[TimeRange]| ranges.iter().any(|range| range.overlaps(*call));
+            if overlaps(ranges) && !overlaps(excluded) {
+                let us = u64::try_from(call.duration().as_micros()).unwrap_or(u64::MAX);
+                latencies.record(us).expect("the histogram resizes itself");
+            }
         }
-        (during, outside)
+        latencies
     }
 
     /// Returns the `count` slowest calls, the slowest first.
@@ -124,16 +122,15 @@ mod tests {
             to: start,
         };
         let counts = |ranges: &[TimeRange]| {
-            let (during, outside) = samples.split_by_overlap(CallKind::Write, ranges);
-            (during.len(), outside.len())
+            let count = |ranges, excluded| samples.during(CallKind::Write, ranges, excluded).len();
+            (count(ranges, &[]), count(&[all], ranges))
         };
         assert_eq!(counts(&[before, all]), (1, 0));
         assert_eq!(counts(&[before]), (0, 1));
-        assert_eq!(samples.split_by_overlap(CallKind::List, &[all]).0.len(), 0);
+        assert_eq!(samples.during(CallKind::List, &[all], &[]).len(), 0);
         samples.add(CallKind::Watch, start - Duration::from_secs(2));
-        let latencies = samples.split_by_overlap(CallKind::Watch, &[]).1;
+        let latencies = samples.during(CallKind::Watch, &[all], &[]);
         assert!(latencies.value_at_quantile(0.99) >= 2_000_000, "{latencies:?}");
-        assert_eq!((samples.count(CallKind::Write), samples.count(CallKind::List)), (1, 0));
         samples.add(CallKind::Watch, start - Duration::from_secs(4));
         let slowest = samples.slowest(CallKind::Watch, 1);
         assert!(
