@@ -117,8 +117,8 @@ impl EventFilter {
     ) -> Result<EventBatch, Status> {
         let history = node.hub().key_history();
         let has_more_key_changes_than = |count| {
-            let changes = history.candidate_changes(KeyCursor::after(revisions.after), &self.range);
-            self.may_have_stored_keys && changes.is_ok_and(|mut changes| changes.nth(count).is_some())
+            let changes = || history.candidate_changes(KeyCursor::after(revisions.after), &self.range);
+            self.may_have_stored_keys && changes().is_ok_and(|mut changes| changes.nth(count).is_some())
         };
         let queue = match revisions.instances_changed_after {
             // Getting past compacted revisions takes a scan of the range and of the history.

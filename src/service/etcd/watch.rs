@@ -50,6 +50,10 @@ const WATCHES_PER_STREAM_MAX: usize = 10_000;
 const FRAGMENT_MAX_BYTES: usize = 1 << 20;
 /// The response size above which a stream yields to other tasks after sending the response.
 const YIELD_AFTER_BYTES: usize = 8 << 10;
+/// The number of requests and deliveries after which a stream yields. Their responses can then share a packet.
+const YIELD_AFTER_STEPS: u32 = 8;
+/// The length of a stream's queue. Responses above `YIELD_AFTER_BYTES` only fill it up to [`STREAM_BUFFER_LEN`].
+const SMALL_RESPONSES_MAX: usize = 16;
 /// The watch id for responses that aren't associated with a specific watch.
 const INVALID_WATCH_ID: i64 = -1;
 
@@ -61,7 +65,7 @@ impl Watch for EtcdApi {
         let requires_leader = require_leader::is_requested(requests.metadata().as_ref());
         let call = self.authorize_any(&requests, Role::Read)?;
         let (caller, stop) = (call.caller.clone(), call.node.stopping());
-        let responses = spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
+        let responses = spawn_stream(caller.clone(), SMALL_RESPONSES_MAX, |tx| async move {
             let stream = WatchSession {
                 call,
                 tx,
@@ -121,10 +125,13 @@ impl WatchSession {
         let node = self.call.node.clone();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut leader_checks = tokio::time::interval(require_leader::CHECK_INTERVAL);
-        let mut is_open = true;
+        let (mut is_open, mut steps) = (true, 0);
         while is_open || self.watches.count() > 0 {
             // Yield, because reading a buffered request never waits. A client could otherwise monopolize the thread.
-            yield_now().await;
+            steps = (steps + 1) % YIELD_AFTER_STEPS;
+            if steps == 0 {
+                yield_now().await;
+            }
             tokio::select! {
                 biased;
                 request = requests.message(), if is_open => match request.map_err(error::from_decoder)? {
@@ -427,6 +434,10 @@ impl WatchSession {
             events,
             remaining_bytes,
         };
-        self.tx.send("watch", bytes, start).await
+        self.tx.send("watch", bytes, start).await?;
+        if bytes > YIELD_AFTER_BYTES {
+            self.tx.wait_until_at_most("watch", STREAM_BUFFER_LEN).await?;
+        }
+        Ok(())
     }
 }

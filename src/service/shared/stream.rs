@@ -67,7 +67,13 @@ impl<T> Sender<T> {
 
     /// Waits until the queue is empty. Fails under the same conditions as [`Self::reserve`].
     pub(in crate::service) async fn wait_until_empty(&self, name: &str) -> Result<(), Status> {
-        let slots = Self::with_stall_timeout(name, self.queue.reserve_many(self.queue.max_capacity())).await;
+        self.wait_until_at_most(name, 0).await
+    }
+
+    /// Waits until at most `count` messages are queued.
+    pub(in crate::service) async fn wait_until_at_most(&self, name: &str, count: usize) -> Result<(), Status> {
+        let free = self.queue.max_capacity().saturating_sub(count);
+        let slots = Self::with_stall_timeout(name, self.queue.reserve_many(free)).await;
         slots.map(drop).map_err(|error| error.into_status())
     }
 
