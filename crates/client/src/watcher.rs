@@ -220,6 +220,9 @@ impl Watcher {
                     if let Some(step) = self.add_to_step(message, &mut receive)? {
                         return Ok(WatchEvent::Step(step));
                     }
+                    // Megabytes of a snapshot may already be buffered. Decoding them in one go would hold up the
+                    // connection's task, and with it all other calls of the client.
+                    tokio::task::yield_now().await;
                 }
                 Kind::Progress => {
                     // Don't advance the position while changes are buffered: a resumed watch would skip them.

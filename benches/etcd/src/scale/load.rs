@@ -260,14 +260,20 @@ impl LoadGenerator {
     }
 
     async fn verify_view(&self, index: usize, mut watcher: Watcher) -> Result<(), Error> {
-        let response = self.client.list(list_request(index, false)).await?;
         let revision = |position: Option<&v1::Position>| position.map_or(0, |position| position.revision);
-        let target_revision = revision(response.position.as_ref());
         let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
-        while revision(watcher.position()) < target_revision {
-            let next = tokio::time::timeout_at(deadline, watcher.next()).await;
-            next.context("a watcher did not catch up")?.context("a watch failed")?;
-        }
+        // The last writes may take the watcher past the list.
+        let response = loop {
+            let response = self.client.list(list_request(index, false)).await?;
+            let target_revision = revision(response.position.as_ref());
+            while revision(watcher.position()) < target_revision {
+                let next = tokio::time::timeout_at(deadline, watcher.next()).await;
+                next.context("a watcher did not catch up")?.context("a watch failed")?;
+            }
+            if revision(watcher.position()) == target_revision {
+                break response;
+            }
+        };
         let actual: BTreeMap<String, i64> = watcher
             .view()
             .instances()
@@ -293,14 +299,15 @@ impl LoadGenerator {
         let mut watcher = Watcher::new(self.client.clone(), request).without_view();
         let mut from = Instant::now();
         while self.is_running() {
-            let Ok(event) = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await else {
+            // Like an agent, don't keep the decoded messages. Freeing a million at once would stall the other clients.
+            let next = watcher.next_with(|_, changes| {
+                let count = std::mem::take(changes).into_iter().filter(is_unexpected_expiry).count();
+                self.expired.fetch_add(count as u64, Ordering::Relaxed);
+            });
+            let Ok(event) = tokio::time::timeout(Duration::from_secs(1), next).await else {
                 continue;
             };
             if let WatchEvent::Step(step) = event.context("the watch of all services failed")? {
-                let count = step.changes().filter(|change| is_unexpected_expiry(change)).count() as u64;
-                self.expired.fetch_add(count, Ordering::Relaxed);
-                let is_snapshot = step.snapshot;
-                drop(step);
                 let range = TimeRange {
                     from,
                     to: Instant::now(),
@@ -308,7 +315,7 @@ impl LoadGenerator {
                 self.full_loads
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
-                    .extend(is_snapshot.then_some(range));
+                    .extend(step.snapshot.then_some(range));
                 from = range.to;
             }
         }

@@ -54,8 +54,10 @@ const CALL_INTERVAL: Duration = Duration::from_millis(80);
 const LOG_RETENTION_FLAG: &str = "--log-kept-entries=5000";
 /// The delay between starting the load and killing the follower.
 const KILL_DELAY: Duration = Duration::from_secs(20);
-/// The time to wait for the instances left behind by `roster bench register` to expire.
-const LEFTOVER_EXPIRY_WAIT: Duration = Duration::from_secs(75);
+/// The time by which the leases of `roster bench register` outlast its measurement, and then the wait outlasts them.
+const LEFTOVER_MARGIN_S: u64 = 5;
+/// The load goes on for up to this long, until there has been a snapshot for the killed follower.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The interval for polling the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// State hashes are requested for a log index this far ahead of the current applied index. A node can only hash its
@@ -229,11 +231,12 @@ impl ScaleArgs {
     /// Runs each of the `COST_WORKLOADS`, waits for their leftover instances to expire, and returns their reports.
     /// `register` runs last, because the expiry of its instances would skew any workload that followed.
     async fn measure_costs(&self, cluster: &Cluster) -> Result<Value, Error> {
-        let mut costs = json!({});
+        let (mut costs, ttl_s) = (json!({}), self.seconds + LEFTOVER_MARGIN_S);
         for (name, arguments) in report::COST_WORKLOADS {
             self.print_progress(format_args!("measuring the cost of {name}"));
             let mut command = tokio::process::Command::new(&self.roster);
             command.args(["bench", "-o", "json"]).args(arguments);
+            command.args((name == "register").then(|| format!("--ttl={ttl_s}s")));
             command.args(["--seconds", &self.seconds.to_string()]);
             command.args(["--endpoints", &cluster.endpoints(), "--server-pids", &cluster.pids()]);
             let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
@@ -245,7 +248,7 @@ impl ScaleArgs {
             costs[name] = serde_json::from_slice(&output.stdout).context(name)?;
         }
         self.print_progress(format_args!("waiting for the remaining instances to expire"));
-        tokio::time::sleep(LEFTOVER_EXPIRY_WAIT).await;
+        tokio::time::sleep(Duration::from_secs(ttl_s + LEFTOVER_MARGIN_S)).await;
         Ok(costs)
     }
 
@@ -258,7 +261,9 @@ impl ScaleArgs {
         let mut snapshot_starts: Vec<Option<Instant>> = vec![None; cluster.nodes().count()];
         let mut killed_node: Option<(usize, Instant)> = None;
         let mut recovering_node: Option<(usize, Instant)> = None;
-        while Instant::now() < end || recovering_node.is_some() {
+        while Instant::now() < end + killed_node.map_or(Duration::ZERO, |_| SNAPSHOT_TIMEOUT)
+            || recovering_node.is_some()
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
             let now = Instant::now();
             for (node, since) in snapshot_starts.iter_mut().enumerate() {
@@ -300,7 +305,7 @@ impl ScaleArgs {
                     events.caught_up_by_snapshot = cluster.log_output(node)?.contains("snapshot installed");
                     events.catch_up = Some(TimeRange::since(since));
                     recovering_node = None;
-                } else if now > end + CONVERGENCE_TIMEOUT {
+                } else if now > end.max(since) + CONVERGENCE_TIMEOUT {
                     return Err(Error("the follower did not catch up".into()));
                 }
             }
