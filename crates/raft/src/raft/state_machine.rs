@@ -109,14 +109,22 @@ impl StateMachine {
                 .set_applied(covered.index(), || self.registry.state().clone());
         }
         let entries = log.entries_stream(covered.next_index()..end).await;
-        let entries = pin!(entries.map_ok(|entry| (entry, None)));
+        let mut entries = pin!(entries);
         // Start the first batch at the snapshot's index, so that the restored state is published even if no entries
         // follow.
-        let batch = Batch {
+        let mut batch = Batch {
             last: covered,
             ..Batch::default()
         };
-        self.apply_all(batch, entries).await
+        while let Some(entry) = entries.try_next().await? {
+            self.apply_one((entry, None), &mut batch)?;
+            self.hub.replay(std::mem::take(&mut batch.changes));
+            if batch.key_changes.len() >= CATCH_UP_MAX_CHANGES {
+                self.publish(&mut batch);
+            }
+        }
+        self.publish(&mut batch);
+        Ok(())
     }
 
     /// Replaces the state with that of a snapshot, without publishing it.
@@ -155,12 +163,12 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies entries and publishes them in batches, starting with `batch`.
+    /// Applies entries and publishes them in batches.
     async fn apply_all(
         &mut self,
-        mut batch: Batch,
         entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
+        let mut batch = Batch::default();
         let mut entries = entries.ready_chunks(BATCH_MAX_ENTRIES);
         while let Some(ready) = entries.next().await {
             let catching_up = ready.len() == BATCH_MAX_ENTRIES;
@@ -270,7 +278,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        self.apply_all(Batch::default(), entries).await
+        self.apply_all(entries).await
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {

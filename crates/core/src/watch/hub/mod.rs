@@ -152,6 +152,15 @@ impl Hub {
         self.key_history.store(Arc::new(KeyHistory::starting_at(state)));
     }
 
+    /// Adds changes to the history ahead of their state, which a later [`Self::publish`] brings. Only for a node that
+    /// replays its log, and has no readers yet. Each published state would make it copy most of the next one.
+    #[doc(hidden)]
+    pub fn replay(&self, changes: Vec<Change>) {
+        let history = &mut self.lock().history;
+        history.append(changes.into_iter().map(Entry::from));
+        history.compact(&self.limits);
+    }
+
     /// Returns the deletions to save along with a snapshot of the published state.
     pub fn checkpoint_deletions(&self) -> DeletionCheckpoint {
         let history = &self.lock().history;
