@@ -1,6 +1,7 @@
 """Writes that wait are committed together, with the results and events that they would have one by one."""
 
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
@@ -96,3 +97,22 @@ def test_refused_write_fails_alone(connect):
     replies = connect().pipeline([*requests, ("getChildren", "/mixed", False)])
     assert [reply.error for reply in replies] == ["OK", "InvalidACL", "OK", "BadArguments", "OK", "OK"]
     assert replies[-1].fields == [["a", "b"]]
+
+
+def test_pipeline_over_busy_nodes_completes(connect):
+    def keep_writing(session, path):
+        while not is_done.is_set():
+            session.pipeline([("setData", path, b"", -1)] * 20)
+
+    session, is_done = connect(), threading.Event()
+    paths = [f"/busy{number}" for number in range(100)]
+    stats(session.pipeline([create(path) for path in paths]))
+    writers = [(connect(), path) for path in paths * 2]
+    with ThreadPoolExecutor(len(writers)) as pool:
+        futures = [pool.submit(keep_writing, *writer) for writer in writers]
+        try:
+            stats(session.pipeline([create("/quiet"), *(("setData", path, b"", -1) for path in paths)]))
+        finally:
+            is_done.set()
+        for future in futures:
+            future.result()

@@ -19,6 +19,7 @@ PERSISTENT, EPHEMERAL, SEQUENTIAL, CONTAINER = 0, 1, 2, 4
 PERSISTENT_WATCH, RECURSIVE_WATCH = 0, 1
 CHILD_WATCHES, DATA_WATCHES, ALL_WATCHES = 1, 2, 3
 ANY_VERSION = -1
+PING_XID = -2
 OPEN_ACL = [(31, "world", "anyone")]
 ERRORS = {code: error.__name__.removesuffix("Error") for code, error in EXCEPTIONS.items()}
 ERRORS |= {0: "OK", -121: "NoWatcher"}
@@ -167,6 +168,9 @@ class Session:
         while True:
             reader = Reader(self.read_frame())
             xid, zxid, error = reader.unpack("!iqi")
+            # The agent sends heartbeats during a slow request.
+            if xid == PING_XID:
+                continue
             if xid != EVENT_XID:
                 break
             kind, _state = reader.unpack("!ii")

@@ -11,10 +11,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    commit::{Committer, contended_path},
+    commit::{Committer, RETRY_TIMEOUT, contended_path},
     draft::Draft,
     fence::Fence,
     path,
@@ -41,6 +41,7 @@ pub(super) type Results = Vec<Result<Written, ErrorCode>>;
 struct Job {
     operations: Vec<Operation>,
     fence: Fence,
+    queued_at: Instant,
     reply: oneshot::Sender<Result<Results>>,
 }
 
@@ -100,6 +101,7 @@ impl Batches {
         let job = Job {
             operations,
             fence,
+            queued_at: Instant::now(),
             reply,
         };
         match self.lanes.lock().entry(lane) {
@@ -124,7 +126,15 @@ impl Batches {
                 fence: None,
                 author: lane.1.as_deref(),
             };
-            match committer.commit(&lane.0, |draft| run_jobs(draft, &jobs)).await {
+            // The highest number of jobs in any attempt.
+            let mut attempted = None;
+            let edit = |draft: &mut Draft<'_>| {
+                // The lane only has the turn of its own path. Writes to others could conflict again and again.
+                let results = run_jobs(draft, &jobs, attempted.map(|_| lane.0.as_str()));
+                attempted = attempted.max(Some(results.len()));
+                results
+            };
+            match committer.commit(&lane.0, edit).await {
                 Ok((results, revision)) => {
                     for (job, mut results) in jobs.drain(..results.len()).zip(results) {
                         results
@@ -137,7 +147,8 @@ impl Batches {
                 }
                 // After a definite error, each write finds out alone whether it was the cause.
                 Err(error) => {
-                    for job in mem::take(&mut jobs) {
+                    let overdue = jobs.partition_point(|job| job.queued_at.elapsed() >= RETRY_TIMEOUT);
+                    for job in jobs.drain(..attempted.unwrap_or(jobs.len()).max(overdue)) {
                         let alone = (!error.is_temporary()).then(Vec::new);
                         drop(job.reply.send(alone.ok_or_else(|| Error::Failed(error.to_string()))));
                     }
@@ -158,19 +169,20 @@ impl Batches {
     }
 }
 
-/// Returns the results of the first jobs, and at least of one.
-fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job]) -> Vec<Result<Results>> {
+/// Returns the results of the first jobs, and at least of one. With `only`, a job ends before a write with another
+/// contended path.
+fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], only: Option<&str>) -> Vec<Result<Results>> {
     let mut limits = Limits::default();
     let run = |job: &Job| {
         if let Err(error) = job.fence.check(draft.base.stored) {
             return Some(Err(error));
         }
         draft.lease = job.fence.lease();
-        let results = Vec::from_iter(
-            job.operations
-                .iter()
-                .map_while(|operation| limits.run(draft, operation)),
-        );
+        let operations = job
+            .operations
+            .iter()
+            .take_while(|it| only.is_none_or(|path| path == contended_path(Some(it))));
+        let results = Vec::from_iter(operations.map_while(|operation| limits.run(draft, operation)));
         results.first()?;
         draft.fences.push(job.fence.compare());
         Some(Ok(results))

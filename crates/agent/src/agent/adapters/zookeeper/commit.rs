@@ -34,7 +34,7 @@ use crate::{
 pub(super) const NODES_MAX: usize = 250;
 /// Leaves room for the request's id and the report of contention.
 const TXN_MAX_BYTES: usize = MESSAGE_MAX_BYTES - 2 * KEY_MAX_BYTES;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The target of writes to stored nodes.
 #[derive(Clone, Copy)]
@@ -50,7 +50,11 @@ pub(super) struct Committer<'a> {
 impl Committer<'_> {
     /// Runs `edit` on the agent's copy, until the cluster confirms that what it has read was current. Returns its result
     /// and the revision, once the copy has reached that. `contended` is the node that others most likely write, too.
-    pub(super) async fn commit<T>(self, contended: &str, edit: impl Fn(&mut Draft<'_>) -> T) -> Result<(T, i64)> {
+    pub(super) async fn commit<T>(
+        self,
+        contended: &str,
+        mut edit: impl FnMut(&mut Draft<'_>) -> T,
+    ) -> Result<(T, i64)> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let (mut last_commit, mut is_retry) = (self.store.turns.take(contended).await, false);
         let mut is_full = false;
