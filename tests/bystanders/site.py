@@ -36,7 +36,7 @@ class Site(ExitStack):
         protocols = {case.protocol, "consul"} if has_metrics else {case.protocol}
         self.agents = []
         for number in range(agent_count if case.protocol else 0):
-            flags = [self.server.client_address, "--keys", *agent_flags]
+            flags = [self.server.client_address, *agent_flags, *([] if case.protocol == "redis" else ["--keys"])]
             agent = Agent(harness, *flags, name=f"host{number}", protocols=protocols)
             self.agents.append(self.enter_context(closing(agent)).start())
             if case.is_remote:

@@ -78,6 +78,7 @@ impl Backend {
         tokio::select! {
             never = self.view.run() => never,
             never = self.datacenters.run(&self.client, &self.view) => never,
+            never = self.datacenters.announce_changes(&self.view) => never,
             never = self.tokens.run(&self.client) => never,
             never = self.space.run(&self.client) => never,
         }

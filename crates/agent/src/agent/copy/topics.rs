@@ -28,6 +28,11 @@ impl Topic {
         Self::of("catalog")
     }
 
+    /// The changes of the remote datacenters' names, imports and usability. Only the local view has this topic.
+    pub(in crate::agent) fn datacenters() -> Self {
+        Self::of("datacenters")
+    }
+
     /// The changes at and below a ZooKeeper path.
     pub(in crate::agent) fn subtree(path: &str) -> Self {
         Self::of(("subtree", path))

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{Candidates, Place, Source},
+        backend::{Candidates, Place, Source, Topic},
         error::{Error, Result},
         shared::context::Context,
     },
@@ -26,8 +26,8 @@ use crate::{
 
 /// Indexes stay below 2^53, so that JavaScript represents them exactly.
 const REVISION_BITS: u32 = 48;
-/// A copy ages without any event, so a blocked query looks at it at this interval.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A query may have chosen its datacenter in a state that was too brief to be announced.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which an index that is ahead of the view is taken to be from another agent. After that, it is taken to
 /// be from before a restore.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,7 +59,9 @@ impl RemoteRead<'_> {
         let mut first_cluster = None;
         loop {
             // Subscribe first, so that no later change is missed.
-            let mut readers = vec![self.query.subscribe(self.context.backend.feeds())];
+            let mut local = self.query.subscribe(self.context.backend.feeds());
+            local.subscribe(Topic::datacenters());
+            let mut readers = vec![local];
             readers.extend(
                 self.context
                     .backend

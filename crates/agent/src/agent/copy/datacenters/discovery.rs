@@ -13,7 +13,11 @@ use tonic::Code;
 
 use super::topology::{Remote, Topology};
 use crate::{
-    agent::{config::Config, copy::view::View, import::Import},
+    agent::{
+        config::Config,
+        copy::{feed::Topic, view::View},
+        import::Import,
+    },
     model::{ServicePattern, Text, datacenter::DatacenterName},
     throttle::Throttle,
     wire::v1,
@@ -22,6 +26,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval while the nodes are in another datacenter, to which outdated DNS records may have led.
 const DISPUTED_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CONDITION_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -82,6 +87,19 @@ impl Datacenters {
             local.wait_until_loaded().await;
             running = run_views(&topology, running);
             sleep(interval).await;
+        }
+    }
+
+    /// A copy ages without any event. This looks at it in place of all the queries that wait for one.
+    pub(in crate::agent) async fn announce_changes(&self, local: &View) -> Infallible {
+        let mut announced = self.topology().condition();
+        loop {
+            sleep(CONDITION_INTERVAL).await;
+            let condition = self.topology().condition();
+            if condition != announced {
+                local.feeds.consul.publish(&(), Some(&[Topic::datacenters()].into()));
+                announced = condition;
+            }
         }
     }
 

@@ -148,6 +148,12 @@ impl Topology {
         }
     }
 
+    /// Returns what the choice of a datacenter depends on, apart from the instances.
+    pub(super) fn condition(&self) -> (Text, Vec<(Text, Import, Usability)>) {
+        let describe = |remote: &Remote| (remote.name.clone(), remote.import.clone(), remote.assess(None).0);
+        (self.local.clone(), self.remotes.iter().map(describe).collect())
+    }
+
     pub(in crate::agent) fn remote_feeds(&self) -> impl Iterator<Item = &Feeds> {
         self.remotes
             .iter()
