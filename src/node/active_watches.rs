@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::Node;
-
 /// Exceeds the longest batching window, so that a busy watch counts in each period.
 const PERIOD: Duration = Duration::from_millis(200);
 
@@ -24,7 +22,7 @@ struct Counts {
 }
 
 impl ActiveWatches {
-    fn count(&self, activity: &mut Activity, uptime: Duration) -> usize {
+    pub(super) fn count(&self, activity: &mut Activity, uptime: Duration) -> usize {
         let period = u64::try_from(uptime.as_millis() / PERIOD.as_millis()).unwrap_or(u64::MAX);
         let mut counts = self.0.lock();
         if period > counts.period {
@@ -39,13 +37,6 @@ impl ActiveWatches {
             counts.current += 1;
         }
         counts.current.max(counts.previous)
-    }
-}
-
-impl Node {
-    /// Notes that a watch has had changes. Returns the number of watches that recently have.
-    pub(crate) fn count_active_watch(&self, activity: &mut Activity) -> usize {
-        self.0.active_watches.count(activity, self.uptime())
     }
 }
 

@@ -235,6 +235,11 @@ impl Node {
         self.hub().watch_count() + remote
     }
 
+    /// Notes that a watch has had changes. Returns the number of watches that recently have.
+    pub(crate) fn count_active_watch(&self, activity: &mut Activity) -> usize {
+        self.0.active_watches.count(activity, self.uptime())
+    }
+
     pub(crate) fn open_watch(&self, hub: &Arc<Hub>, selector: Selector, start: Start) -> Result<Watch, NodeError> {
         if self.watch_count() >= WATCHES_PER_NODE_MAX {
             return Err(NodeError::TooManyWatches {
