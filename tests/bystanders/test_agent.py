@@ -8,6 +8,7 @@ from clients.agent import Agent, shared_agent
 from clients.redis.support import encode as redis_command
 from leaks.endings import connect, read_until
 from programs.consul_kv.client import Client
+from prove.checks import poll
 from prove.http2 import wait_for_close
 
 pytestmark = pytest.mark.full
@@ -45,6 +46,15 @@ def test_connections_are_limited(harness, flags, config):
             connection.sendall(redis_command("PING"))
             read_until(connection, "PONG")
         assert wait_for_close(stack.enter_context(connect(address)))
+
+
+def test_evicted_connection_is_logged(harness):
+    with ExitStack() as stack:
+        agent = stack.enter_context(closing(Agent(harness, harness.healthy_cluster().endpoints, "--max-connections=2")))
+        address = agent.start().address("redis")
+        unused = [stack.enter_context(connect(address)) for _ in range(3)]
+        assert wait_for_close(unused[0])
+        poll("the agent logs it", lambda: "closing an unused connection" in agent.process.output(), 30)
 
 
 @pytest.mark.expected_logs({"too few file descriptors": "the test asks for too many"})

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from prove.checks import poll
+from prove.logs import AGENT_OUTAGE_LOGS
 
 from .cases import CASES
 from .site import Site
@@ -59,3 +60,14 @@ def test_queries_for_keys_share_watches_and_never_poll(harness):
             responses.register(watcher, select.POLLIN)
         assert not responses.poll(0)
         CONSUL_KEYS.check_delivery(site, others[-1], f"idle{len(others) - 1}")
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs(AGENT_OUTAGE_LOGS)
+def test_broken_stream_of_key_watches_is_logged(harness):
+    with Site(harness, CONSUL_KEYS) as site:
+        before = site.server.metric("roster_watches")
+        CONSUL_KEYS.watch(site, ["idle"])
+        poll("the query has a watch", lambda: site.server.metric("roster_watches") == before + 1, 30)
+        site.server.kill()
+        poll("the agent logs it", lambda: "lost their watches of keys" in site.agents[0].process.output(), 30)

@@ -35,6 +35,9 @@ pub enum Outcome {
     Refused(String),
 }
 
+/// The reason why a stream has failed.
+pub type Broken = String;
+
 /// Dropping it ends the requests, and thereby the stream.
 pub struct ChangeStream {
     requests: mpsc::UnboundedSender<WatchRequest>,
@@ -46,7 +49,7 @@ pub struct ChangeStream {
 }
 
 impl ChangeStream {
-    pub async fn open(client: &Client) -> Option<Self> {
+    pub async fn open(client: &Client) -> Result<Self, Broken> {
         let send = |channel, mut request: Request<()>| {
             request.metadata_mut().remove("grpc-timeout");
             // This makes the node end the stream when it loses the quorum.
@@ -63,8 +66,9 @@ impl ChangeStream {
             let mut stub = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
             mark_definite_errors(async move { Ok(stub.watch(request).await?.map(|responses| (requests, responses))) })
         };
-        let ((requests, responses), _) = client.call_idempotent((), send).await.ok()?;
-        Some(Self {
+        let opened = client.call_idempotent((), send).await;
+        let ((requests, responses), _) = opened.map_err(|error| error.to_string())?;
+        Ok(Self {
             requests,
             responses,
             unconfirmed: VecDeque::new(),
@@ -95,37 +99,40 @@ impl ChangeStream {
         }));
     }
 
-    /// Returns the id and the outcome of a watch, which may have been cancelled since. Returns `None` if the stream has
-    /// failed. Cancel-safe.
-    pub async fn next(&mut self) -> Option<(i64, Outcome)> {
+    /// Returns the id and the outcome of a watch, which may have been cancelled since. Cancel-safe.
+    pub async fn next(&mut self) -> Result<(i64, Outcome), Broken> {
         loop {
             let response = self.receive().await?;
             let id = if response.created {
-                self.unconfirmed.pop_front()?
+                self.unconfirmed
+                    .pop_front()
+                    .ok_or("the node confirmed an unknown watch")?
             } else {
                 response.watch_id
             };
             if let Some(event) = response.events.last() {
-                return Some((id, Outcome::Changed(event.kv.as_ref()?.mod_revision)));
+                let key = event.kv.as_ref().ok_or("the node sent an event without a key")?;
+                return Ok((id, Outcome::Changed(key.mod_revision)));
             } else if response.compact_revision > 0 {
-                return Some((id, Outcome::Compacted));
+                return Ok((id, Outcome::Compacted));
             } else if response.canceled {
-                return Some((id, Outcome::Refused(response.cancel_reason)));
+                return Ok((id, Outcome::Refused(response.cancel_reason)));
             }
         }
     }
 
-    async fn receive(&mut self) -> Option<WatchResponse> {
+    async fn receive(&mut self) -> Result<WatchResponse, Broken> {
         while self.unanswered_probes <= UNANSWERED_PROBES_MAX {
             let received = timeout_at(self.probe_at, self.responses.message()).await;
             self.probe_at = Instant::now() + PROBE_INTERVAL;
             if let Ok(response) = received {
                 self.unanswered_probes = 0;
-                return response.ok()?;
+                let response = response.map_err(|status| status.message().to_owned())?;
+                return response.ok_or_else(|| "the node ended the stream".into());
             }
             self.unanswered_probes += 1;
             self.send(PROBE);
         }
-        None
+        Err("the node doesn't answer".into())
     }
 }

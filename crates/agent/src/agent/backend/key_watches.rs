@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     agent::limits::budgets::KEY_WATCHES,
-    key_client::change::{ChangeStream, Outcome},
+    key_client::change::{Broken, ChangeStream, Outcome},
     model::KeyRange,
     throttle::Throttle,
 };
@@ -50,7 +50,7 @@ type PendingOutcome = Shared<oneshot::Receiver<Outcome>>;
 struct Stream {
     commands: mpsc::UnboundedSender<Command>,
     watch_count: usize,
-    _task: AbortOnDropHandle<Option<()>>,
+    _task: AbortOnDropHandle<()>,
 }
 
 enum Command {
@@ -159,7 +159,7 @@ impl Inner {
                 .ok()?;
             // The adapter's runtime has its own connection, so watches can't use up the streams that other calls need.
             let (client, (commands, queue)) = (client.with_runtime(Handle::current()), mpsc::unbounded_channel());
-            let _task = AbortOnDropHandle::new(tokio::spawn(run_stream(client, queue).inspect(|_| drop(share))));
+            let _task = AbortOnDropHandle::new(tokio::spawn(run_stream(client, queue).inspect(|()| drop(share))));
             self.streams.insert(
                 (token, id),
                 Stream {
@@ -194,18 +194,28 @@ impl Drop for Watch {
     }
 }
 
-/// Returns when the stream fails.
-async fn run_stream(client: Client, mut commands: mpsc::UnboundedReceiver<Command>) -> Option<()> {
-    let mut stream = ChangeStream::open(&client).await?;
+async fn run_stream(client: Client, commands: mpsc::UnboundedReceiver<Command>) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(60));
+    if let Err(reason) = serve_watches(&client, commands).await
+        && LOG.allow()
+    {
+        // Each restart of a node causes this, and the queries recover by themselves.
+        tracing::info!(target: "roster::agent::consul", reason, "blocking queries have lost their watches of keys");
+    }
+}
+
+async fn serve_watches(client: &Client, mut commands: mpsc::UnboundedReceiver<Command>) -> Result<(), Broken> {
+    let mut stream = ChangeStream::open(client).await?;
     let mut waiting = BTreeMap::new();
     loop {
         tokio::select! {
-            command = commands.recv() => match command? {
-                Command::Watch { id, range, after, outcome } => {
+            command = commands.recv() => match command {
+                None => return Ok(()),
+                Some(Command::Watch { id, range, after, outcome }) => {
                     stream.watch(id, &range, after);
                     waiting.insert(id, outcome);
                 }
-                Command::Cancel { id } => {
+                Some(Command::Cancel { id }) => {
                     stream.cancel(id);
                     waiting.remove(&id);
                 }

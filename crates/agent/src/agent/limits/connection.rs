@@ -151,7 +151,7 @@ where
 {
     let adapter = protocol.name();
     let (candidates, warnings) = (EvictionQueue::default(), Throttle::new(WARNING_INTERVAL));
-    let (mut tasks, mut count) = (JoinSet::new(), 0);
+    let (mut tasks, mut count, evictions) = (JoinSet::new(), 0, Throttle::new(WARNING_INTERVAL));
     let log_error = |error| {
         if warnings.allow() {
             tracing::warn!(target: "roster::agent::connection", adapter, %error, "cannot accept a connection");
@@ -173,6 +173,14 @@ where
                 }
                 continue;
             };
+            if evictions.allow() {
+                tracing::info!(
+                    target: "roster::agent::connection",
+                    adapter,
+                    limit,
+                    "closing an unused connection to make room for a new one; check --max-connections"
+                );
+            }
             oldest.cancel();
             tasks.join_next().await;
         }
