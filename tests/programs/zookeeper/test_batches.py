@@ -1,28 +1,42 @@
 """Writes that wait are committed together, with the results and events that they would have one by one."""
 
 import random
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
 
+from clients.agent import Agent
+
 from .deployment import Deployment
 from .wire import EPHEMERAL, OPEN_ACL, PERSISTENT, RECURSIVE_WATCH, SEQUENTIAL, Session
 
 pytestmark = pytest.mark.full
 
+FLAG = "--zookeeper-shared-zxids"
+SHARING, DEFAULT = 0, 1
+on_both_agents = pytest.mark.parametrize("agent", [SHARING, DEFAULT], ids=["shared-zxids", "default"])
+
+
+class MixedDeployment(Deployment):
+    """Only the first agent has the flag."""
+
+    def start_agent(self, name, endpoints):
+        return Agent(self.harness, endpoints, "--keys", *[FLAG] * (name == "host1"), name=name).start()
+
 
 @pytest.fixture(scope="module")
 def deployment(module_harness):
-    with Deployment(module_harness) as deployment:
+    with MixedDeployment(module_harness) as deployment:
         yield deployment
 
 
 @pytest.fixture
 def connect(deployment):
     with ExitStack() as sessions:
-        yield lambda agent=0: sessions.enter_context(closing(Session(deployment.addresses[agent])))
+        yield lambda agent=SHARING: sessions.enter_context(closing(Session(deployment.addresses[agent])))
 
 
 def create(path, mode=PERSISTENT, data=b"", acl=OPEN_ACL):
@@ -43,6 +57,36 @@ def test_pipelined_creates_share_commits(connect):
     assert zxids == sorted(zxids) and len(set(zxids)) < 50
 
 
+def test_each_write_has_its_own_zxid_by_default(connect):
+    def write(session):
+        paths = [f"/own/{session.id}-{number}" for number in range(10)]
+        created = stats(session.pipeline([create(path) for path in paths]))
+        updated = stats(session.pipeline([("setData", path, b"new", -1) for path in paths]))
+        zxids = [stat.czxid for stat in created] + [stat.mzxid for stat in updated]
+        assert zxids == sorted(zxids)
+        return zxids
+
+    sessions = [connect(DEFAULT) for _ in range(5)]
+    sessions[0].ok(*create("/own"))
+    with ThreadPoolExecutor(len(sessions)) as pool:
+        assert len(set().union(*pool.map(write, sessions))) == 100
+
+
+def test_deletions_share_commits_by_default(connect):
+    session = connect(DEFAULT)
+    parents = [f"/emptied{number}" for number in range(50)]
+    stats(session.pipeline([create(parent + child) for parent in parents for child in ("", "/child")]))
+    assert {reply.error for reply in session.pipeline([("delete", f"{it}/child", -1) for it in parents])} == {"OK"}
+    assert len({stat.pzxid for stat in stats(session.pipeline([("getData", it, False) for it in parents]))}) < 10
+
+
+@pytest.mark.parametrize("flags", [["--zookeeper=127.0.0.1:0"], ["--keys", "--consul=127.0.0.1:0"]])
+def test_flag_without_stored_nodes_is_an_error(harness, flags):
+    result = subprocess.run([harness.binary, "agent", FLAG, *flags], capture_output=True, text=True, timeout=60)
+    assert result.returncode != 0
+    assert f"{FLAG}: needs --keys, and --zookeeper or --all" in result.stderr
+
+
 def random_requests(rng, root):
     for _ in range(400):
         path = "/".join([root, *rng.choices("abcd", k=rng.randint(1, 2))])
@@ -52,13 +96,14 @@ def random_requests(rng, root):
         yield rng.choices([*requests, ("getData", path, False)], [5, 5, 3, 1])[0]
 
 
+@on_both_agents
 @pytest.mark.parametrize("seed", range(3))
-def test_pipeline_equals_single_requests(connect, seed):
+def test_pipeline_equals_single_requests(connect, seed, agent):
     def comparable(field):
         return (field.version, field.cversion, field.numChildren) if hasattr(field, "czxid") else field
 
     def run(root, send):
-        writer, watcher = connect(0), connect(1)
+        writer, watcher = connect(agent), connect(1 - agent)
         writer.ok(*create(root))
         watcher.ok("sync", "/")
         watcher.ok("addWatch", root, RECURSIVE_WATCH)
@@ -68,8 +113,8 @@ def test_pipeline_equals_single_requests(connect, seed):
         assert len(watcher.events) > 30
         return [repr(it).replace(root, "") for it in results + watcher.events]
 
-    one_by_one = run(f"/single{seed}", lambda session, requests: [session.call(*it) for it in requests])
-    assert run(f"/together{seed}", Session.pipeline) == one_by_one
+    one_by_one = run(f"/single{agent}-{seed}", lambda session, requests: [session.call(*it) for it in requests])
+    assert run(f"/together{agent}-{seed}", Session.pipeline) == one_by_one
 
 
 def test_each_version_of_a_node_has_its_own_zxid(connect):

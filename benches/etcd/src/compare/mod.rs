@@ -26,7 +26,9 @@ use tokio::{
 
 use self::{
     cluster::{Cluster, Setup, System},
-    workloads::{KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SLOW_DISKS_ID, WORKLOADS, WorkloadSpec},
+    workloads::{
+        KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SHARED_ZXIDS_ID, SLOW_DISKS_ID, WORKLOADS, WorkloadSpec,
+    },
 };
 use crate::error::{Error, ResultExt as _};
 
@@ -145,6 +147,11 @@ impl CompareArgs {
             options: &[],
             has_slow_syncs: id == SLOW_DISKS_ID,
             agents_for: workload.baseline.system().filter(|it| *it != System::Etcd),
+            agent_options: if id == SHARED_ZXIDS_ID {
+                &["--zookeeper-shared-zxids"]
+            } else {
+                &[]
+            },
             secured_by: arguments.contains(&SECURE_OPTION).then_some(&self.roster),
         };
         let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;

@@ -123,6 +123,8 @@ pub(super) const RECONNECT_OPTION: &str = "--reconnect";
 
 /// The id of the workload whose nodes have slow disks.
 pub(super) const SLOW_DISKS_ID: &str = "failover-slow-disks";
+/// The id of the workload whose agents have `--zookeeper-shared-zxids`.
+pub(super) const SHARED_ZXIDS_ID: &str = "zookeeper-pipeline-shared";
 
 const KEY_METRICS: &[Metric] = &[rate(Target::None), p99(Target::None), cpu(Target::None)];
 const KEY_WRITE_METRICS: &[Metric] = &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)];
@@ -619,6 +621,13 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
     WorkloadSpec {
         id: "zookeeper-pipeline",
         description: "ZooKeeper: 2,000 pipelined creates",
+        arguments: &["zookeeper", "pipeline"],
+        baseline: Baseline::Zookeeper,
+        metrics: &[rate(Target::MinRatio(1.0)), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: SHARED_ZXIDS_ID,
+        description: "ZooKeeper: 2,000 pipelined creates, with --zookeeper-shared-zxids",
         arguments: &["zookeeper", "pipeline"],
         baseline: Baseline::Zookeeper,
         metrics: &[rate(Target::MinRatio(1.0)), cpu(Target::None)],

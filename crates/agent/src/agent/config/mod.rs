@@ -54,6 +54,7 @@ pub struct Config {
     pub(super) consul_config_dir: Option<PathBuf>,
     pub(super) consul_data_dir: Option<PathBuf>,
     pub(super) consul_defaults: bool,
+    pub(super) zookeeper_shared_zxids: bool,
     pub(super) client_tls: Option<PathBuf>,
     pub(super) tls_optional: bool,
     pub(super) check_tls: Option<PathBuf>,
@@ -172,6 +173,7 @@ impl Settings {
             check_tls: self.check_tls,
             policy,
             keys: self.keys,
+            zookeeper_shared_zxids: self.zookeeper_shared_zxids,
             dns_ttl: duration("dns-ttl", self.dns_ttl)?.unwrap_or_default(),
             dns_max_age: duration("dns-max-age", self.dns_max_age)?,
             mounts: Mounts::new(self.mounts.unwrap_or_else(MountConfig::agent_defaults))?,
@@ -223,6 +225,8 @@ impl Settings {
             "--consul-data-dir: needs --data-dir, or each start would bring back the services that have left"
         } else if self.consul_defaults && !(serves_dns || self.consul.is_some() || self.has_services()) {
             "--consul-defaults: needs --consul, --dns or --all"
+        } else if self.zookeeper_shared_zxids && !(self.keys && (self.all || self.zookeeper.is_some())) {
+            "--zookeeper-shared-zxids: needs --keys, and --zookeeper or --all"
         } else {
             return Ok(policy);
         };

@@ -46,6 +46,10 @@ pub struct Settings {
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub keys: bool,
+    /// Commit ZooKeeper's waiting creates and updates together, which is faster, but gives their nodes the same zxid
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub zookeeper_shared_zxids: bool,
     /// This agent's name, which must be unique among the agents [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
@@ -158,6 +162,7 @@ impl Settings {
             eureka: self.eureka.or(file.eureka),
             all: self.all || file.all,
             keys: self.keys || file.keys,
+            zookeeper_shared_zxids: self.zookeeper_shared_zxids || file.zookeeper_shared_zxids,
             name: self.name.or(file.name),
             address: self.address.or(file.address),
             data_dir: self.data_dir.or(file.data_dir),

@@ -1,7 +1,7 @@
 //! Commits the waiting writes to a node and its children together, in their order (ADR 60).
 //!
 //! Each write succeeds or fails by itself. Those of one batch share a zxid, so [`Limits`] keeps apart the ones that
-//! clients tell apart by it.
+//! clients tell apart by it. Without `--zookeeper-shared-zxids`, those are all that leave their zxid in a node.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -62,6 +62,11 @@ pub(super) fn size_bytes(Operation { path, action }: &Operation) -> usize {
     }
 }
 
+/// Returns true if the action gives a node its `czxid` or `mzxid`.
+fn stamps_node(action: &Action) -> bool {
+    matches!(action, Action::Create { .. } | Action::SetData { .. })
+}
+
 impl Batches {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
@@ -87,6 +92,11 @@ impl Batches {
             && !mounts
                 .for_adapter(Adapter::Zookeeper)
                 .any(|mount| mount.resembles(path))
+    }
+
+    /// Returns true if the operation may join the batch of an earlier write of its connection.
+    pub(super) fn accepts_as_next(&self, operation: &Operation) -> bool {
+        (self.context.config.zookeeper_shared_zxids || !stamps_node(&operation.action)) && self.accepts(operation)
     }
 
     /// Runs the first operations, and returns their results. If there are none, the first one must run alone.
@@ -129,8 +139,12 @@ impl Batches {
             // The highest number of jobs in any attempt.
             let mut attempted = None;
             let edit = |draft: &mut Draft<'_>| {
+                let limits = Limits {
+                    shares_zxids: self.context.config.zookeeper_shared_zxids,
+                    ..Limits::default()
+                };
                 // The lane only has the turn of its own path. Writes to others could conflict again and again.
-                let results = run_jobs(draft, &jobs, attempted.map(|_| lane.0.as_str()));
+                let results = run_jobs(draft, &jobs, limits, attempted.map(|_| lane.0.as_str()));
                 attempted = attempted.max(Some(results.len()));
                 results
             };
@@ -171,8 +185,7 @@ impl Batches {
 
 /// Returns the results of the first jobs, and at least of one. With `only`, a job ends before a write with another
 /// contended path.
-fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], only: Option<&str>) -> Vec<Result<Results>> {
-    let mut limits = Limits::default();
+fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], mut limits: Limits, only: Option<&str>) -> Vec<Result<Results>> {
     let run = |job: &Job| {
         if let Err(error) = job.fence.check(draft.base.stored) {
             return Some(Err(error));
@@ -193,6 +206,8 @@ fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], only: Option<&str>) -> Vec<Resu
 /// Decides where a batch ends.
 #[derive(Default)]
 struct Limits {
+    shares_zxids: bool,
+    has_stamped_node: bool,
     writes: usize,
     bytes: usize,
     /// Each version of a node has a zxid of its own.
@@ -207,6 +222,9 @@ impl Limits {
     fn run(&mut self, draft: &mut Draft<'_>, operation: &Operation) -> Option<Result<Written, ErrorCode>> {
         let size = self.writes.max(draft.read.len() + draft.fences.len());
         if size >= WRITES_MAX || self.bytes > MAX_BYTES {
+            return None;
+        }
+        if self.has_stamped_node && stamps_node(&operation.action) && !self.shares_zxids {
             return None;
         }
         match (&operation.action, self.written.get(&operation.path)) {
@@ -235,6 +253,7 @@ impl Limits {
         (self.writes, self.bytes) = (self.writes + 1, self.bytes + size_bytes(operation));
         let earlier_events = draft.events.len();
         let result = draft.run(operation);
+        self.has_stamped_node |= result.is_ok() && stamps_node(&operation.action);
         self.written.extend(
             draft.events[earlier_events..]
                 .iter()
