@@ -23,6 +23,7 @@ class Agent:
         config: str | None = None,
         eureka=False,
         protocols=PROTOCOLS,
+        binary: Path | None = None,
     ):
         self.name = name
         self.ports = {protocol: free_port() for protocol in protocols}
@@ -30,7 +31,7 @@ class Agent:
             self.ports["eureka"] = free_port()
         self.process = harness.new_process("agent")
         directory = harness.new_dir("agent")
-        self._command = [harness.binary, "agent", "--endpoints", endpoints, *flags]
+        self._command = [binary or harness.binary, "agent", "--endpoints", endpoints, *flags]
         self.data_dir = directory / "data"
         self._command += ["--data-dir", self.data_dir]
         for protocol in self.ports:

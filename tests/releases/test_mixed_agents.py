@@ -1,0 +1,65 @@
+"""During an upgrade, today's agents serve keys through nodes of 21ca797e, and beside its agents."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from clients.agent import Agent
+from programs.consul_kv.client import start_agent
+from programs.zookeeper.wire import OPEN_ACL, PERSISTENT, RECURSIVE_WATCH, Session
+from prove.checks import poll
+from write_data import release_binary
+
+pytestmark = pytest.mark.full
+
+RELEASE = "21ca797e"
+QUERIES = 20
+
+
+@pytest.fixture
+def cluster(harness):
+    cluster = harness.new_cluster("released", size=1)
+    cluster.binary = release_binary(RELEASE)
+    return cluster.start()
+
+
+def test_released_agent_follows_batches(harness, cluster):
+    new = Agent(harness, cluster.endpoints, "--keys", "--zookeeper-shared-zxids", name="new").start()
+    old = Agent(harness, cluster.endpoints, "--keys", name="old", binary=cluster.binary).start()
+    with closing(Session(new.address("zookeeper"))) as writer, closing(Session(old.address("zookeeper"))) as reader:
+        writer.ok("create2", "/jobs", b"", OPEN_ACL, PERSISTENT)
+        for session in (writer, reader):
+            session.ok("sync", "/")
+            session.ok("addWatch", "/jobs", RECURSIVE_WATCH)
+        # The order of the writes isn't that of their keys.
+        paths = [f"/jobs/{number}" for number in reversed(range(300))]
+        requests = [("create2", path, b"first", OPEN_ACL, PERSISTENT) for path in paths]
+        requests += [("setData", path, b"second", 0) for path in paths[::2]]
+        requests += [("delete", path, -1) for path in paths[::3]]
+        replies = writer.pipeline(requests)
+        assert {reply.error for reply in replies} == {"OK"}
+        assert len({reply.fields[-1].czxid for reply in replies[: len(paths)]}) < len(paths) / 10
+
+        reader.ok("sync", "/")
+        assert len(reader.events) == len(requests)
+        assert reader.events == writer.events
+        reads = [("getData", path, False) for path in ["/jobs", *paths]]
+        seen, expected = ([(it.error, it.fields) for it in session.pipeline(reads)] for session in (reader, writer))
+        assert seen == expected
+
+
+def test_released_node_serves_shared_watches_of_keys(harness, cluster):
+    agent, consul = start_agent(harness, cluster)
+    keys = [f"key{number}" for number in range(QUERIES)]
+    for key in keys:
+        consul.put(key, "old")
+    queries = [f"kv/{key}?raw&wait=50s&index={consul.call('GET', f'kv/{key}').index}" for key in keys]
+    before = cluster["n1"].metric("roster_watches")
+    with ThreadPoolExecutor(2 * QUERIES) as pool:
+        replies = [pool.submit(consul.call, "GET", query) for query in queries * 2]
+        poll("each key has one watch", lambda: cluster["n1"].metric("roster_watches") == before + QUERIES, 30)
+        for key in keys:
+            consul.put(key, key)
+        assert [reply.result().body.decode() for reply in replies] == keys * 2
+    assert "lost their watches" not in agent.process.output()
