@@ -45,6 +45,9 @@ pub struct LogReport {
     /// That entry, if the sender's log does lack it.
     #[prost(message, optional, tag = "8")]
     pub(crate) contradicted: Option<LogId>,
+    /// The term in which the receiver has acknowledged `acknowledged`, or 0 if the sender doesn't know it.
+    #[prost(uint64, tag = "9")]
+    pub(crate) acknowledged_in_term: u64,
 }
 
 impl LogReport {

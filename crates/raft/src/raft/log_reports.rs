@@ -8,6 +8,7 @@ use openraft::Instant as _;
 use super::{
     codec::{log_id_from_proto, log_id_to_proto},
     divergence,
+    quarantine::Ack,
     shared::SharedState,
     standing::Comparison,
     types::{LogId, Metrics, Vote},
@@ -39,11 +40,13 @@ impl SharedState {
             let comparison = comparison.filter(|it| it.is_lacking == is_lacking)?;
             Some(log_id_to_proto(&comparison.committed))
         };
+        let ack = self.acknowledgements.last_ack(peer);
         LogReport {
             kept: compared(false),
             contradicted: compared(true),
             committed: committed.as_ref().map(log_id_to_proto),
-            acknowledged: self.acknowledgements.last_ack(peer).as_ref().map(log_id_to_proto),
+            acknowledged: ack.map(|ack| log_id_to_proto(&ack.entry)),
+            acknowledged_in_term: ack.map_or(0, |ack| ack.term),
             lost: self.acknowledgements.lost_entry(peer).as_ref().map(log_id_to_proto),
             leads_quorum: cause.is_none() && has_started_term && has_quorum,
             ..own
@@ -130,7 +133,8 @@ impl SharedState {
         }
         let own = self.core_state(|state| (state.vote_ref().leader_id.term, state.log_ids.last().copied()));
         let Some((term, last)) = own.await else { return };
-        if let Some(missing) = missing_entry(acknowledged, lost, term, last) {
+        let ack = acknowledged.map(|entry| Ack::new(entry, report.acknowledged_in_term));
+        if let Some(missing) = missing_entry(ack, lost, term, last) {
             let last = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends at {last}"));
             // Entries that were committed without the missing one, and by no later leader, are of another history.
             let has_moved_on = committed.is_some_and(|id| id.index() > self.last_index_at_start.0)
@@ -152,9 +156,9 @@ fn decode(id: Option<internal::LogId>) -> Option<LogId> {
 }
 
 /// Returns a reported entry that a node in `term`, whose log ends at `last`, must have but doesn't.
-fn missing_entry(acknowledged: Option<LogId>, lost: Option<LogId>, term: u64, last: Option<LogId>) -> Option<LogId> {
+fn missing_entry(ack: Option<Ack>, lost: Option<LogId>, term: u64, last: Option<LogId>) -> Option<LogId> {
     // The leader of a later term may have truncated an acknowledged entry.
-    let acknowledged = acknowledged.filter(|id| id.committed_leader_id().term >= term);
+    let acknowledged = ack.filter(|ack| ack.term >= term).map(|ack| ack.entry);
     acknowledged.max(lost).filter(|id| Some(*id) > last)
 }
 
@@ -165,13 +169,21 @@ mod tests {
     #[test]
     fn entry_is_missing_unless_a_later_leader_may_have_truncated_it() {
         let entry = Some(log_id(3, 10));
+        let ack = entry.map(|entry| Ack::new(entry, 0));
         for (term, last) in [(3, Some(log_id(3, 9))), (2, Some(log_id(2, 12))), (0, None)] {
-            assert_eq!(missing_entry(entry, None, term, last), entry);
+            assert_eq!(missing_entry(ack, None, term, last), entry);
         }
-        assert_eq!(missing_entry(entry, None, 4, Some(log_id(3, 9))), None);
+        assert_eq!(missing_entry(ack, None, 4, Some(log_id(3, 9))), None);
         assert_eq!(missing_entry(None, entry, 4, Some(log_id(3, 9))), entry);
         for last in [entry, Some(log_id(4, 8))] {
-            assert_eq!(missing_entry(entry, entry, 3, last), None);
+            assert_eq!(missing_entry(ack, entry, 3, last), None);
         }
+    }
+
+    #[test]
+    fn old_entry_is_missing_if_a_leader_of_no_earlier_term_has_sent_it() {
+        let (entry, last) = (log_id(4, 135), Some(log_id(2, 120)));
+        let missing = [5, 6, 7].map(|term| missing_entry(Some(Ack::new(entry, 6)), None, term, last));
+        assert_eq!(missing, [Some(entry), Some(entry), None]);
     }
 }

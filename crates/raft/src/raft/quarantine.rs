@@ -29,6 +29,22 @@ use crate::{
     wire::internal,
 };
 
+/// An entry that a peer has confirmed to have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Ack {
+    pub(super) entry: LogId,
+    /// The peer had the entry as a follower in this term, or in a later one. A new leader also sends older entries.
+    pub(super) term: u64,
+}
+
+impl Ack {
+    /// `term` is 0 if it is unknown.
+    pub(super) fn new(entry: LogId, term: u64) -> Self {
+        let term = term.max(entry.committed_leader_id().term);
+        Self { entry, term }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Acknowledgements(Mutex<Inner>);
 
@@ -184,8 +200,11 @@ impl Acknowledgements {
     }
 
     /// Returns the last entry that a peer has acknowledged to this node, whether it is committed or not.
-    pub(super) fn last_ack(&self, peer: NodeId) -> Option<LogId> {
-        self.0.lock().last_ack(peer)
+    pub(super) fn last_ack(&self, peer: NodeId) -> Option<Ack> {
+        let inner = self.0.lock();
+        let entry = inner.last_ack(peer)?;
+        let is_of_last_term = inner.matched.get(&peer.0) == Some(&entry);
+        Some(Ack::new(entry, if is_of_last_term { inner.term } else { 0 }))
     }
 
     /// Returns the entry for whose loss this node has quarantined a peer.
@@ -253,6 +272,17 @@ mod tests {
             !acks.handle_conflict(PEER, 2, log_id(1, 5)),
             "uncommitted entries may be replaced"
         );
+    }
+
+    #[test]
+    fn acknowledgement_only_has_the_term_in_which_it_arrived() {
+        let (acks, entry) = (Acknowledgements::default(), log_id(4, 135));
+        acks.record_leadership(6, Some(entry));
+        acks.record_ack(PEER, 6, entry);
+        assert_eq!(acks.last_ack(PEER), Some(Ack { entry, term: 6 }));
+        acks.record_leadership(8, Some(entry));
+        acks.record_ack(PEER, 8, log_id(4, 130));
+        assert_eq!(acks.last_ack(PEER), Some(Ack { entry, term: 4 }));
     }
 
     #[test]
