@@ -9,8 +9,8 @@ import time
 from contextlib import suppress
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-DATA, HEADERS, SETTINGS = 0, 1, 4
-END_STREAM, END_HEADERS = 1, 4
+DATA, HEADERS, SETTINGS, PING = 0, 1, 4, 6
+END_STREAM, END_HEADERS, ACK = 1, 4, 1
 FRAME_MAX_BYTES = 16 << 10
 
 
@@ -52,6 +52,24 @@ def wait_for_response(connection: socket.socket) -> None:
     with connection.makefile("rb") as frames, suppress(ConnectionError):
         while (start := frames.read(9)) and start[3] != HEADERS:
             frames.read(int.from_bytes(start[:3], "big"))
+
+
+def answer_pings(connection: socket.socket) -> None:
+    """Discards the frames that have arrived, and answers the pings among them. Sends no flow-control window updates."""
+    with selectors.DefaultSelector() as selector:
+        selector.register(connection, selectors.EVENT_READ)
+        while selector.select(0) and (start := _receive(connection, 9)):
+            payload = _receive(connection, int.from_bytes(start[:3], "big"))
+            if start[3] == PING and not start[4] & ACK:
+                connection.sendall(frame(PING, ACK, 0, payload))
+
+
+def _receive(connection: socket.socket, count: int) -> bytes:
+    """Reads `count` bytes and no more. Returns fewer if the connection ends."""
+    received = b""
+    while len(received) < count and (part := connection.recv(count - len(received))):
+        received += part
+    return received
 
 
 def wait_for_close(connection: socket.socket) -> bool:

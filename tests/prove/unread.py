@@ -70,13 +70,16 @@ def changes(harness):
     metadata = {f"k{number}": "x" * 4_000 for number in range(10)}
     with closing(harness.new_cluster("changes", size=1).start()) as cluster, ExitStack() as stack:
         server = cluster["n1"]
-        for watch in watches:
-            call = http2.grpc_call(1, "/roster.v1.Registry/Watch", http2.grpc_message(watch))
-            connect_without_window(stack, server).sendall(call)
+        connections = [connect_without_window(stack, server) for _ in watches]
+        for connection, watch in zip(connections, watches):
+            connection.sendall(http2.grpc_call(1, "/roster.v1.Registry/Watch", http2.grpc_message(watch)))
         wait_for_watches(server, len(watches))
 
         def write(service: str) -> None:
             batch_register(server.node, [new_instance(service, f"{it}", metadata=metadata) for it in range(40)])
+            # On a busy machine, the writes outlast the 15 s after which a node closes a silent connection.
+            for connection in connections:
+                http2.answer_pings(connection)
 
         for service in services:
             write(service)
