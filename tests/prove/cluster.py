@@ -127,6 +127,7 @@ class Server(Process):
         self.flags: dict = {}  # overrides for every start; see `command`
         self.env: dict = {}  # additional environment variables
         self.node: NodeClient | None = None
+        self.was_stopped_without_quorum: bool = False
 
     @property
     def client_address(self) -> str:
@@ -206,6 +207,8 @@ class Server(Process):
 
     def terminate(self) -> tuple:
         """Stops the node with SIGTERM. Returns the exit code and the duration in seconds."""
+        running = [server.alive for server in self.cluster]
+        self.was_stopped_without_quorum |= 2 * sum(running) <= len(running)
         started_at = time.monotonic()
         self.signal(signal.SIGTERM)
         code = self.wait(STOP_TIMEOUT_S)

@@ -57,6 +57,11 @@ INTERRUPTION_LOGS = dict.fromkeys(
     ],
     "the test stops a node or cuts its links",
 )
+# The harness allows these once a node was told to stop while half of its cluster was down.
+LAST_NODE_LOGS = dict.fromkeys(
+    ["timed out waiting for calls in flight", "timed out waiting for client connections to close"],
+    "a leader without a quorum may hold an entry that can't be committed",
+)
 # For the checks that make calls without the necessary token.
 REJECTED_CALL_LOGS = {"audit: call rejected": "the check makes calls that aren't allowed"}
 # For the checks that add TLS to a cluster without tokens.

@@ -11,7 +11,7 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from .logs import INTERRUPTION_LOGS, LogScanner
+from .logs import INTERRUPTION_LOGS, LAST_NODE_LOGS, LogScanner
 from .stubs import generate_stubs
 
 REPO_ROOT = Path(__file__).resolve().parents[2]
@@ -58,6 +58,8 @@ class Harness:
         servers = [server for cluster in self._clusters for server in (*cluster, *cluster.removed)]
         if any(server.was_signalled or server.cluster.proxied for server in servers):
             expected = INTERRUPTION_LOGS | expected
+        if any(server.was_stopped_without_quorum for server in servers):
+            expected = LAST_NODE_LOGS | expected
         return self._log_scanner.scan([process.log for process in servers + self._processes], expected)
 
     def new_process(self, name: str):
