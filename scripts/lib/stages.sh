@@ -37,6 +37,10 @@ stage_rust() { scripts/check --tests; }
 define_stage python-full behaviour suites 21 "all Python tests that aren't timed, except those of installation"
 stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
+# In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
+define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations and regression seeds"
+stage_rust_slow() { scripts/check --slow-tests; }
+
 define_stage faults default,shipping processes 3 "a killed leader, a partition and a power cut, with real processes"
 stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader power-cut-all; }
 
@@ -51,9 +55,6 @@ stage_simulation() { scripts/simulate --first 1 --seeds 4 && scripts/simulate --
 
 define_stage simulation-full behaviour idle 25 "130 simulated clusters, 30 of them with membership changes"
 stage_simulation_full() { scripts/simulate --first 1 --seeds 100 && scripts/simulate --first 1 --seeds 30 --members; }
-
-define_stage rust-slow behaviour idle 2 "the ignored Rust tests that only compute: mutations and regression seeds"
-stage_rust_slow() { scripts/check --slow-tests; }
 
 define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy and shellcheck"
 stage_lints() { scripts/check --lints; }
