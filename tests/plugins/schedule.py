@@ -44,6 +44,7 @@ TIMED = {
     "prove/bad_input.py": ALL,
     "prove/blocked_nodes.py": ALL,
     "prove/bursts.py": ALL,
+    "prove/delayed_messages.py": "old-acknowledgements-confirm-no-read",
     "prove/disk.py": "writes-survive-delayed-sync-of-leader",
     "prove/error_codes.py": "error-row-OVERLOADED",
     "prove/expiry_and_shutdown.py": ALL,

@@ -20,7 +20,7 @@ from .stubs import pb
 CONFIRM_LEADER_FRAME = re.compile(rb"\0\0\0\0.\x08[\x80-\xff]*.\x10[\x80-\xff]*.\x32\0", re.DOTALL)
 # The number of reads per cluster size that must race with the delayed acknowledgements.
 REQUIRED_RACED_READS = 4
-# An attempt misses the race if the election is slow, which on a busy machine happens three times out of four.
+# An attempt misses the race if the election is slow. On a busy machine most do, so the check runs alone.
 MAX_ATTEMPTS = 40
 
 
