@@ -25,6 +25,7 @@ use crate::{
     },
     model::{InstanceKey, Revision, Text},
     throttle::Throttle,
+    wire::v1::reset::Reason,
 };
 
 /// The maximum time that a write waits for the view to catch up. This is long enough for the watch to fail over once.
@@ -41,6 +42,14 @@ const MIRROR_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A step with more changes wakes all readers, because finding its topics would delay the view.
 const TRACKED_CHANGES_MAX: usize = 4_096;
+
+/// How a new snapshot relates to the published one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum History {
+    Continued,
+    /// The cluster may have been replaced or rolled back, so its revision may be lower.
+    Restarted,
+}
 
 /// The current snapshot, and the task that updates it.
 pub(in crate::agent) struct View {
@@ -182,6 +191,7 @@ impl View {
         let mut changes = Vec::new();
         // The instances that have changed since the last published snapshot, or `None` if any may have.
         let mut changed = Some(Vec::new());
+        let mut history = History::Restarted;
         loop {
             let event = watcher.next_with(|index, received| {
                 if index == 0 {
@@ -191,6 +201,9 @@ impl View {
             });
             match event.await? {
                 WatchEvent::Step(step) => {
+                    if step.reset == Some(Reason::OtherCluster) {
+                        history = History::Restarted;
+                    }
                     changed.take_if(|keys| step.snapshot || keys.len() + changes.len() > TRACKED_CHANGES_MAX);
                     if let Some(keys) = &mut changed {
                         keys.extend(changes.iter().map(Change::key).cloned());
@@ -221,12 +234,13 @@ impl View {
                 {
                     next.rolled_back_leases = next.changed_leases(&old);
                 }
-                self.publish(Arc::new(next.clone()), changed.replace(Vec::new()).as_deref());
+                self.publish(Arc::new(next.clone()), changed.replace(Vec::new()).as_deref(), history);
+                history = History::Continued;
             }
         }
     }
 
-    fn publish(&self, mut snapshot: Arc<Snapshot>, changed: Option<&[InstanceKey]>) {
+    fn publish(&self, mut snapshot: Arc<Snapshot>, changed: Option<&[InstanceKey]>, history: History) {
         let older = self.snapshot().ok().filter(|older| older.sequence != snapshot.sequence);
         let deliver = older.map(|older| {
             self.feeds.prepare(
@@ -252,8 +266,11 @@ impl View {
             }
             if let Some(deliver) = deliver {
                 deliver();
-            } else if let Some(current) = current.as_ref().filter(|it| it.revision > snapshot.revision) {
-                // `sync` has got ahead of the progress messages.
+            }
+            if history == History::Continued
+                && let Some(current) = current.as_ref().filter(|it| it.revision > snapshot.revision)
+            {
+                // `sync` has got ahead of the progress messages, or of the node that has reset the watch.
                 Arc::make_mut(&mut snapshot).revision = current.revision;
             }
             *current = Some(snapshot);
@@ -275,5 +292,34 @@ impl View {
                 "cannot watch the cluster, so local data is stale"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roster_client::Options;
+
+    use super::*;
+
+    /// Returns the revision of a view that `sync` has moved from 5 to 9, after its watch has loaded revision 7.
+    fn revision_after_reset(history: History) -> Revision {
+        let client = Client::new("127.0.0.1:1".parse().unwrap(), Options::default());
+        let view = View::new(client, Import::ALL, Snapshot::default());
+        let mut watched = Snapshot::default();
+        watched.apply([], Revision(5));
+        view.publish(Arc::new(watched.at_revision(Revision(9))), None, History::Restarted);
+        watched.apply([], Revision(7));
+        view.publish(Arc::new(watched), None, history);
+        view.snapshot().unwrap().revision
+    }
+
+    #[tokio::test]
+    async fn reset_by_a_lagging_node_keeps_the_revision() {
+        assert_eq!(revision_after_reset(History::Continued), Revision(9));
+    }
+
+    #[tokio::test]
+    async fn reset_after_a_rollback_lowers_the_revision() {
+        assert_eq!(revision_after_reset(History::Restarted), Revision(7));
     }
 }
