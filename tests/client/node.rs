@@ -764,8 +764,9 @@ impl Cluster for NodeService {
 
     async fn get_state_hash(
         &self,
-        _: Request<v1::GetStateHashRequest>,
+        request: Request<v1::GetStateHashRequest>,
     ) -> Result<Response<v1::GetStateHashResponse>, Status> {
-        Err(Status::unimplemented("not implemented by the fake node"))
+        self.begin_call("get_state_hash", &request).await?;
+        Ok(Response::new(v1::GetStateHashResponse::default()))
     }
 }

@@ -354,3 +354,15 @@ async fn error_identifies_non_grpc_endpoint() {
     assert!(error.is_unavailable(), "{error:?}");
     drop(thread);
 }
+
+#[tokio::test]
+async fn state_hash_gets_the_whole_timeout() {
+    let registry = Registry::new();
+    let [node] = start_nodes(&registry);
+    let client = new_client(&[&node]).with_timeout(Duration::from_secs(90));
+    client.state_hash(7).await.expect("the node responds");
+    let call = node.last_call().expect("the node was called");
+    let header = call.grpc_timeout.expect("the call has a timeout");
+    let micros = header.strip_suffix('u').and_then(|text| text.parse::<u64>().ok());
+    assert!(micros > Some(30_000_000), "{header}");
+}

@@ -317,7 +317,7 @@ impl Client {
             attempts.lookup_wait += node.lookup_wait_since(started_at);
             let error = match result {
                 Ok(response) => {
-                    if kind != CallKind::Read {
+                    if matches!(kind, CallKind::Write | CallKind::WriteOnce) {
                         self.nodes.commit_speed.on_write(started_at, Instant::now());
                     }
                     self.discover_members(&node);

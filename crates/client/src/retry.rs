@@ -45,6 +45,8 @@ const ATTEMPTS_MAX: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Read,
+    /// A read that may take a node many seconds, and that another attempt would have to start again.
+    LongRead,
     /// A write that is safe to retry, for example because it carries a `request_id`.
     Write,
     /// A write that is retried only if all earlier attempts definitely weren't applied.
@@ -153,8 +155,8 @@ impl<'a> RetryState<'a> {
     /// Returns the timeout of an attempt that starts now.
     pub(crate) fn next_timeout(&self, now: Instant) -> Duration {
         let mut timeout = self.remaining(self.options.timeout, now);
-        if self.kind == CallKind::WriteOnce {
-            // This kind of write isn't retried after a timeout, so give the attempt all of the remaining time.
+        if matches!(self.kind, CallKind::WriteOnce | CallKind::LongRead) {
+            // Such a call isn't retried after a timeout, so give the attempt all of the remaining time.
             return timeout;
         }
         let is_slow = self.slow_commits >= SLOW_COMMITS_MIN;
@@ -226,7 +228,7 @@ impl<'a> RetryState<'a> {
     pub(crate) fn final_error(&self, error: Error, now: Instant) -> Error {
         let covers_all_attempts = error.is_rejection() && now - self.started_at <= DEDUPLICATION_WINDOW_MIN;
         match self.kind {
-            CallKind::Read => error,
+            CallKind::Read | CallKind::LongRead => error,
             _ if self.maybe_applied && !covers_all_attempts => error.with_outcome(WriteOutcome::Unknown),
             CallKind::Write | CallKind::WriteOnce => error.with_outcome(WriteOutcome::NotApplied),
         }

@@ -310,10 +310,11 @@ impl Client {
     }
 
     /// Returns a hash of the node's state at a log index, or of its current state if `at_index` is 0. Fails if the node
-    /// has already applied a later index.
+    /// has already applied a later index. A large state takes seconds, so one node may use the whole timeout.
     pub async fn state_hash(&self, at_index: i64) -> Result<v1::GetStateHashResponse, Error> {
         let request = v1::GetStateHashRequest { at_index };
-        read_rpc!(self, ClusterClient::get_state_hash, request)
+        let call = self.call(CallKind::LongRead, request, stub!(ClusterClient::get_state_hash));
+        Ok(call.await?.response)
     }
 
     /// Queries the node's gRPC health service. The service `""` reports whether the process and its disk work, and

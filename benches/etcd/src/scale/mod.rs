@@ -322,7 +322,7 @@ impl ScaleArgs {
     async fn wait_for_equal_state(&self, cluster: &Cluster) -> Result<(), Error> {
         let mut clients = Vec::new();
         for (address, _) in cluster.nodes() {
-            clients.push(node_client(address)?);
+            clients.push(node_client(address)?.with_timeout(CONVERGENCE_TIMEOUT));
         }
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         loop {
