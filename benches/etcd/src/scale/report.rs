@@ -90,13 +90,15 @@ pub(super) fn to_json(run: RunData<'_>) -> Result<Value, Error> {
     let ranges: Vec<TimeRange> = events.snapshots.iter().map(|(_, range)| *range).collect();
     let mut calls = json!({});
     let full_loads = load.full_loads.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let busy = [&ranges, events.catch_up.as_slice(), &full_loads].concat();
+    // A follower that catches up also writes a snapshot file, but that has a phase of its own.
+    let other_phases = [events.catch_up.as_slice(), &full_loads].concat();
+    let busy = [ranges.as_slice(), &other_phases].concat();
     for kind in CallKind::ALL {
         let summary = |ranges: &[TimeRange], excluded| latency_summary(&load.samples.during(kind, ranges, excluded));
         calls[kind.name()] = json!({
             "baseline": summary(&[run.baseline], &[]),
             "overall": summary(&[run.under_load], &[]),
-            "during_snapshots": summary(&ranges, &full_loads),
+            "during_snapshots": summary(&ranges, &other_phases),
             "during_catch_up": summary(events.catch_up.as_slice(), &full_loads),
             "during_full_load": summary(&full_loads, &[]),
             "otherwise": summary(&[run.under_load], &busy),
