@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A step with more changes wakes all readers, because finding its topics would delay the view.
 const TRACKED_CHANGES_MAX: usize = 4_096;
 
-/// How a new snapshot relates to the published one.
+/// The relation of a new snapshot to the published one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum History {
     Continued,
