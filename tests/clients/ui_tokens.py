@@ -95,6 +95,19 @@ def revocation_hides_the_page(harness):
         expect(rows(page)).to_have_text(["a"])
 
 
+@check("tokens-failed-request", expected_logs=REJECTED_CALL_LOGS)
+def token_is_shown_after_a_failed_request(harness):
+    cluster = cluster_requiring_tokens(harness)
+    with new_page(harness, requests_may_fail=True) as page:
+        open_with_token(page, cluster["n1"], "/services/prod/web/a", cluster.create_token("carol", *GRANTS))
+        expect(page.locator(".token")).to_have_text("carol")
+        page.route("**/v1/caller", lambda route: route.abort(), times=1)
+        with page.expect_event("requestfailed", lambda sent: sent.url.endswith("/v1/caller")):
+            page.reload()
+        expect(page.locator(".token")).to_have_text("carol")
+        expect(page.get_by_role("button", name="Drain", exact=True)).to_be_visible()
+
+
 @check("tokens-not-allowed", expected_logs=REJECTED_CALL_LOGS)
 def refusal_links_to_what_is_allowed(harness):
     cluster = cluster_requiring_tokens(harness)

@@ -8,7 +8,8 @@ const SLOW_REQUEST_TIMEOUT_MS = 15_000;
 /** To limit load, `pollRoute` pauses this many times as long as a successful update took, unless the route changes. */
 const REST_FACTOR = 4;
 const PAGE_SIZE = 200;
-const RECONNECT_DELAY_MS = 1000;
+/** The pause before a broken stream or a failed request is tried again. */
+const RETRY_DELAY_MS = 1000;
 /** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
 const STREAM_TIMEOUT_MS = 7000;
 /** A node pins its state for each list that has more pages, and can pin only a few. Poll such lists rarely. */
@@ -116,7 +117,10 @@ export class Sources {
 
   /** Returns a source that calls `load` repeatedly, with the previous data, which `load` may return unchanged. */
   poll(intervalMs, load) {
-    const rest = ({ data }) => sleep(data?.nextPageToken ? PARTIAL_LIST_INTERVAL_MS : intervalMs);
+    const rest = ({ data, error }) => {
+      if (data?.nextPageToken) return sleep(PARTIAL_LIST_INTERVAL_MS);
+      return sleep(error ? Math.min(intervalMs, RETRY_DELAY_MS) : intervalMs);
+    };
     return this.#add(rest, updateWith(load));
   }
 
@@ -133,7 +137,7 @@ export class Sources {
    */
   watch(path, params, apply) {
     let position = null;
-    return this.#add(() => sleep(RECONNECT_DELAY_MS), async (publish, map, signal) => {
+    return this.#add(() => sleep(RETRY_DELAY_MS), async (publish, map, signal) => {
       let step = [];
       for await (const { id, data } of stream(path, { ...params, "max-age": "0s" }, position, signal)) {
         if (data.kind !== "PROGRESS") step.push(data);
