@@ -26,14 +26,6 @@ build_releases() {
   done
 }
 
-# Otherwise a test would create it on busy cores, and might exceed its timeout. If this fails, so does that test.
-create_base_image() (
-  . "$ROSTER_ROOT/scripts/lib/image.sh"
-  work_dir=$(mktemp -d)
-  trap 'rm -rf "$work_dir"' EXIT
-  docker info >/dev/null 2>&1 && choose_base_image "$ROSTER_BIN" && ensure_base_image "$work_dir"
-)
-
 # Side by side. Each stage of the lane `suites` keeps two cores busy by itself.
 
 define_stage python default suites 3 "the core of each protocol, earlier releases, lost disks, the libraries, the tools"
@@ -43,11 +35,7 @@ define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored
 stage_rust() { scripts/check --tests; }
 
 define_stage python-full behaviour suites 21 "all Python tests that aren't timed, except those of installation"
-stage_python_full() {
-  build_releases
-  create_base_image || true
-  pytest_side_by_side -m 'not timed' tests --ignore=tests/install
-}
+stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 # In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
 define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations and regression seeds"

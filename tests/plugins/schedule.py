@@ -58,6 +58,7 @@ TIMED = {
     "clients/consul/library_tests.py": ALL,
     "clients/dns.py": "haproxy",
     "clients/http/keys.py": "keys-long-names",
+    "clients/integrations.py": "docker",
     "clients/protocols/bad_connections.py": ALL,
     "clients/protocols/isolation.py": "large-answers",
     "clients/tokens/agent.py": "agent-foreign-leases",
