@@ -1,10 +1,16 @@
 """Lets a worker start its next file only while the cores have time to spare.
 
 Files differ in their use of the CPU, and machines in their speed, so no fixed number of workers suits all.
+
+Only one file at a time may use a browser. Playwright starts Chromium in a session of its own, and Linux gives each
+session the same share of the CPU. Three browsers would leave a quarter to all other tests, whose nodes would then miss
+their heartbeats.
 """
 
 import fcntl
+import re
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -13,6 +19,10 @@ import pytest
 RUNNING_FILES_MIN = 2
 SPARE_SHARE_MIN = 0.15
 SAMPLE_S = 0.5
+BROWSER_FILE = re.compile(r"(test_)?ui(_\w+)?\.py")
+
+# What the worker holds until its file ends.
+HELD = ExitStack()
 
 
 def spare_share():
@@ -36,6 +46,11 @@ def wait_for_turn(marker, measure=spare_share):
         marker.touch()
 
 
+def wait_for_browser(lock_path, held):
+    """Waits until no other worker uses a browser, and keeps them waiting until `held` is closed."""
+    fcntl.flock(held.enter_context(lock_path.open("w")), fcntl.LOCK_EX)
+
+
 # The wait comes before the start of the test's timeout.
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item, nextitem):
@@ -43,9 +58,12 @@ def pytest_runtest_protocol(item, nextitem):
         return (yield)
     marker = Path(item.config.option.basetemp).with_suffix(".running")
     if not marker.exists():
+        if BROWSER_FILE.fullmatch(item.path.name):
+            wait_for_browser(marker.with_name("browser"), HELD)
         wait_for_turn(marker)
     try:
         return (yield)
     finally:
         if nextitem is None or nextitem.path != item.path:
             marker.unlink()
+            HELD.close()

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -28,6 +29,13 @@ check("hangs", timeout_s=1)(lambda _: threading.Event().wait())
 @check("skips")
 def skips(_):
     raise CheckSkipped("needs root")
+"""
+BROWSER_SAMPLE = """
+import subprocess
+
+def test_lock(tmp_path_factory):
+    lock = tmp_path_factory.getbasetemp().with_name("browser")
+    assert (subprocess.run(["flock", "--nonblock", lock, "true"]).returncode != 0) == {is_held}
 """
 
 
@@ -70,3 +78,21 @@ def test_third_file_waits_for_spare_time(tmp_path):
     for worker, unread in (("a", 3), ("b", 3), ("c", 0)):
         throttle.wait_for_turn(tmp_path / f"{worker}.running", lambda: shares.pop(0))
         assert len(shares) == unread
+
+
+def test_only_a_file_with_a_browser_holds_its_lock(tmp_path):
+    files = {"test_ui_first.py": True, "test_build.py": False, "test_ui_last.py": True}
+    for name, is_held in files.items():
+        (tmp_path / name).write_text(BROWSER_SAMPLE.format(is_held=is_held))
+    options = ["-c", TESTS / "pytest.ini", "--rootdir=.", "-p", "plugins.throttle", "--numprocesses=1"]
+    env = {**os.environ, "TMPDIR": str(tmp_path), "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", *options, *files]
+    output = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True).stdout
+    assert "3 passed" in output
+
+
+def test_files_with_a_browser_are_named_so():
+    imports = re.compile(r"^from [\w.]*\bui_(browser|support) import", re.MULTILINE)
+    names = [path.name for path in TESTS.rglob("*.py") if imports.search(path.read_text())]
+    assert names
+    assert [name for name in names if not throttle.BROWSER_FILE.fullmatch(name)] == []
