@@ -20,7 +20,7 @@ from .stubs import pb
 CONFIRM_LEADER_FRAME = re.compile(rb"\0\0\0\0.\x08[\x80-\xff]*.\x10[\x80-\xff]*.\x32\0", re.DOTALL)
 # The number of reads per cluster size that must race with the delayed acknowledgements.
 REQUIRED_RACED_READS = 4
-# An attempt misses the race if the election is slow. On a busy machine most do, so the check runs alone.
+# An attempt misses the race if the election is slow, so the check runs alone.
 MAX_ATTEMPTS = 40
 
 
@@ -140,7 +140,9 @@ def read_from_deposed_leader(cluster, id: str) -> str | None:
         return None
     for other in others:
         cluster.proxy.delay(old_leader.name, other.name)
-    register_with_retry(others[0].node, f"{id}-new")
+    # A write before the election would go to the old leader, and time out when the silent connections are closing.
+    new_leader = cluster.leader(among=[other.name for other in others])
+    register_with_retry(new_leader.node, f"{id}-new")
     before = count_delayed_confirmations(cluster, old_leader)
     read = old_leader.node.registry.List.future(pb.ListRequest(selector=select_services("late")), timeout=4)
 

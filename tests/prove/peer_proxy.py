@@ -171,6 +171,9 @@ class PeerProxy:
         """Heals all links."""
         self._delayed_markers = {}
         self._run_on_loop(self._set_cut_links(set()))
+        # Otherwise a connection that `release` has resumed would ignore the next cut.
+        for connection in list(self._connections):
+            connection.released.clear()
 
     async def _set_cut_links(self, cut: set) -> None:
         async with self._changed:
