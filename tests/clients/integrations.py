@@ -195,8 +195,11 @@ def load(url: str):
         thread.join()
 
 
-def check_proxy(box: Sandbox, cluster, name: str, port: int) -> str:
-    """Verifies that a running proxy follows the instances of `web`, and that no request fails meanwhile."""
+def check_proxy(box: Sandbox, cluster, name: str, port: int, allowed_resets=lambda: 0) -> str:
+    """Verifies that a running proxy follows the instances of `web`, and that no request fails meanwhile.
+
+    `allowed_resets` returns how many connections the proxy's own reloads may have reset.
+    """
     url, endpoints = f"http://127.0.0.1:{port}/", cluster.endpoints
     write_script(box.dir / "roster-follow", example("roster-follow"))
     box.start_instance(endpoints, "a")
@@ -222,12 +225,14 @@ def check_proxy(box: Sandbox, cluster, name: str, port: int) -> str:
         # A drain outlasts its instance, and the next check uses the same cluster and id.
         box.callback(box.roster, endpoints, "undrain web/a")
         drained_s = wait_for_backends("b", "c")
-    assert_equal([str(result) for result in results if isinstance(result, CheckFailed)], [], "failed requests")
+    failures = [str(result) for result in results if isinstance(result, CheckFailed)]
+    assert_equal([failure for failure in failures if "ConnectionResetError" not in failure], [], "failed requests")
+    require(len(failures) <= allowed_resets(), f"the reloads don't explain these resets: {failures}")
 
     # The instance stays registered, like a crashed one whose lease hasn't expired yet.
     c.stop()
     assert_equal({get(url) for _ in range(4)}, {"b 1\n"}, "responses after a crash")
-    return f"added after {added_s:.1f} s, drained after {drained_s:.1f} s, none of {len(results)} requests failed"
+    return f"added after {added_s:.1f} s, drained after {drained_s:.1f} s, {len(failures)} of {len(results)} requests reset"
 
 
 @check("haproxy")
@@ -262,7 +267,12 @@ def caddy(harness):
         poll("Caddy has started", lambda: "serving initial configuration" in server.output(), TIMEOUT_S)
         replacements = {"/etc/caddy": box.dir, ":80 {": f"{options}\n:{port} {{"}
         write_script(box.dir / "update-caddy", example("update-caddy", replacements))
-        return check_proxy(box, harness.healthy_cluster(), "caddy", port)
+
+        # Each reload but the first closes a listener, which resets the connections in its queue. The load has only one.
+        def closed_listeners():
+            return server.output().count('"uri":"/load"') - 1
+
+        return check_proxy(box, harness.healthy_cluster(), "caddy", port, closed_listeners)
 
 
 def verify_unit(box: Sandbox, name: str, text: str) -> dict:
