@@ -26,7 +26,15 @@ build_releases() {
   done
 }
 
-# Side by side. Each stage of the lane `suites` keeps two cores busy by itself.
+# The scenarios whose time limits `--behaviour` leaves to `--shipping`. The sensitive ones must fill a disk, a pipe or a
+# Raft log within a fixed time, which only works if they get the CPU when they need it.
+ROBUST_SCENARIOS=(power-cut-all sync-error rolled-back torn-and-flipped kill-all-quiet late-member stragglers grow shrink
+  move-all remove-leader)
+SENSITIVE_SCENARIOS=(snapshots full-disks unread-log)
+# This seed cuts the power right after it has filled the disks.
+RANDOM_FAULTS=(--seed 859958104 --minutes 3.5)
+
+# Side by side. Each stage of the lane `suites` needs both cores, so these stages take turns.
 
 define_stage python default suites 3 "the core of each protocol, earlier releases, lost disks, the libraries, the tools"
 stage_python() { pytest_side_by_side -m 'not full' tests; }
@@ -41,11 +49,21 @@ stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests -
 define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations and regression seeds"
 stage_rust_slow() { scripts/check --slow-tests; }
 
+# The lane `processes` has long ended by now, so these two only share the cores with the lane `idle`.
+define_stage sensitive-scenarios behaviour suites 3 "snapshots, full disks and unread logs, without time limits"
+stage_sensitive_scenarios() { scripts/faults --seed 1 --untimed --only "${SENSITIVE_SCENARIOS[@]}"; }
+
+define_stage random-faults behaviour suites 4 "overlapping random faults, without time limits"
+stage_random_faults() { scripts/faults --untimed "${RANDOM_FAULTS[@]}"; }
+
 define_stage faults default,shipping processes 3 "a killed leader, a partition and a power cut, with real processes"
 stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader power-cut-all; }
 
 define_stage readme default,behaviour processes 1 "the README's examples"
 stage_readme() { scripts/test-readme; }
+
+define_stage robust-scenarios behaviour processes 6 "11 fault scenarios, without time limits"
+stage_robust_scenarios() { scripts/faults --seed 1 --untimed --only "${ROBUST_SCENARIOS[@]}"; }
 
 define_stage compose default,shipping processes 1 "the Compose cluster with a killed leader"
 stage_compose() { scripts/compose-test --quick; }
@@ -111,8 +129,14 @@ stage_image() {
 
 # Alone, because they assert times.
 
-define_stage python-timed behaviour alone 17 "the Python tests that assert a time or flood a node"
-stage_python_timed() { pytest_alone -m timed tests; }
+define_stage timed-prove behaviour alone 8 "the checks in tests/prove that assert a time or flood a node"
+stage_timed_prove() { pytest_alone -m timed tests/prove --deselect prove/tools.py::compose-cluster-works; }
+
+define_stage timed-clients behaviour alone 3 "those in tests/clients"
+stage_timed_clients() { pytest_alone -m timed tests/clients; }
+
+define_stage timed-others behaviour alone 5 "the other Python tests that run alone"
+stage_timed_others() { pytest_alone -m timed tests --ignore=tests/{prove,clients}; }
 
 define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
 stage_rust_full() { scripts/check --timed-tests; }
@@ -120,16 +144,19 @@ stage_rust_full() { scripts/check --timed-tests; }
 define_stage demos behaviour alone 2 "both demos, and a day of operations under load"
 stage_demos() { scripts/demo && scripts/demo-clients && scripts/day-in-the-life; }
 
-define_stage scenarios behaviour alone 13 "19 fault scenarios, with their time limits"
+define_stage scenarios behaviour alone 4 "five fault scenarios, with their time limits"
 stage_scenarios() {
-  scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader power-cut-all \
-    sync-error snapshots rolled-back torn-and-flipped kill-all-quiet late-member stragglers full-disks unread-log \
-    replace-disk grow shrink move-all remove-leader
+  scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader replace-disk
 }
 
-define_stage random-faults behaviour alone 4 "overlapping random faults"
-# This seed cuts the power right after it has filled the disks.
-stage_random_faults() { scripts/faults --seed 859958104 --minutes 3.5; }
+define_stage timed-scenarios shipping alone 9 "the robust and the sensitive scenarios, with their time limits"
+stage_timed_scenarios() { scripts/faults --seed 1 --only "${ROBUST_SCENARIOS[@]}" "${SENSITIVE_SCENARIOS[@]}"; }
+
+define_stage timed-random-faults shipping alone 4 "overlapping random faults, with their time limits"
+stage_timed_random_faults() { scripts/faults "${RANDOM_FAULTS[@]}"; }
+
+define_stage compose-full shipping alone 1 "the Compose cluster survives a killed leader and a restart"
+stage_compose_full() { pytest_alone tests/prove/tools.py --only compose-cluster-works; }
 
 define_stage compose-faults shipping alone 3 "killed, paused, disconnected and wiped containers"
 stage_compose_faults() { scripts/compose-test --faults --seed 1; }
@@ -140,7 +167,14 @@ stage_admission() { pytest_alone tests/prove --threads 8 --only overload burst s
 define_stage mass-expiry shipping alone 1 "the rate at which 100,000 leases expire"
 stage_mass_expiry() { scripts/faults --seed 1 --only expiry-storm; }
 
-# Parts of `python-full` and `python-timed`, which run only if they are named.
+# These stages only run Rust programs that read no page and no Python file. Every other path counts, so a new one does too.
+ignore_paths '^(docs|clients)/|[.]md$|^tests/.*[.]py$' rust-slow rust-full simulation simulation-full crash-points \
+  faults scenarios {robust,sensitive,timed}-scenarios {,timed-}random-faults mass-expiry
+
+# Other selections of the Python tests, which run only if they are named.
+
+define_stage python-timed - alone 17 "timed-prove, timed-clients, timed-others and compose-full"
+stage_python_timed() { pytest_alone -m timed tests; }
 
 define_stage prove - alone 12 "each guarantee from end to end, and the runbooks for Compose"
 stage_prove() { pytest_all tests/prove; }

@@ -1,6 +1,7 @@
 """Tests how scripts/test runs stages, remembers their results, and treats skips."""
 
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -22,6 +23,9 @@ still_holds_packer() { test -e ../package; }
 new sender one 'echo >../pipe'
 new receiver idle 'read -r <../pipe && [ "$(nice)" = 19 ] && touch ../received'
 new timed alone 'test -e ../received'
+new compiled one 'echo output'
+new writer one 'echo edited >page.md'
+ignore_paths '[.]md$' compiled writer
 start_run
 run_stages dev "$@"
 print_summary
@@ -59,6 +63,35 @@ def test_resume_repeats_a_stage_after_an_edit(run, source):
     run("good")
     source.write_text("edited")
     assert run("good", resume="yes") == (0, ["good"])
+
+
+def test_resume_keeps_a_stage_that_ignores_the_edited_file(run, source, tmp_path):
+    run("good", "compiled")
+    source.with_name("page.md").write_text("new")
+    assert run("good", "compiled", resume="yes") == (0, ["good"])
+    runs = [log.parent for log in tmp_path.glob("cache/test-runs/*/dev/good.log")]
+    assert [(directory / "compiled.log").read_text() for directory in runs] == 2 * ["output\n"]
+
+
+@pytest.mark.parametrize("name", ["source", "new-file", "page.md.in"])
+def test_resume_repeats_such_a_stage_after_any_other_edit(run, source, name):
+    run("compiled")
+    source.with_name(name).write_text("edited")
+    assert run("compiled", resume="yes") == (0, ["compiled"])
+
+
+def test_edit_of_an_ignored_file_passes_a_strict_run(run):
+    assert run("writer", strict="yes") == (0, ["writer"])
+
+
+def test_ignored_rust_tests_name_no_ignored_path():
+    """The stages `rust-slow` and `rust-full` run these tests, and aren't repeated after an edit of such a path."""
+    root = LIBRARY.parents[1]
+    files = [file for directory in ("src", "crates", "tests") for file in (root / directory).rglob("*.rs")]
+    files = [file for file in files if "#[ignore" in file.read_text()]
+    assert files
+    path = re.compile(r'"[^"\s]*(\.md|\.py|\bdocs/[^"\s]*|\bclients/[^"\s]*)"')
+    assert [file for file in files if path.search(file.read_text())] == []
 
 
 def test_stage_does_not_count_for_files_that_changed_during_it(run, source):
