@@ -38,17 +38,17 @@ DEFAULT_TIER = {
     "clients/protocols/slow_link.py": ALL,
 }
 
-# These get the mark `timed`.
+# These get the mark `timed`. They assert a time or flood a node, or share a cluster's watchers with checks that do.
 TIMED = {
     "prove/alarms.py": "alarms-for-overload",
-    "prove/bad_input.py": ALL,
+    "prove/bad_input.py": "bad-client-never-reads-its-watches",
     "prove/blocked_nodes.py": ALL,
     "prove/bursts.py": ALL,
     "prove/delayed_messages.py": "old-acknowledgements-confirm-no-read",
     "prove/disk.py": "writes-survive-delayed-sync-of-leader",
     "prove/error_codes.py": "error-row-OVERLOADED",
-    "prove/expiry_and_shutdown.py": ALL,
-    "prove/failures.py": ALL,
+    "prove/expiry_and_shutdown.py": "unrenewed-lease many-leases sigterm-ends rolling-restart watchers-survive",
+    "prove/failures.py": "writes-survive leases-survive minority isolated slow-watchers watchers-survive",
     "prove/full_disk.py": "full-disk-of-leader-filled-by-others",
     "prove/hung_disk.py": ALL,
     "prove/overload.py": ALL,

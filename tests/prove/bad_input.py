@@ -415,6 +415,7 @@ def bad_client_never_reads_its_watches(harness):
         for instance in part:
             server.node.registry.Deregister(pb.DeregisterRequest(key=instance.key))
     assert_equal(list_all(server.node, select_services("unread"))[1], {}, "remaining instances")
+    cluster.assert_same_state()
     return f"40 unread watches, slowest batch {slowest * 1000:.0f} ms, memory grew by {growth_mib:.0f} MiB"
 
 
