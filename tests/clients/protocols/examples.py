@@ -13,7 +13,7 @@ from prove.cluster import child_env
 
 
 EXAMPLES = [
-    ("README.md", "protocols"),
+    ("docs/use/agent.md", "protocols"),
     ("docs/use/consul.md", "consul"),
     ("docs/use/consul-kv.md", "keys"),
     ("docs/use/dns.md", "dns"),
