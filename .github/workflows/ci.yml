@@ -97,7 +97,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: cargo install --locked cargo-semver-checks
-      - run: cargo semver-checks --package roster-api --package roster-client --baseline-rev 21ca797e --release-type minor
+      - run: cargo semver-checks --package roster-api --package roster-client --baseline-rev 18740b0c --release-type minor
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')
