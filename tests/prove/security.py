@@ -335,12 +335,13 @@ def read_only_root(harness):
 
 @check("security-page-names-existing-tests")
 def page_names_existing_tests(harness):
-    """tests/attacks.md has the rows S1 to S30, and each test that it names exists."""
+    """tests/attacks.md has the rows S1 to S32, and each test that it names exists."""
     rows = re.findall(r"(?m)^\| S(\d+) \|(.*)", (harness.repo_root / "tests" / "attacks.md").read_text())
-    assert_equal([int(number) for number, _ in rows], list(range(1, 31)), "rows")
+    assert_equal([int(number) for number, _ in rows], list(range(1, 33)), "rows")
     sources = "".join(path.read_text() for path in (harness.repo_root / "tests" / "service").rglob("*.rs"))
+    sources += "".join(path.read_text() for path in (harness.repo_root / "tests" / "access").glob("test_*.py"))
     import_check_modules()
-    known = {check.name for check in CHECKS} | set(re.findall(r"fn (\w+)", sources))
+    known = {check.name for check in CHECKS} | set(re.findall(r"(?:fn|def) (\w+)", sources))
     named = {name for _, row in rows for name in re.findall(r"`([a-z]+(?:[-_]\w+)+)`", row.split("|")[1])}
     assert_equal(sorted(named - known), [], "unknown tests")
     return f"{len(named)} tests"
