@@ -28,7 +28,7 @@ use crate::{
     history::{HISTORY_FILE, History},
 };
 
-/// The timeout for one simulation, which normally takes a few seconds on an idle machine.
+/// The limit on the time that one simulation computes or is blocked, which is normally a few seconds.
 const SEED_TIMEOUT: Duration = Duration::from_secs(900);
 /// The maximum number of lines printed per violation.
 const MAX_DESCRIPTION_LINES: usize = 60;

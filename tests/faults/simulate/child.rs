@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use procfs::process::Process;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use tokio::{
@@ -163,7 +164,9 @@ pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
 }
 
 /// Runs a program until it exits or times out, capturing its output in files in `dir`.
-/// Time in which it waits for a core doesn't count, because it may run at the lowest priority beside other tests.
+///
+/// The timeout limits the sum of the program's CPU time and the time for which all its threads are blocked. It thus ends
+/// both an endless loop and a deadlock, but not a program that waits for a core on a busy machine.
 ///
 /// # Errors
 /// The program can't be started, or this process was interrupted.
@@ -177,13 +180,18 @@ pub fn run_with_timeout(command: &mut Command, dir: &Path, timeout: Duration) ->
         // gracefully.
         .process_group(0)
         .spawn()?;
-    let started_at = Instant::now();
+    let mut blocked_time = Duration::ZERO;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break Some(status);
         }
-        let overrun = started_at.elapsed().checked_sub(timeout);
-        if is_interrupted() || overrun.is_some_and(|it| it > longest_wait_for_core(&child)) {
+        // If the child can't be inspected, it counts as blocked, so that it still times out.
+        let activity = Activity::of(&child).unwrap_or_default();
+        if !activity.is_runnable {
+            // Don't add the time since the last poll: this thread may have waited for a core, too.
+            blocked_time += POLL_INTERVAL;
+        }
+        if is_interrupted() || activity.cpu_time + blocked_time > timeout {
             stop(&mut child)?;
             break None;
         }
@@ -200,14 +208,25 @@ pub fn run_with_timeout(command: &mut Command, dir: &Path, timeout: Duration) ->
     })
 }
 
-/// Returns the longest time that one of a child's threads has spent in the kernel's run queue.
-fn longest_wait_for_core(child: &Child) -> Duration {
-    let threads = fs::read_dir(format!("/proc/{}/task", child.id())).into_iter().flatten();
-    let waits_ns = threads.filter_map(|thread| {
-        let statistics = fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;
-        statistics.split(' ').nth(1)?.parse::<u64>().ok()
-    });
-    Duration::from_nanos(waits_ns.max().unwrap_or(0))
+/// A sample of a process's use of the CPU.
+#[derive(Default)]
+struct Activity {
+    /// The CPU time of all threads, including those that have ended.
+    cpu_time: Duration,
+    /// True if a thread is running or waiting for a core.
+    is_runnable: bool,
+}
+
+impl Activity {
+    fn of(child: &Child) -> Option<Self> {
+        let process = Process::new(i32::try_from(child.id()).ok()?).ok()?;
+        let stat = process.stat().ok()?;
+        let mut threads = process.tasks().ok()?.flatten();
+        Some(Self {
+            cpu_time: Duration::from_millis((stat.utime + stat.stime) * 1_000 / procfs::ticks_per_second()),
+            is_runnable: threads.any(|thread| thread.stat().is_ok_and(|stat| stat.state == 'R')),
+        })
+    }
 }
 
 /// Sends SIGTERM to a child's process group, followed by SIGKILL if the child doesn't exit in time.
@@ -246,14 +265,41 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_a_core_extends_the_timeout() {
+    fn endless_loop_times_out() {
         let scratch = ScratchSpace::new().unwrap();
         let mut shell = command(Path::new("/bin/sh"), Signal::KILL);
-        // The shell shares one core with three others, until it has waited for longer than its timeout.
-        let script = "taskset -pc $(cut -d' ' -f39 /proc/$$/stat) $$; for n in 1 2 3; do yes >/dev/null & done; \
-                      while read run wait rest </proc/$$/schedstat && [ $wait -lt 1200000000 ]; do :; done; kill 0";
-        let output = run_with_timeout(shell.args(["-c", script]), &scratch.dirs().disk, Duration::from_secs(1));
-        assert!(output.unwrap().status.is_some());
+        shell.args(["-c", "while :; do :; done"]);
+        let output = run_with_timeout(&mut shell, &scratch.dirs().disk, Duration::from_millis(300)).unwrap();
+        assert_eq!(output.status, None);
+    }
+
+    /// The child is this test. It shares one core with seven loops, and its threads take turns to wait for that core.
+    #[test]
+    fn waiting_for_a_core_does_not_count() {
+        const CHILD_VAR: &str = "WAIT_FOR_A_CORE";
+        const THREADS: u32 = 30;
+        const WAIT: Duration = Duration::from_millis(100);
+        if std::env::var_os(CHILD_VAR).is_some() {
+            for _ in 0..THREADS {
+                thread::spawn(|| while wait_for_core() < WAIT {}).join().unwrap();
+            }
+            return;
+        }
+        let script = "taskset -pc $(cut -d' ' -f39 /proc/$$/stat) $$; \
+                      for n in 1 2 3 4 5 6 7; do while kill -0 $$; do :; done & done; \
+                      exec \"$0\" waiting_for_a_core_does_not_count";
+        let mut shell = command(Path::new("/bin/sh"), Signal::KILL);
+        shell.args(["-c", script]).arg(std::env::current_exe().unwrap());
+        shell.env(CHILD_VAR, "1");
+        let scratch = ScratchSpace::new().unwrap();
+        let output = run_with_timeout(&mut shell, &scratch.dirs().disk, WAIT * THREADS * 2 / 3).unwrap();
+        assert!(output.stdout.contains(" 1 passed"), "{output:?}");
+    }
+
+    /// Returns the time that this thread has spent in the kernel's run queue.
+    fn wait_for_core() -> Duration {
+        let statistics = fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+        Duration::from_nanos(statistics.split(' ').nth(1).unwrap().parse().unwrap())
     }
 
     #[test]
