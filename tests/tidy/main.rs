@@ -286,6 +286,8 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["crates", _, "tests" | "examples", _]
                 // The following crate roots belong to separate workspaces.
                 | ["tests", "fuzz", "libfuzzer", "main.rs"]
+                | ["tests", "blackbox", "judge", "main.rs"]
+                | ["tests", "blackbox", "judge", "no-criterion", "lib.rs"]
                 | ["benches", _, "src", "lib.rs" | "main.rs"]
                 | ["benches", _, "benches", _]
         )

@@ -1,0 +1,5 @@
+"""The black-box check of docs/black-box.md: other people's clients, random faults, and somebody else's checker."""
+
+from clients import etcd3_messages
+
+etcd3_messages.load()

@@ -1,0 +1,1 @@
+//! An empty crate that saves the build of criterion and its dependencies.

@@ -1,0 +1,38 @@
+"""Short runs of scripts/black-box with plain processes."""
+
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from prove.runner import REPO_ROOT
+
+pytestmark = pytest.mark.full
+
+
+def run(*arguments):
+    command = [REPO_ROOT / "scripts" / "black-box", "--seed", "1", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            output = process.communicate()[0]
+        finally:
+            # Unlike SIGKILL, this lets the check stop its servers.
+            process.terminate()
+    print(output)
+    return process.returncode, output
+
+
+def test_roster_passes_under_each_kind_of_fault():
+    code, output = run()
+    assert code == 0
+    assert re.search(r"^PASS: .* 14 faults, 0 violations; seed 1$", output, re.MULTILINE)
+
+
+def test_stale_reads_during_a_partition_fail():
+    code, output = run("--stale-reads")
+    assert code == 1
+    assert "no verdict" not in output
+    assert re.search(r"^violation: the calls for \S+ aren't linearizable$", output, re.MULTILINE)
+    assert re.search(r"^FAIL: .*; seed 1$", output, re.MULTILINE)
+    shutil.rmtree(re.search(r"^The history and the logs are in (.*)$", output, re.MULTILINE)[1])
