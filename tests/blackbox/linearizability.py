@@ -72,6 +72,9 @@ def may_be_needed(call, others):
     if call.op == "read" or call.result == REFUSED:
         return False
     observers = [other for other in others if may_observe(other, call.value)]
+    if call.value is not None and (call.op == "replace" or call.expected is not None):
+        # The key exists with or without this call, and that is all that a `replace` observes.
+        observers = [other for other in observers if other.op != "replace"]
     # A stale read can't have followed its write directly, but a reader needs to see where the value came from.
     if call.value is not None and any(call.value in (other.value, other.expected) for other in observers):
         return True

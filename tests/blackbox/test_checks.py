@@ -110,6 +110,12 @@ def test_shortened_history_keeps_the_write_that_was_read(judge):
     assert shorten(judge, calls) == [calls[18], calls[20], calls[21]]
 
 
+def test_shortened_history_has_no_chain_of_replacements(judge):
+    calls = [A, *(call(2 * number, 2 * number + 1, "replace", f"v{number}") for number in range(1, 20))]
+    calls.append(call(50, 51, "read", "v18"))
+    assert shorten(judge, calls) == [A, *calls[-3:]]
+
+
 @pytest.mark.parametrize(
     ("renewal", "gone_at_s", "is_early"),
     [(OK, 4.9, True), (OK, 5.1, False), (UNKNOWN, 3.1, False), (UNKNOWN, 2.9, True), (OK, 1.5, True)],

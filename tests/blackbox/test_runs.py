@@ -1,19 +1,22 @@
 """Short runs of scripts/black-box with plain processes."""
 
+import os
 import re
 import shutil
 import subprocess
 
 import pytest
 
-from prove.runner import REPO_ROOT
+from prove.runner import REPO_ROOT, binary_under_test
 
 pytestmark = pytest.mark.full
 
 
 def run(*arguments):
     command = [REPO_ROOT / "scripts" / "black-box", "--seed", "1", *arguments]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+    # With a binary of its own, the script builds none.
+    env = {**os.environ, "ROSTER_BIN": binary_under_test()}
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             output = process.communicate()[0]
         finally:

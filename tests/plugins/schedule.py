@@ -77,6 +77,7 @@ LONGEST_FILES = (
     "libraries/test_python_servers.py",
     "libraries/test_keys.py",
     "kubernetes/test_lifecycle.py",
+    "blackbox/test_runs.py",
     "libraries/test_rolling.py",
     "programs/test_lock_holders.py",
     "libraries/test_host_names.py",
