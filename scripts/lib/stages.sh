@@ -26,11 +26,11 @@ build_releases() {
   done
 }
 
-# The scenarios whose time limits `--behaviour` leaves to `--shipping`. The sensitive ones must fill a disk, a pipe or a
-# Raft log within a fixed time, which only works if they get the CPU when they need it.
+# The scenarios whose time limits `--behaviour` leaves to `--shipping`. The sensitive ones must fill a disk or a Raft log
+# within a fixed time, so they should get the CPU when they need it.
 ROBUST_SCENARIOS=(power-cut-all sync-error rolled-back torn-and-flipped kill-all-quiet late-member stragglers grow shrink
   move-all remove-leader)
-SENSITIVE_SCENARIOS=(snapshots full-disks unread-log)
+SENSITIVE_SCENARIOS=(snapshots full-disks)
 # This seed cuts the power right after it has filled the disks.
 RANDOM_FAULTS=(--seed 859958104 --minutes 3.5)
 
@@ -50,7 +50,7 @@ define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only comp
 stage_rust_slow() { scripts/check --slow-tests; }
 
 # The lane `processes` has long ended by now, so these two only share the cores with the lane `idle`.
-define_stage sensitive-scenarios behaviour suites 3 "snapshots, full disks and unread logs, without time limits"
+define_stage sensitive-scenarios behaviour suites 3 "snapshots and full disks, without time limits"
 stage_sensitive_scenarios() { scripts/faults --seed 1 --untimed --only "${SENSITIVE_SCENARIOS[@]}"; }
 
 define_stage random-faults behaviour suites 4 "overlapping random faults, without time limits"
@@ -62,7 +62,7 @@ stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-le
 define_stage readme default,behaviour processes 1 "the README's examples"
 stage_readme() { scripts/test-readme; }
 
-define_stage robust-scenarios behaviour processes 6 "11 fault scenarios, without time limits"
+define_stage robust-scenarios behaviour processes 7 "11 fault scenarios, without time limits"
 stage_robust_scenarios() { scripts/faults --seed 1 --untimed --only "${ROBUST_SCENARIOS[@]}"; }
 
 define_stage compose default,shipping processes 1 "the Compose cluster with a killed leader"
@@ -144,9 +144,10 @@ stage_rust_full() { scripts/check --timed-tests; }
 define_stage demos behaviour alone 2 "both demos, and a day of operations under load"
 stage_demos() { scripts/demo && scripts/demo-clients && scripts/day-in-the-life; }
 
-define_stage scenarios behaviour alone 4 "five fault scenarios, with their time limits"
+define_stage scenarios behaviour alone 5 "six fault scenarios, with their time limits"
+# On a busy machine, the nodes of `unread-log` write too little to fill their pipes.
 stage_scenarios() {
-  scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader replace-disk
+  scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader replace-disk unread-log
 }
 
 define_stage timed-scenarios shipping alone 9 "the robust and the sensitive scenarios, with their time limits"
