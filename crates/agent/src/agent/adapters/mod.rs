@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use tokio::net::UdpSocket;
 
 use self::{
-    consul::{cache::ResponseCache, kv::keeper::SessionKeeper},
+    consul::{cache::ResponseCache, kv::keeper::SessionKeeper, replacement::IssuedIndexes},
     redis::Relay,
 };
 use super::{limits::connection::Connection, protocol::Protocol, shared::context::Context};
@@ -21,6 +21,7 @@ pub(super) struct Adapters {
     context: Arc<Context>,
     consul: Arc<SessionKeeper>,
     consul_responses: Arc<ResponseCache>,
+    consul_indexes: Arc<IssuedIndexes>,
     eureka: Arc<eureka::State>,
     redis: Arc<Relay>,
     zookeeper: Arc<zookeeper::State>,
@@ -31,6 +32,7 @@ impl Adapters {
         Self {
             consul: Arc::default(),
             consul_responses: Arc::default(),
+            consul_indexes: Arc::default(),
             eureka: Arc::default(),
             redis: Arc::default(),
             zookeeper: Arc::new(zookeeper::State::new(&context)),
@@ -51,6 +53,7 @@ impl Adapters {
                 context,
                 Arc::clone(&self.consul),
                 Arc::clone(&self.consul_responses),
+                Arc::clone(&self.consul_indexes),
             )
             .boxed(),
             Protocol::Dns => dns::serve_tcp(connection, context).boxed(),

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tokio::{sync::watch, time::Instant};
+
 use super::{Backend, Feeds, Snapshot, Topology};
 use crate::{
     agent::{error::Result, import::Import},
@@ -18,6 +20,11 @@ impl Backend {
     /// Returns the changes of the view. Subscribe before reading the state, so that no later change is missed.
     pub(in crate::agent) fn feeds(&self) -> &Feeds {
         &self.view.feeds
+    }
+
+    /// Returns the time at which the local cluster or a mirrored one was last found to be replaced.
+    pub(in crate::agent) fn replacements(&self) -> watch::Receiver<Option<Instant>> {
+        self.view.replacements()
     }
 
     /// Returns a state that includes every write that was acknowledged before this call. Fails without a quorum.

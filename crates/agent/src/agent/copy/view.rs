@@ -60,6 +60,8 @@ pub(in crate::agent) struct View {
     current: watch::Sender<Option<Arc<Snapshot>>>,
     /// A change is in the feeds before `current` shows it.
     pub(in crate::agent) feeds: Feeds,
+    /// The time at which a view last moved to another history. Those of mirrors share it with the local one.
+    replaced_at: watch::Sender<Option<Instant>>,
     latest: SharedRead<Latest>,
     warnings: Throttle,
 }
@@ -74,11 +76,12 @@ impl View {
                 remote_max_age: Duration::MAX,
             },
             empty,
+            watch::Sender::new(None),
         )
     }
 
     /// Returns a view of a remote datacenter, for Consul's API and DNS.
-    pub(in crate::agent) fn of_mirror(client: Client, import: Import, name: Text, max_age: Duration) -> Self {
+    pub(in crate::agent) fn for_mirror(&self, client: Client, import: Import, name: Text, max_age: Duration) -> Self {
         Self::of(
             Subscription {
                 client,
@@ -87,15 +90,17 @@ impl View {
                 remote_max_age: max_age,
             },
             Snapshot::default(),
+            self.replaced_at.clone(),
         )
     }
 
-    fn of(subscription: Subscription, empty: Snapshot) -> Self {
+    fn of(subscription: Subscription, empty: Snapshot, replaced_at: watch::Sender<Option<Instant>>) -> Self {
         Self {
             subscription,
             empty,
             current: watch::Sender::new(None),
             feeds: Feeds::new(),
+            replaced_at,
             latest: SharedRead::default(),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
@@ -108,6 +113,12 @@ impl View {
     /// Returns the last known state.
     pub(in crate::agent) fn snapshot(&self) -> Result<Arc<Snapshot>> {
         self.current.borrow().clone().ok_or(Error::NotLoaded)
+    }
+
+    /// Returns the time at which this cluster or a mirrored one was last found to be replaced, restored or rolled back.
+    /// It changes after the view shows the new state.
+    pub(in crate::agent) fn replacements(&self) -> watch::Receiver<Option<Instant>> {
+        self.replaced_at.subscribe()
     }
 
     /// Fails unless the view is loaded and recent.
@@ -241,6 +252,9 @@ impl View {
     }
 
     fn publish(&self, mut snapshot: Arc<Snapshot>, changed: Option<&[InstanceKey]>, history: History) {
+        let is_replaced = self.snapshot().is_ok_and(|old| {
+            old.cluster_id != snapshot.cluster_id || (history == History::Restarted && old.revision > snapshot.revision)
+        });
         let older = self.snapshot().ok().filter(|older| older.sequence != snapshot.sequence);
         let deliver = older.map(|older| {
             self.feeds.prepare(
@@ -275,6 +289,9 @@ impl View {
             }
             *current = Some(snapshot);
         });
+        if is_replaced {
+            self.replaced_at.send_replace(Some(Instant::now()));
+        }
     }
 
     fn warn_if_outdated(&self, error: &roster_client::Error) {
@@ -310,6 +327,7 @@ mod tests {
         view.publish(Arc::new(watched.at_revision(Revision(9))), None, History::Restarted);
         watched.apply([], Revision(7));
         view.publish(Arc::new(watched), None, history);
+        assert_eq!(view.replacements().borrow().is_some(), history == History::Restarted);
         view.snapshot().unwrap().revision
     }
 

@@ -18,6 +18,7 @@ mod params;
 mod query;
 mod remote_read;
 mod render;
+pub(super) mod replacement;
 mod scheduling;
 mod token;
 
@@ -41,6 +42,7 @@ use self::{
     output::JsonResponse,
     params::Params,
     query::Query,
+    replacement::IssuedIndexes,
     token::Access,
 };
 #[doc(hidden)]
@@ -73,6 +75,7 @@ struct Caller {
     context: Arc<Context>,
     session_keeper: Arc<SessionKeeper>,
     cache: Arc<ResponseCache>,
+    indexes: Arc<IssuedIndexes>,
     peer: IpAddr,
     is_tls: bool,
     host: String,
@@ -88,6 +91,7 @@ pub(super) async fn serve(
     context: Arc<Context>,
     session_keeper: Arc<SessionKeeper>,
     cache: Arc<ResponseCache>,
+    indexes: Arc<IssuedIndexes>,
 ) -> io::Result<()> {
     let is_local =
         connection.peer.is_loopback() || connection.stream.local_addr()?.ip().to_canonical() == connection.peer;
@@ -108,6 +112,7 @@ pub(super) async fn serve(
         context,
         session_keeper,
         cache,
+        indexes,
         peer: connection.peer,
         is_tls: connection.stream.is_tls(),
         host,
@@ -183,21 +188,30 @@ impl Caller {
             context.admit(Protocol::Consul, access)?;
         }
         self.eviction_guard.lock().take();
-        let route = async {
+        let (access, body) = (&*access, &body);
+        let dispatch = |params| async move {
             if is_for_keys {
+                let keeper = &self.session_keeper;
                 Box::pin(kv::serve(
                     context,
-                    &self.session_keeper,
+                    keeper,
                     &self.host,
                     access,
                     head,
                     params,
-                    body,
+                    body.clone(),
                 ))
                 .await
             } else {
-                self.route(head, params, body, access.clone()).await
+                self.route(head, params, body.clone(), access.clone()).await
             }
+        };
+        let route = async {
+            if head.method != Method::GET {
+                return dispatch(params).await;
+            }
+            let (backend, uri) = (&context.backend, &head.uri);
+            self.indexes.serve(backend, &self.host, uri, params, dispatch).await
         };
         tokio::select! {
             biased;

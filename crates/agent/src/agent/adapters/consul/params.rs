@@ -17,6 +17,7 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 const PARAMS_MAX: usize = 128;
 
 /// The decoded parameters of a URL.
+#[derive(Hash)]
 pub(super) struct Params(Vec<(String, String)>);
 
 impl Params {
@@ -61,6 +62,11 @@ impl Params {
         let index = parse_digits(text).ok_or_else(|| Error::Invalid(format!("invalid index {:?}", truncate(text))))?;
         let limit = self.wait_limit()?;
         Ok((index > 0).then_some((index, limit)))
+    }
+
+    pub(super) fn without_blocking(mut self) -> Self {
+        self.0.retain(|(name, _)| name != "index" && name != "wait");
+        self
     }
 
     /// Returns true if the parameter is present. For many parameters, Consul doesn't look at the value.

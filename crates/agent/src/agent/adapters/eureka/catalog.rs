@@ -95,6 +95,9 @@ pub(super) struct Catalog {
 
 impl Catalog {
     pub(super) fn advance(&mut self, snapshot: Arc<Snapshot>, namespace: &Namespace, now: Instant) {
+        // A new cluster may be at the revision that clients have seen with other content.
+        let is_reused = snapshot.cluster_id != self.snapshot.cluster_id && snapshot.revision.0 == self.version;
+        let version = if is_reused { 0 } else { snapshot.revision.0 };
         for name in changed_names(&self.snapshot, &snapshot, namespace) {
             let previous = self.remove(&name);
             if let Some(record) = record::find(&snapshot, namespace, &name) {
@@ -107,7 +110,7 @@ impl Catalog {
                     self.removed.insert(name, (now, entry.record));
                 }
             }
-            self.version = snapshot.revision.0;
+            self.version = version;
             self.cache.clear();
         }
         self.snapshot = snapshot;

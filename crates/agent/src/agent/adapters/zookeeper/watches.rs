@@ -18,6 +18,8 @@ use crate::{
 };
 
 const WATCHED_PATHS_MAX: usize = 500_000;
+/// A session that has missed more revisions has outlived its cluster: a restore skips ten times as many (ADR 21).
+const MISSED_REVISIONS_MAX: i64 = 100_000_000;
 
 pub(super) fn out_of_memory() -> ErrorCode {
     limit_exceeded("the memory for the watches of this agent's clients is used up")
@@ -114,11 +116,13 @@ impl Watches {
         } else {
             tree.node(&path)
         };
+        // A restore turns a node back to a version with an older zxid.
+        let is_restored = tree.snapshot.revision.as_i64().saturating_sub(zxid) > MISSED_REVISIONS_MAX;
         let event = match (kind, node.map(|node| node.stat)) {
             (WatchKind::Data, Some(_)) if !existed => Event::Created,
             (WatchKind::Data | WatchKind::Children, None) if existed => Event::Deleted,
-            (WatchKind::Data, Some(stat)) if stat.modified_zxid > zxid => Event::DataChanged,
-            (WatchKind::Children, Some(stat)) if stat.children_zxid > zxid => Event::ChildrenChanged,
+            (WatchKind::Data, Some(stat)) if is_restored || stat.modified_zxid > zxid => Event::DataChanged,
+            (WatchKind::Children, Some(stat)) if is_restored || stat.children_zxid > zxid => Event::ChildrenChanged,
             _ => return self.add(kind, &path),
         };
         self.events.push((event, path));

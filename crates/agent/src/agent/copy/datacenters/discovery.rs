@@ -69,7 +69,7 @@ impl Datacenters {
         let warnings = Throttle::new(WARNING_INTERVAL);
         let mut running = Vec::new();
         loop {
-            self.refresh(client).await;
+            self.refresh(client, local).await;
             let topology = self.topology();
             if !topology.is_confirmed {
                 sleep(RETRY_DELAY).await;
@@ -103,7 +103,7 @@ impl Datacenters {
         }
     }
 
-    async fn refresh(&self, client: &Client) {
+    async fn refresh(&self, client: &Client, local_view: &View) {
         let old = self.topology();
         let unnamed = DatacenterName::default().to_string();
         let (name, remotes) = match client.datacenters().await {
@@ -119,7 +119,7 @@ impl Datacenters {
         let remotes = remotes
             .iter()
             .zip(1..)
-            .filter_map(|(remote, rank)| adopt(remote, rank, &old, client));
+            .filter_map(|(remote, rank)| adopt(remote, rank, &old, client, local_view));
         self.current.send_replace(Arc::new(Topology {
             disputed_name: self.configured_name.clone().filter(|name| *name != local),
             local,
@@ -132,7 +132,7 @@ impl Datacenters {
 }
 
 /// Converts a node's description of a remote. Keeps its view from `old`, unless the mirrored services have changed.
-fn adopt(message: &v1::RemoteDatacenter, rank: u64, old: &Topology, client: &Client) -> Option<Remote> {
+fn adopt(message: &v1::RemoteDatacenter, rank: u64, old: &Topology, client: &Client, local: &View) -> Option<Remote> {
     let name = Text::from(message.name.as_str());
     let import = Import(ServicePattern::parse(&message.imported_services).ok()?);
     let max_age = duration_from_proto(message.max_age?)?;
@@ -140,7 +140,7 @@ fn adopt(message: &v1::RemoteDatacenter, rank: u64, old: &Topology, client: &Cli
         Some(known) => (known.view.clone(), known.known_since),
         None => {
             let needed = old.import.intersection(&import).filter(|_| old.follows_remotes);
-            let view = needed.map(|needed| View::of_mirror(client.clone(), needed, name.clone(), max_age));
+            let view = needed.map(|needed| local.for_mirror(client.clone(), needed, name.clone(), max_age));
             (view.map(Arc::new), Instant::now())
         }
     };

@@ -60,14 +60,23 @@ impl Call<'_> {
         let mut first_index = None;
         loop {
             let answer = self.read(ranges, keys_only).await?;
-            let index = answer.freshness.index;
-            // An index from the future comes from another cluster. The next change ends that query, too.
-            let is_new = first_index.is_some_and(|first| index > known.min(first));
-            if is_new || answer.listing.kvs.iter().any(|kv| kv.mod_revision > known) || Instant::now() >= deadline {
+            let (index, revision) = (answer.freshness.index, answer.listing.revision);
+            // Without a quorum, a lower index may only mean that the node is behind.
+            let is_lower = index < known && answer.freshness.age.is_none();
+            // The catalog's indexes are one above the revision. A higher one comes from another cluster.
+            let is_foreign = is_lower && known > revision + 1;
+            let is_new = first_index.is_some_and(|first| is_lower || index > known.min(first));
+            if is_foreign
+                || is_new
+                || answer.listing.kvs.iter().any(|kv| kv.mod_revision > known)
+                || Instant::now() >= deadline
+            {
                 return Ok(answer);
             }
             first_index.get_or_insert(index);
-            let unchanged_at = if index <= known { answer.listing.revision } else { known };
+            // If the key is older than `known`, a restore may have undone a write. A watch from there then fails as
+            // compacted.
+            let unchanged_at = if index == known { revision } else { known.min(revision) };
             let count = answer.listing.kvs.len();
             drop(answer);
             let change = self.store.wait_for_change(ranges, unchanged_at);
