@@ -154,5 +154,5 @@ def small_commands_do_not_copy_a_large_service(harness):
             writer.sendall(b"*2\r\n$3\r\nDEL\r\n$11\r\nservice:big\r\n")
         poll("the removals are under way", lambda: cluster["n1"].metric("roster_revision") > 200, 60)
         growth_mib = (peak_kib(agent) - before) >> 10
-        require(growth_mib < 120, f"100 pending removals took {growth_mib} MiB")
+        require(growth_mib < 60, f"100 pending removals took {growth_mib} MiB")
     return f"100 pending removals took {growth_mib} MiB"

@@ -27,7 +27,7 @@ use roster_client::Client;
 pub(super) use self::{
     access::Access,
     login::trim_password,
-    writes::{WRITE_CONCURRENCY, lease_id_for},
+    writes::{WRITE_CONCURRENCY, lease_id_for, write_concurrently},
 };
 use self::{key_watches::KeyWatches, keys::KeyStore, login::OldPasswords, space::Space, token_cache::TokenCache};
 pub(super) use super::copy::{

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use roster_api::time::duration_to_proto;
 use roster_client::{Client, new_incarnation};
 use sha2::{Digest as _, Sha256};
@@ -20,6 +20,7 @@ use crate::{
         consul_model::has_annotation,
         copy::snapshot::Snapshot,
         error::{Error, Result},
+        limits::budgets::CONCURRENT_WRITES,
     },
     model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Ttl},
     mount::{needs_annotations, requests},
@@ -166,9 +167,7 @@ impl Backend {
     /// Removes records. Each removal fails if its record has changed since it was read.
     pub(in crate::agent) async fn remove(&self, access: &Access, records: &[Arc<Instance>]) -> Result<()> {
         records.iter().try_for_each(|it| access.require_write(it.key()))?;
-        stream::iter((0..records.len()).map(Ok))
-            .try_for_each_concurrent(WRITE_CONCURRENCY, |index| self.remove_one(access, &records[index]))
-            .await
+        write_concurrently(records.len(), |index| self.remove_one(access, &records[index])).await
     }
 
     /// Like [`Self::remove`], without the memory for concurrent calls.
@@ -224,6 +223,20 @@ impl Backend {
             .await
             .map(drop)
     }
+}
+
+/// Calls `write` with each index below `count`, and stops at the first error. Requests take turns for
+/// [`CONCURRENT_WRITES`]. The first write doesn't wait, so large requests can't delay those for one record.
+pub(in crate::agent) async fn write_concurrently<F>(count: usize, write: impl Fn(usize) -> F) -> Result<()>
+where
+    F: Future<Output = Result<()>>,
+{
+    let admit = |index: usize| async move { Ok((index, CONCURRENT_WRITES.acquire(None, index.min(1)).await)) };
+    let run = |(index, share)| write(index).inspect(move |_| drop(share));
+    stream::iter(0..count)
+        .then(admit)
+        .try_for_each_concurrent(WRITE_CONCURRENCY, run)
+        .await
 }
 
 /// Converts `FENCED` to a conflict, so that the write is retried. A write through a mount reuses the incarnation of the

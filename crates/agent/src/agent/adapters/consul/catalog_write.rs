@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures_util::{TryStreamExt as _, stream};
 use serde_json::Value as Json;
 
 use super::{
@@ -15,7 +14,7 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{self, Snapshot, WRITE_CONCURRENCY},
+        backend::{self, Snapshot, write_concurrently},
         consul_model::{Annotation, CheckState, CheckStatus, Entry, NODES_SERVICE, Node, ServiceDefinition},
         error::{Error, Result},
         shared::context::Context,
@@ -446,9 +445,7 @@ impl Writes {
             let (spec, lease) = &self.services[index];
             backend.put(access, snapshot, spec, *lease)
         };
-        stream::iter((0..self.services.len()).map(Ok))
-            .try_for_each_concurrent(WRITE_CONCURRENCY, put)
-            .await
+        write_concurrently(self.services.len(), put).await
     }
 }
 

@@ -2,12 +2,10 @@
 
 use std::{mem, sync::Arc};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-
 use super::draft::Draft;
 use crate::{
     agent::{
-        backend::WRITE_CONCURRENCY,
+        backend::write_concurrently,
         error::{Error, Result},
     },
     model::{Instance, LeaseMode},
@@ -33,11 +31,11 @@ impl Draft<'_> {
             )));
         }
         let is_final = is_transaction && !self.edited.is_empty();
-        let mut writes = self.take_writes().into_iter();
+        let writes = self.take_writes();
         for (lease_id, ttl) in &self.grants {
             self.context.backend.grant(*lease_id, *ttl).await?;
         }
-        let Some(first) = writes.next() else {
+        let Some((first, others)) = writes.split_first() else {
             return Ok(());
         };
         if let Err(error) = self.write(first).await {
@@ -47,17 +45,14 @@ impl Draft<'_> {
             return Err(error);
         }
         let draft = &*self;
-        let write_other = |write: Write| async move {
-            match draft.write(write).await {
+        let write_other = |index: usize| async move {
+            match draft.write(&others[index]).await {
                 // The transaction has taken effect, so it must not run again. The other writer has set a new expiry.
                 Err(error) if is_final && error.is_conflict() => Ok(()),
                 result => result,
             }
         };
-        stream::iter(writes)
-            .map(Ok)
-            .try_for_each_concurrent(WRITE_CONCURRENCY, write_other)
-            .await
+        write_concurrently(others.len(), write_other).await
     }
 
     /// Returns the changes, edits first. They take less memory in this form, in which many connections may be waiting.
@@ -73,11 +68,11 @@ impl Draft<'_> {
         writes
     }
 
-    async fn write(&self, write: Write) -> Result<()> {
+    async fn write(&self, write: &Write) -> Result<()> {
         let (backend, access, base) = (&self.context.backend, &self.records.access, &self.records.base);
         let record = match write {
             Write::Put(record) => record,
-            Write::Remove(record) => return backend.remove_one(access, &record).await,
+            Write::Remove(record) => return backend.remove_one(access, record).await,
         };
         let lease = match record.lease {
             None => LeaseMode::Permanent,
