@@ -3,12 +3,16 @@
 //! Each watch tracks a position in the node's instance and key histories. The hub signals the revisions that
 //! concern it. If a history no longer contains those revisions and the range may have changed in them, the watch is
 //! canceled as compacted, and the client reads the keys again.
+//!
+//! A request doesn't name the cluster that its revision comes from. A client that outlives its cluster therefore asks
+//! the new one for a future revision, and would miss all changes up to it. So a new cluster cancels such watches, too.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use futures_util::future::OptionFuture;
 use tokio::{
     task::{consume_budget, yield_now},
-    time::{Instant, interval_at, sleep},
+    time::{Instant, interval_at, sleep, sleep_until},
 };
 use tonic::{Request, Status, Streaming};
 
@@ -23,7 +27,7 @@ use super::{
     watcher::Watcher,
 };
 use crate::{
-    model::{KeyRange, Revision, Role, limits::KEY_MAX_BYTES},
+    model::{KeyRange, LeaseTime, Revision, Role, limits::KEY_MAX_BYTES},
     node::NodeError,
     service::{
         call::RpcResult,
@@ -41,6 +45,10 @@ use crate::{
 /// The maximum time that a new watch waits for a quorum. After this timeout, the watch starts from the node's last
 /// known state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which a watch may wait for a future revision in a new cluster.
+const FUTURE_REVISION_TIMEOUT: Duration = Duration::from_secs(3);
+/// The lease time up to which a cluster counts as new. Later, watches wait for any revision, as in etcd.
+const NEW_CLUSTER_MAX_AGE: Duration = Duration::from_secs(3_600);
 /// The interval between progress notifications for watches that set `progress_notify`. The value matches etcd's
 /// default.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
@@ -74,6 +82,7 @@ impl Watch for EtcdApi {
                 delivered_at: Instant::now(),
                 max_events_per_response: 0,
                 has_backlog: false,
+                future_check_at: None,
             };
             let result = stop
                 .run_until_cancelled(stream.serve(requests.into_inner(), requires_leader))
@@ -118,6 +127,8 @@ struct WatchSession {
     max_events_per_response: usize,
     /// True if a watch has yielded after sending a large revision, and may have more events to send.
     has_backlog: bool,
+    /// The time of the next call to `cancel_future_watches`, if a watch may need one.
+    future_check_at: Option<Instant>,
 }
 
 impl WatchSession {
@@ -140,6 +151,9 @@ impl WatchSession {
                 },
                 _ = progress.tick() => self.notify_progress().await?,
                 _ = leader_checks.tick(), if requires_leader => require_leader::check_open_stream(&node).await?,
+                Some(()) = OptionFuture::from(self.future_check_at.map(sleep_until)) => {
+                    Box::pin(self.cancel_future_watches()).await?;
+                }
                 ready = self.watches.take_ready() => self.deliver(ready).await?,
             }
         }
@@ -240,8 +254,43 @@ impl WatchSession {
         if position.next() < oldest {
             return self.cancel_compacted(id, oldest).await;
         }
+        if position > revision && node.state().clock() < LeaseTime::default().after(NEW_CLUSTER_MAX_AGE) {
+            self.schedule_future_check();
+        }
         self.catch_up(id, node.revision()).await?;
         self.watches.park(id);
+        Ok(())
+    }
+
+    /// Watches share a check, so that a stream with many of them causes few reads.
+    fn schedule_future_check(&mut self) {
+        self.future_check_at
+            .get_or_insert_with(|| Instant::now() + FUTURE_REVISION_TIMEOUT);
+    }
+
+    /// Cancels the watches that have waited too long for their start revision.
+    async fn cancel_future_watches(&mut self) -> Result<(), Status> {
+        self.future_check_at = None;
+        if self.watches.highest_position() <= self.call.node.revision() {
+            return Ok(());
+        }
+        // The client may come from a node that is ahead of this one, so only a quorum can tell.
+        let now = Instant::now();
+        let read = self.call.linearizable_state(now + CATCH_UP_TIMEOUT).await;
+        let Ok(revision) = read.map(|state| state.revision()) else {
+            self.schedule_future_check();
+            return Ok(());
+        };
+        for id in self.watches.ids() {
+            let waiting = self.watches.get(id).filter(|watch| watch.position > revision);
+            match waiting.map(|watch| watch.created_at) {
+                Some(since) if since + FUTURE_REVISION_TIMEOUT <= now => {
+                    self.cancel_compacted(id, revision.next()).await?
+                }
+                Some(_) => self.schedule_future_check(),
+                None => {}
+            }
+        }
         Ok(())
     }
 

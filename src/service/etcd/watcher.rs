@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
+use tokio::time::Instant;
 
 use super::events::{EventFilter, RevisionRange};
 use crate::{
@@ -18,6 +19,7 @@ pub(super) struct Watcher {
     pub(super) wants_progress: bool,
     pub(super) wants_fragments: bool,
     pub(super) activity: Activity,
+    pub(super) created_at: Instant,
     /// An internal watch that reports changes to the instances in the key range. It also counts towards the node's
     /// watch limit.
     instance_watch: watch::Watch,
@@ -77,6 +79,7 @@ impl Watcher {
             wants_progress: request.progress_notify,
             wants_fragments: request.fragment,
             activity: Activity::default(),
+            created_at: Instant::now(),
             instance_watch,
             key_signal,
             _share: share,
