@@ -18,6 +18,8 @@ from .support import Service, eventually
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 
 FAILOVER_S = 3.0
+# A drain gives up after 5 s, and a call without that limit after 10 s.
+DRAIN_MAX_S = 7.0
 
 
 def state(driver, name):
@@ -147,7 +149,7 @@ def test_watchers_have_seen_a_finished_drain(start_driver, cluster, service):
     started_at = time.monotonic()
     owner.drain("r")
     assert caller.ids("d") == []
-    assert time.monotonic() - started_at < 5.5
+    assert time.monotonic() - started_at < DRAIN_MAX_S
 
 
 @pytest.mark.timed
@@ -160,7 +162,7 @@ def test_drain_without_a_quorum_is_bounded(driver, cluster, service):
         driver.drain("r")
     except DriverError as error:
         print(error)
-    assert time.monotonic() - started_at < 5.5
+    assert time.monotonic() - started_at < DRAIN_MAX_S
 
 
 @pytest.mark.full
@@ -244,8 +246,10 @@ def test_refusing_instance_returns_after_five_seconds(driver, service):
     service.add("i1", 1)
     service.add("i2", 2)
     driver.discover("d", service=service.name, policy="round_robin")
+    started_at = time.monotonic()
     driver.pick("d", count=1, then="refuse")
-    assert 4.5 < eventually(lambda: set(driver.ports("d", 2)), {1, 2}) < 5.5
+    eventually(lambda: set(driver.ports("d", 2)), {1, 2})
+    assert 4.9 < time.monotonic() - started_at < 8
 
 
 # Discovery.

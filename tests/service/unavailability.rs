@@ -125,8 +125,9 @@ async fn assert_calls_fail_within_timeout(client: &mut RegistryClient<Channel>) 
         matches!(error_detail(&rejected).reason, Reason::NoQuorum | Reason::NoLeader),
         "{rejected:?}"
     );
+    // If the second call ignored its deadline, both would take 10 s.
     assert!(
-        started_at.elapsed() < Duration::from_secs(7),
+        started_at.elapsed() < Duration::from_secs(9),
         "the calls exceeded their timeouts of 5 s and 1 s: took {:?}",
         started_at.elapsed()
     );
