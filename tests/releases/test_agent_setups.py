@@ -1,16 +1,21 @@
 """Sets up agents as the manual of each release says. Release 9021821 has no agent.
 
-The flags, grants and configuration are those of `docs/agent.md` in 967fb615 and of `docs/use/agent.md` in 21ca797e.
-Only ports and paths differ. Never add a flag or a grant to make a test pass.
+The flags, grants and configuration are those of `docs/agent.md` in 967fb615, of `docs/use/agent.md` in 21ca797e, and of
+`docs/operate/agent-access.md` in 18740b0c. Only ports and paths differ, and the cluster has no TLS. Never add a flag
+or a grant to make a test pass.
 """
 
 import json
 
+import dns.message
+import dns.query
+import dns.rcode
 import pytest
 from kazoo.exceptions import NoAuthError
 from kazoo.security import make_digest_acl
-from redis.exceptions import ConnectionError, NoPermissionError
+from redis.exceptions import AuthenticationError, ConnectionError, NoPermissionError
 
+from access.teams import Teams
 from agent_clients import TIMEOUT_S, redis_client, zookeeper_client
 from clients.agent import Agent
 from clients.redis.support import connect
@@ -153,3 +158,21 @@ def test_agents_of_21ca797e_share_messages_and_locks(harness, cluster):
         assert subscriber.get_message(timeout=TIMEOUT_S)["data"] == "hello"
     with zookeeper_client(first) as holder, zookeeper_client(second) as contender, holder.Lock("/locks/job"):
         assert not contender.Lock("/locks/job").acquire(blocking=False)
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a DNS query": "the service isn't public"})
+def test_closed_agent_of_18740b0c_checks_its_callers(harness, cluster):
+    with Teams(harness, cluster) as teams:
+        teams.agent_token.write_text(cluster.create_token("agent-7", "--write", "*", "--write-keys", "*"))
+        agent = teams.agent(*teams.tls_flags(), "--dns-allow", "public-*")
+        secret = cluster.create_token("shop", "--write", "public-*", "--write", "shop")
+        cases = [("public-web", secret, 200), ("shop", secret, 200), ("db", secret, 403), ("shop", None, 403)]
+        for name, caller, status in cases:
+            service = {"Name": name, "Address": "10.0.0.1", "Port": 8080}
+            assert agent.consul(caller, "PUT", "agent/service/register", service).status == status
+        assert agent.redis(secret).hkeys("service:shop") == ["10.0.0.1:8080"]
+        with pytest.raises(AuthenticationError):
+            agent.redis(None).hkeys("service:shop")
+        for name, code in [("public-web", dns.rcode.NOERROR), ("shop", dns.rcode.REFUSED)]:
+            query = dns.message.make_query(f"{name}.service.consul", "A")
+            assert dns.query.udp(query, "127.0.0.1", TIMEOUT_S, agent.ports["dns"]).rcode() == code

@@ -5,9 +5,11 @@ import shutil
 import pytest
 
 import second_format
+import third_format
 from agent_clients import zookeeper_client
 from clients.mounted import OUTAGE_LOGS
 from programs.consul_kv.client import Client as ConsulKeys
+from programs.consul_support import Api, eventually
 from programs.etcd.client import error_of
 from prove.checks import poll
 from prove.client import expect_error, list_all, new_instance, register, select_services
@@ -143,8 +145,9 @@ def test_backup_of_967fb615_is_restored(harness):
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
-def test_cluster_and_agent_of_21ca797e_open_without_migration(harness):
-    with released_cluster(harness, "21ca797e/three-nodes") as (cluster, expected):
+@pytest.mark.parametrize("release", ["21ca797e", "18740b0c"])
+def test_cluster_and_agent_with_keys_open_without_migration(harness, release):
+    with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
         for server in cluster.start():
             assert registry_contents(server.node) == expected["contents"]
             assert "migrating" not in server.output()
@@ -159,4 +162,27 @@ def test_cluster_and_agent_of_21ca797e_open_without_migration(harness):
 def test_backup_of_21ca797e_is_restored(harness):
     with released_cluster(harness, "21ca797e/three-nodes") as (cluster, expected):
         assert_backup_is_restored(cluster, expected)
+        assert_second_format_works(harness, cluster, expected)
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_tokens_and_histories_of_18740b0c_are_kept(harness):
+    with released_cluster(harness, "18740b0c/three-nodes") as (cluster, expected):
+        assert third_format.read(cluster.start()) == expected["third_format"]
+        # The agent's file says to which token each service belongs.
+        with second_format.agent_with_keys(harness, cluster) as agent:
+            consul = Api.of(agent)
+            eventually(lambda: sorted(consul.ids("owned")), ["first", "second"])
+            cluster.cli("auth", "token", "revoke", "first-owner", "--deregister")
+            eventually(lambda: {"first", "second"} & set(consul.get("agent/services")), {"second"})
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_backup_of_18740b0c_is_restored(harness):
+    with released_cluster(harness, "18740b0c/three-nodes") as (cluster, expected):
+        assert_backup_is_restored(cluster, expected)
+        # The cutoff of a name that no token has taken again now ends with the backup.
+        after_backup = int(expected["contents"]["revision"]) + 1
+        cutoffs = [min(cutoff, after_backup) for cutoff in expected["third_format"]["cutoffs"]]
+        assert third_format.read(cluster) == expected["third_format"] | {"cutoffs": cutoffs}
         assert_second_format_works(harness, cluster, expected)

@@ -1,7 +1,7 @@
-"""Runs the example programs of each release with today's binary and Python library.
+"""Runs the example programs of each release with today's binary and libraries.
 
 Never edit the files in `programs/`. Their suffix keeps formatters and linters away. `api.binpb` is the descriptor set
-of the release's `proto/roster/v1`. tests/tidy/released_programs.rs runs the Rust program.
+of the release's `proto/roster/v1`. tests/tidy/released_programs.rs runs the Rust programs.
 """
 
 import re
@@ -12,6 +12,8 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from grpc_tools import protoc
 
+from install.commands import run
+from libraries.go_tools import LIBRARY, go
 from libraries.programs import Programs, get
 from libraries.support import eventually
 from prove.ports import free_port
@@ -24,6 +26,8 @@ ORIGINS = {
     "backend.py.txt": "examples/greeter/backend.py",
     "frontend.py.txt": "examples/greeter/frontend.py",
     "hello.rs.txt": "crates/client/examples/hello.rs",
+    "keys.rs.txt": "crates/client/examples/keys.rs",
+    "main.go.txt": "docs/use/go.md",
 }
 
 
@@ -56,6 +60,16 @@ def test_frontend_of_21ca797e_finds_its_backend(harness, node):
     programs.start(PROGRAMS / "21ca797e/backend.py.txt", back_port)
     programs.start(PROGRAMS / "21ca797e/frontend.py.txt", front_port)
     eventually(lambda: get(front_port, "/Ada"), f"Hello, Ada, from port {back_port}\n")
+
+
+@pytest.mark.full
+def test_go_program_of_18740b0c_finds_its_instance(node, tmp_path):
+    (tmp_path / "main.go").write_text((PROGRAMS / "18740b0c/main.go.txt").read_text())
+    go("mod", "init", "shop", cwd=tmp_path)
+    go("mod", "edit", "-replace", f"roster.invalid/roster={LIBRARY}", cwd=tmp_path)
+    go("mod", "tidy", cwd=tmp_path)
+    go("build", "-o", "example", cwd=tmp_path)
+    assert run(tmp_path / "example", ROSTER_ENDPOINTS=node.client_address) == "http://127.0.0.1:8080/"
 
 
 @pytest.mark.full

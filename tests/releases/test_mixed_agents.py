@@ -1,4 +1,4 @@
-"""During an upgrade, today's agents serve keys through nodes of 21ca797e, and beside its agents."""
+"""During an upgrade, today's agents serve keys through nodes of earlier releases, and beside their agents."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -13,14 +13,13 @@ from write_data import release_binary
 
 pytestmark = pytest.mark.full
 
-RELEASE = "21ca797e"
 QUERIES = 20
 
 
-@pytest.fixture
-def cluster(harness):
+@pytest.fixture(params=["21ca797e", "18740b0c"])
+def cluster(harness, request):
     cluster = harness.new_cluster("released", size=1)
-    cluster.binary = release_binary(RELEASE)
+    cluster.binary = release_binary(request.param)
     return cluster.start()
 
 

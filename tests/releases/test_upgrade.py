@@ -98,8 +98,15 @@ def assert_switch_starts_history(harness, cluster, token):
         assert not history.story(node, "unrenewed")
 
 
+def assert_history_is_complete(cluster, removals):
+    for node in cluster.nodes:
+        assert history.versions(node, b"config/old") == [(b"before", "deploy")]
+        assert history.story(node, "authored") == removals * [("DEREGISTERED", "team via deploy")]
+        assert history.story(node, "unrenewed") == [("EXPIRED", "")]
+
+
 @pytest.mark.full
-@pytest.mark.parametrize(("release", "log_format"), [("967fb615", 1), ("21ca797e", 2)])
+@pytest.mark.parametrize(("release", "log_format"), [("967fb615", 1), ("21ca797e", 2), ("18740b0c", 3)])
 def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format):
     cluster = harness.new_cluster("upgraded")
     cluster.binary = old_binary = release_binary(release)
@@ -118,7 +125,8 @@ def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format)
         for server in cluster:
             replace_binary(server, harness.binary, workload)
             write_with_token(harness, cluster, token)
-            assert_history_is_inactive(server.node)
+            if log_format < 3:
+                assert_history_is_inactive(server.node)
         rolled_back = cluster.leader()
         replace_binary(rolled_back, old_binary, workload)
         write_with_token(harness, cluster, token)
@@ -128,5 +136,9 @@ def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format)
         workload.measure().assert_harmless()
 
         replace_binary(rolled_back, harness.binary, workload)
-        assert_switch_starts_history(harness, cluster, token)
+        if log_format < 3:
+            assert_switch_starts_history(harness, cluster, token)
+        else:
+            # Each node removed the instance after each of the three upgrades, and after the rollback.
+            assert_history_is_complete(cluster, removals=3 * 4)
         workload.measure().assert_harmless()

@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import second_format
+import third_format
+from clients.agent import Agent
 from prove.checks import poll, require
 from prove.client import NodeClient, batch_register, expect_error, grant_lease, new_instance, register
 from prove.cluster import Cluster, Server
@@ -230,17 +232,21 @@ def write_agent(cluster: Cluster) -> Expected:
     return services
 
 
-def write_second_format(cluster: Cluster) -> Expected:
-    """Like `write_all_features`, with the additions of format 2 both before and after the snapshot."""
+def write_with_agent(cluster: Cluster, write_more: Callable[[Cluster, Agent, str], None] | None = None) -> Expected:
+    """Writes the additions of format 2, and calls `write_more`, both before and after a snapshot. Saves a backup."""
     expected = write_keys_tokens_and_drains(cluster)
     with second_format.agent_with_keys(Harness(cluster.binary, cluster.root.parent, seed=1), cluster) as agent:
         second_format.write_etcd(cluster, "first")
         second_format.write_through_agent(agent, "first")
+        if write_more:
+            write_more(cluster, agent, "first")
         take_snapshot(cluster["n2"], second_format.write_large_value, log_kept_entries=KEPT_ENTRIES)
         write_commands(client(cluster["n2"]), "second")
         cluster.cli("kv", "put", "config/color", "green")
         expected["compacted"] = second_format.write_etcd(cluster, "second")
         second_format.write_through_agent(agent, "second")
+        if write_more:
+            write_more(cluster, agent, "second")
         second_format.write_local_services(agent, cluster)
         expected["agent"] = second_format.read_through_agent(agent)
     shutil.copytree(agent.data_dir, cluster.root / "agent")
@@ -252,7 +258,19 @@ def write_second_format(cluster: Cluster) -> Expected:
     poll("the agent's leases expire", has_only_long_leases, TIMEOUT_S, 0.5)
     expected["keys"] = second_format.read_keys(cluster)
     cluster.cli("snapshot", "save", cluster.root / "roster.backup")
-    return record_and_stop(list(cluster.servers.values())) | expected
+    return expected
+
+
+def write_second_format(cluster: Cluster) -> Expected:
+    """Like `write_all_features`, with the additions of format 2."""
+    return write_with_agent(cluster) | record_and_stop(list(cluster.servers.values()))
+
+
+def write_third_format(cluster: Cluster) -> Expected:
+    """Like `write_second_format`, with the additions of format 3."""
+    expected = write_with_agent(cluster, third_format.write)
+    expected["third_format"] = third_format.read(cluster)
+    return expected | record_and_stop(list(cluster.servers.values()))
 
 
 # For each fixture: the release that creates the cluster, the number of nodes, and the steps after the first commands.
@@ -265,6 +283,7 @@ FIXTURES = {
     "967fb615/inherited-snapshot": ("9021821", 1, write_inherited_snapshot),
     "967fb615/three-nodes": ("967fb615", 3, write_all_features),
     "21ca797e/three-nodes": ("21ca797e", 3, write_second_format),
+    "18740b0c/three-nodes": ("18740b0c", 3, write_third_format),
 }
 
 

@@ -63,3 +63,4 @@ macro_rules! signature {
 }
 
 include!("../releases/interface/21ca797e.frozen");
+include!("../releases/interface/18740b0c.frozen");

@@ -27,3 +27,4 @@ macro_rules! members {
 include!("../releases/interface/9021821.paths");
 include!("../releases/interface/967fb615.paths");
 include!("../releases/interface/21ca797e.paths");
+include!("../releases/interface/18740b0c.paths");
