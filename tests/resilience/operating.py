@@ -75,6 +75,10 @@ def alarms(server):
     return {(alarm.kind, alarm.member) for alarm in server.node.status().alarms}
 
 
+def wait_for_alarm(server, kind, member):
+    wait(f"{server.name} raises {kind}", lambda: (kind, member.name) in alarms(server))
+
+
 def readiness(server, query=""):
     """Returns the HTTP status of /readyz, or None if the node doesn't respond."""
     try:

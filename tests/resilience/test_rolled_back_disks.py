@@ -14,6 +14,7 @@ from operating import (
     roles,
     slow_down_syncs,
     wait,
+    wait_for_alarm,
     wait_until_voter,
     write,
 )
@@ -46,10 +47,6 @@ def stale_list(server):
     except grpc.RpcError as error:
         return f"{parse_error(error).reason}: {error.details()}"
     return [instance.key.id for instance in page.instances]
-
-
-def wait_for_alarm(server, kind, member):
-    wait(f"{server.name} raises {kind}", lambda: (kind, member.name) in alarms(server))
 
 
 def assert_no_leader(*servers):

@@ -14,7 +14,7 @@ use prost::Message;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use roster::{
     model::NodeId,
-    peer::{Consensus, LogReport, MessageStream},
+    peer::{Consensus, LogReport, MessageStream, Voters},
     raft::Raft,
     wire::internal::{
         AppendRequest, AppendResponse, LogId, LogRecord, SnapshotChunk, SnapshotResponse, TransferLeaderRequest,
@@ -292,6 +292,10 @@ impl Consensus for PeerWrapper {
     fn exchange_reports(&self, from: NodeId, report: LogReport) -> LogReport {
         self.trace_message("report", from, &report);
         self.raft.exchange_reports(from, report)
+    }
+
+    fn check_voters(&self, from: NodeId, voters: &Voters) -> Result<(), Status> {
+        self.raft.check_voters(from, voters)
     }
 
     fn transfer_leader(

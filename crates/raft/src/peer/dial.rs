@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tonic::{Code, ConnectError, Request, Response, Status, transport::Endpoint};
 
 use super::{
-    ForwardReply, OtherClusters, PeerChannel,
+    ForwardReply, OtherClusters, PeerChannel, Voters,
     forward::ForwardConnection,
     idle_timeout::{IdleTimeout, PING_TIMEOUT},
     metadata,
@@ -115,6 +115,7 @@ pub struct Peers {
     uses_tls: bool,
     pub(super) identity: OnceLock<(ClusterId, NodeId)>,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
+    voters: Mutex<Option<Voters>>,
     other_clusters: OtherClusters,
 }
 
@@ -139,6 +140,7 @@ impl Peers {
             uses_tls,
             identity: OnceLock::new(),
             peers: Mutex::default(),
+            voters: Mutex::default(),
             other_clusters: OtherClusters::default(),
         });
         if peers.connector.uses_dns() {
@@ -170,6 +172,11 @@ impl Peers {
         for member in members {
             self.set_address(member.node_id, &member.peer_address);
         }
+    }
+
+    /// Sets the voters that this node's Raft calls name.
+    pub(crate) fn set_voters(&self, voters: Option<Voters>) {
+        *self.voters.lock() = voters;
     }
 
     /// Sets the address of one node, and closes the connections to its previous address.
@@ -258,11 +265,15 @@ impl Peers {
         Ok(request)
     }
 
-    /// Like [`Self::request`], but also tells a member that has lost its data where to find the cluster.
+    /// Like [`Self::request`], but also tells a member that has lost its data where to find the cluster, and names the
+    /// voters.
     pub(crate) fn request_with_address<T>(&self, to: NodeId, message: T) -> Result<Request<T>, PeerError> {
         let mut request = self.request(to, message)?;
         if let Some(address) = self.identity.get().and_then(|(_, own_id)| self.address(*own_id)) {
             metadata::insert_sender_address(request.metadata_mut(), &address);
+        }
+        if let Some(voters) = &*self.voters.lock() {
+            voters.insert_into(request.metadata_mut());
         }
         Ok(request)
     }

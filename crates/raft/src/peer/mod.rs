@@ -20,6 +20,7 @@ mod names;
 mod other_clusters;
 mod presence;
 mod serve;
+mod voters;
 
 pub(crate) use channel::PeerChannel;
 pub use deprecated::*;
@@ -34,3 +35,4 @@ pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, ResponseFuture, serve,
     serve_connections,
 };
+pub use voters::Voters;

@@ -10,7 +10,7 @@ use tonic::{
 };
 
 use super::{
-    ConnectionClass, PeerError, Peers,
+    ConnectionClass, PeerError, Peers, Voters,
     dial::{HELLO_TIMEOUT, call},
 };
 use crate::{model::NodeId, wire::internal::LogId};
@@ -48,6 +48,12 @@ pub struct LogReport {
     /// The term in which the receiver has acknowledged `acknowledged`, or 0 if the sender doesn't know it.
     #[prost(uint64, tag = "9")]
     pub(crate) acknowledged_in_term: u64,
+    /// The voters of the newest configuration in the sender's log.
+    #[prost(message, optional, tag = "10")]
+    pub(crate) voters: Option<Voters>,
+    /// The name of the member with the receiver's id, or an empty string if the sender knows none.
+    #[prost(string, tag = "11")]
+    pub(crate) receiver_name: String,
 }
 
 impl LogReport {

@@ -21,7 +21,7 @@ use tonic::{
 };
 
 use super::{
-    LogReport, OtherClusters,
+    LogReport, OtherClusters, Voters,
     dial::{CONNECTION_WINDOW_BYTES, PEER_MESSAGE_MAX_BYTES, STREAM_WINDOW_BYTES},
     forward::IN_FLIGHT_MAX,
     idle_timeout::{IdleTimeout, PING_TIMEOUT},
@@ -83,6 +83,12 @@ pub trait Consensus: Send + Sync + 'static {
     fn exchange_reports(&self, _from: NodeId, _report: LogReport) -> LogReport {
         LogReport::default()
     }
+
+    /// Fails if a node that goes by these voters must not ask for a vote or act as the leader.
+    #[doc(hidden)]
+    fn check_voters(&self, _from: NodeId, _voters: &Voters) -> Result<(), Status> {
+        Ok(())
+    }
 }
 
 /// Handles the client requests that other nodes forward, as well as join requests.
@@ -109,6 +115,16 @@ pub struct PeerHandlers {
     pub node_id: NodeId,
     pub consensus: Arc<dyn Consensus>,
     pub forwards: Arc<dyn ForwardHandler>,
+}
+
+impl PeerHandlers {
+    /// Returns the handler for a call from a candidate or a leader, unless it refuses the voters that the call names.
+    fn consensus_for(&self, from: NodeId, metadata: &MetadataMap) -> Result<&dyn Consensus, Status> {
+        if let Some(voters) = Voters::from_metadata(metadata) {
+            self.consensus.check_voters(from, &voters)?;
+        }
+        Ok(&*self.consensus)
+    }
 }
 
 /// The gRPC service of the peer port. It is cheap to clone. It accepts `Hello` and `Bootstrap` from the start, and all
@@ -228,7 +244,8 @@ impl Peer for PeerService {
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteResponse>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
-        let response = handlers.consensus.vote(from, request.into_inner()).await?;
+        let consensus = handlers.consensus_for(from, request.metadata())?;
+        let response = consensus.vote(from, request.into_inner()).await?;
         Ok(Response::new(response))
     }
 
@@ -243,8 +260,9 @@ impl Peer for PeerService {
             report.insert_into(response.metadata_mut());
             return Ok(response);
         }
+        let consensus = handlers.consensus_for(from, request.metadata())?;
         let requests = request.into_inner().boxed();
-        Ok(Response::new(handlers.consensus.append(from, requests)))
+        Ok(Response::new(consensus.append(from, requests)))
     }
 
     async fn install_snapshot(
@@ -252,8 +270,9 @@ impl Peer for PeerService {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotResponse>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
+        let consensus = handlers.consensus_for(from, request.metadata())?;
         let chunks = request.into_inner().boxed();
-        let response = handlers.consensus.install_snapshot(from, chunks).await?;
+        let response = consensus.install_snapshot(from, chunks).await?;
         Ok(Response::new(response))
     }
 

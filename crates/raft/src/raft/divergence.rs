@@ -34,6 +34,9 @@ impl SharedState {
     /// Compares `ids`, which are from the log of `leader`, with this node's committed log. Returns false if they
     /// contradict it, and quarantines this node unless the leader has been deposed.
     pub(super) async fn check_leader(&self, leader: &Vote, ids: impl IntoIterator<Item = LogId>) -> bool {
+        if !self.check_sole_voter_against_leader(*leader).await {
+            return false;
+        }
         let Some(committed) = self.metrics(|metrics| metrics.local_committed) else {
             return true;
         };

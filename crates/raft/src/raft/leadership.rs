@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::{
     DiskSpace, codec,
+    replaced_voters::voters_of,
     shared::SharedState,
     types::{Leadership, LogId, Metrics, TypeConfig, Vote},
 };
@@ -66,6 +67,8 @@ pub(super) async fn track_leadership(raft: Arc<SharedState>, leadership: watch::
     let mut metrics_stale = true;
     loop {
         let (current, current_members) = current_leadership(&raft, &full_metrics.borrow_and_update());
+        raft.peers
+            .set_voters(raft.metrics(|metrics| voters_of(&metrics.membership_config)));
         publish_if_changed(&leadership, current);
         if !current_members.is_empty() && members != current_members {
             raft.peers.set_members(&current_members);

@@ -9,8 +9,9 @@ use super::{
     codec::{log_id_from_proto, log_id_to_proto},
     divergence,
     quarantine::Ack,
+    replaced_voters::{is_sole_voter, voters_of},
     shared::SharedState,
-    standing::Comparison,
+    standing::{Comparison, ReportedCommit},
     types::{LogId, Metrics, Vote},
 };
 use crate::{
@@ -33,7 +34,10 @@ impl SharedState {
             return own;
         }
         let has_started_term = self.leadership.borrow().lead.is_some();
-        let (committed, has_quorum) = self.metrics(|metrics| (metrics.local_committed, self.has_quorum(metrics)));
+        let (committed, voters, has_quorum) = self.metrics(|metrics| {
+            let voters = voters_of(&metrics.membership_config);
+            (metrics.local_committed, voters, self.has_quorum(metrics))
+        });
         let comparison = self.standing.comparisons.lock().get(&peer).copied();
         let comparison = comparison.filter(|it| it.term == self.metrics(|metrics| metrics.current_term));
         let compared = |is_lacking: bool| {
@@ -49,8 +53,14 @@ impl SharedState {
             acknowledged_in_term: ack.map_or(0, |ack| ack.term),
             lost: self.acknowledgements.lost_entry(peer).as_ref().map(log_id_to_proto),
             leads_quorum: cause.is_none() && has_started_term && has_quorum,
+            voters,
+            receiver_name: self.member_name(peer).unwrap_or_default(),
             ..own
         }
+    }
+
+    fn member_name(&self, id: NodeId) -> Option<String> {
+        self.metrics(|metrics| Some(metrics.membership_config.membership().get_node(&id.0)?.name.clone()))
     }
 
     /// Returns true if this node has committed an entry as the leader, and a quorum has acknowledged it so recently
@@ -62,8 +72,7 @@ impl SharedState {
             return false;
         }
         let silence = metrics.last_quorum_acked.map(|at| at.elapsed());
-        let is_sole_voter = metrics.membership_config.voter_ids().eq([metrics.id]);
-        is_sole_voter || silence.is_some_and(|silence| silence < self.options.timings.election_max)
+        is_sole_voter(metrics) || silence.is_some_and(|silence| silence < self.options.timings.election_max)
     }
 
     /// Records the condition of the node that answers at a member's address. Its own calls say nothing about that,
@@ -76,11 +85,17 @@ impl SharedState {
 
     /// Acts on a member's report.
     pub(super) async fn check_report(&self, reporter: NodeId, report: &LogReport) {
+        // A leader that has forgotten this node's join gives its id to the next node that joins.
+        if !["", self.options.identity.name.as_str()].contains(&report.receiver_name.as_str()) {
+            return;
+        }
         let cause = QuarantineCause::from_name(&report.quarantine);
         if cause == Some(QuarantineCause::Diverged) {
             self.standing.forget_reported_commit(reporter);
         } else if let Some(committed) = decode(report.committed) {
-            self.standing.record_reported_commit(reporter, committed);
+            let voters = report.voters.clone();
+            self.check_reported_commit(reporter, ReportedCommit { committed, voters })
+                .await;
             if cause.is_some() {
                 self.compare_with_own_log(reporter, committed).await;
             }
@@ -90,6 +105,18 @@ impl SharedState {
         } else if report.leads_quorum {
             self.check_replaceable(reporter, report);
         }
+    }
+
+    /// Lets a member's commit restrict this node's votes, unless the member doesn't count this node as a voter.
+    async fn check_reported_commit(&self, reporter: NodeId, commit: ReportedCommit) {
+        if commit.voters.as_ref().is_some_and(|it| !it.contains(self.node_id)) {
+            return;
+        }
+        if let Some(voters) = commit.committed_voters() {
+            self.check_sole_voter_against_report(reporter, voters).await;
+        }
+        self.standing
+            .record_reported_commit(reporter, commit, self.committed_voters());
     }
 
     /// If this node leads, finds out whether it has the last committed entry of a member that awaits its repair.

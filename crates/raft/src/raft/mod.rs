@@ -58,6 +58,7 @@ mod presence;
 mod quarantine;
 mod quiet_periods;
 mod read_index;
+mod replaced_voters;
 mod serve;
 mod shared;
 mod snapshot;

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     blocking,
     model::NodeId,
-    peer::{Consensus, LogReport, MessageStream, ResponseFuture},
+    peer::{Consensus, LogReport, MessageStream, ResponseFuture, Voters},
     storage::{IncomingSnapshot, SnapshotStore, is_disk_full},
     wire::internal::{
         self, AppendRequest, AppendResponse, SnapshotChunk, SnapshotHead, SnapshotResponse, TransferLeaderRequest,
@@ -165,6 +165,10 @@ impl Consensus for Raft {
         // The sender repeats a report that doesn't fit into the queue.
         let _ = self.shared.incoming_reports.try_send((from, report));
         self.shared.report_for(from)
+    }
+
+    fn check_voters(&self, from: NodeId, voters: &Voters) -> Result<(), Status> {
+        self.shared.check_voters(from, voters)
     }
 }
 

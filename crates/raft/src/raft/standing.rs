@@ -5,8 +5,9 @@
 //!
 //! 1. A node that has just started neither votes, stands for election nor follows a leader until it has asked the other
 //!    voters about its log ([`presence`](super::presence)).
-//! 2. It never helps a candidate or a leader that must lack an entry which another member reports as committed. Such a
-//!    candidate can't win with intact disks either, so the rule delays no election.
+//! 2. It never helps a candidate or a leader that must lack an entry which another member reports as committed. A
+//!    quorum of the voters has that entry, so an intact majority has a candidate with it. That doesn't hold for a
+//!    quorum of [former voters](super::replaced_voters), whose commits don't count.
 //! 3. A node whose log is proven wrong is quarantined, and takes no further part ([`withdrawal`](super::withdrawal)).
 
 use std::{collections::BTreeMap, time::Duration};
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::types::LogId;
 use crate::{
     model::NodeId,
+    peer::Voters,
     storage::{Quarantine, QuarantineCause},
     throttle::Throttle,
 };
@@ -33,33 +35,69 @@ pub(super) struct Comparison {
     pub(super) term: u64,
 }
 
+/// The last entry that a member has reported as committed.
+#[derive(Debug)]
+pub(super) struct ReportedCommit {
+    pub(super) committed: LogId,
+    /// The member's newest voters at the time. Earlier releases don't report them.
+    pub(super) voters: Option<Voters>,
+}
+
+impl ReportedCommit {
+    /// Returns the member's voters if their configuration is committed.
+    pub(super) fn committed_voters(&self) -> Option<Voters> {
+        self.voters.clone().filter(|it| it.index <= self.committed.index())
+    }
+}
+
+#[derive(Debug, Default)]
+struct ReportedCommits {
+    by_member: BTreeMap<NodeId, ReportedCommit>,
+    /// The voters of the newest configuration that this node or another is known to have committed.
+    newest_voters: Voters,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Standing {
     pub(super) comparisons: Mutex<BTreeMap<NodeId, Comparison>>,
     /// Cancelled once the other voters have been asked about this node's log.
     pub(super) checked: CancellationToken,
-    /// The last entry that each other member has reported as committed.
-    reported_commits: Mutex<BTreeMap<NodeId, LogId>>,
+    reported_commits: Mutex<ReportedCommits>,
     quarantine: watch::Sender<Option<Quarantine>>,
     /// Notifies its waiters whenever a leader with a quorum reports that it has what this node has committed.
     pub(super) replaceable: Notify,
 }
 
 impl Standing {
-    pub(super) fn record_reported_commit(&self, reporter: NodeId, committed: LogId) {
-        let mut commits = self.reported_commits.lock();
-        let highest = commits.entry(reporter).or_insert(committed);
-        *highest = (*highest).max(committed);
+    /// Records a commit, and forgets those of voters that have been replaced. `own_voters` are those that this node has
+    /// committed.
+    pub(super) fn record_reported_commit(&self, reporter: NodeId, commit: ReportedCommit, own_voters: Option<Voters>) {
+        let ReportedCommits {
+            by_member,
+            newest_voters,
+        } = &mut *self.reported_commits.lock();
+        for voters in own_voters.into_iter().chain(commit.committed_voters()) {
+            if voters.index > newest_voters.index {
+                *newest_voters = voters;
+            }
+        }
+        let counts = |commit: &ReportedCommit| commit.voters.as_ref().is_none_or(|it| !newest_voters.replace(it));
+        by_member.retain(|_, commit| counts(commit));
+        let highest = by_member.get(&reporter).map(|highest| highest.committed);
+        if counts(&commit) && Some(commit.committed) >= highest {
+            by_member.insert(reporter, commit);
+        }
     }
 
     /// Forgets the reports of a member that has diverged. They describe a history that the cluster has left.
     pub(super) fn forget_reported_commit(&self, reporter: NodeId) {
-        self.reported_commits.lock().remove(&reporter);
+        self.reported_commits.lock().by_member.remove(&reporter);
     }
 
     fn highest_reported_commit(&self) -> Option<(LogId, NodeId)> {
         let commits = self.reported_commits.lock();
-        commits.iter().map(|(reporter, id)| (*id, *reporter)).max()
+        let commits = commits.by_member.iter();
+        commits.map(|(reporter, commit)| (commit.committed, *reporter)).max()
     }
 
     /// Returns true if a candidate whose log ends at `last` may have this node's vote. That includes the node itself.
@@ -127,6 +165,33 @@ impl Standing {
 mod tests {
     use super::{super::types::log_id, *};
 
+    fn commit(term: u64, index: u64, voters: Option<Voters>) -> ReportedCommit {
+        let committed = log_id(term, index);
+        ReportedCommit { committed, voters }
+    }
+
+    fn voters(index: u64, count: u64) -> Voters {
+        let ids = (1..=count).collect();
+        Voters { index, ids }
+    }
+
+    #[test]
+    fn commit_of_former_voters_blocks_no_election() {
+        let may_vote = |own: Voters, other: Option<Voters>| {
+            let standing = Standing::default();
+            standing.checked.cancel();
+            let former = || commit(7, 50, Some(voters(3, 3)));
+            standing.record_reported_commit(NodeId(1), former(), None);
+            standing.record_reported_commit(NodeId(4), commit(1, 20, other), Some(own));
+            standing.record_reported_commit(NodeId(2), former(), None);
+            standing.may_vote_for(Some(log_id(1, 20))) && standing.may_follow(2)
+        };
+        assert!(may_vote(voters(15, 5), None));
+        assert!(may_vote(voters(3, 3), Some(voters(15, 5))), "this node lags");
+        assert!(!may_vote(voters(3, 3), Some(voters(21, 5))), "the change is pending");
+        assert!(!may_vote(voters(15, 3), None), "the voters are the same");
+    }
+
     #[test]
     fn node_takes_part_only_between_check_and_quarantine() {
         let standing = Standing::default();
@@ -158,7 +223,7 @@ mod tests {
         let standing = Standing::default();
         standing.checked.cancel();
         for (reporter, term, index) in [(1, 3, 7), (1, 2, 9), (2, 2, 9), (3, 9, 9)] {
-            standing.record_reported_commit(NodeId(reporter), log_id(term, index));
+            standing.record_reported_commit(NodeId(reporter), commit(term, index, None), None);
         }
         standing.forget_reported_commit(NodeId(3));
         let logs = [(2, 9), (3, 6), (3, 7), (4, 8)];

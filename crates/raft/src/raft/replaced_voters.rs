@@ -1,0 +1,119 @@
+//! Keeps a history that former voters have continued apart from the cluster's own (ADR 46).
+//!
+//! Nodes whose disks are from before a membership change can be a quorum of the former voters, and elect a leader
+//! without any intact node. Their terms and commits then say nothing about the cluster:
+//!
+//! - A node refuses the Raft calls of a sender whose voters it has seen replaced. That sender lacks a committed entry,
+//!   so with intact disks it can't win an election, and is at most a deposed leader.
+//! - A sole voter takes part in every election and every commit. If it hears of one that it has missed, it has
+//!   forgotten that the cluster has grown, and quarantines itself. It may have accepted writes since.
+
+use std::time::Duration;
+
+use openraft::RaftState;
+use tonic::Status;
+
+use super::{
+    shared::SharedState,
+    types::{Metrics, StoredMembership, TypeConfig, Vote},
+};
+use crate::{model::NodeId, peer::Voters, throttle::Throttle};
+
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns `None` if the node has no configuration yet.
+pub(super) fn voters_of(configuration: &StoredMembership) -> Option<Voters> {
+    let index = configuration.log_id().as_ref()?.index();
+    let mut ids: Vec<u64> = configuration.voter_ids().collect();
+    ids.sort_unstable();
+    Some(Voters { index, ids })
+}
+
+pub(super) fn is_sole_voter(metrics: &Metrics) -> bool {
+    metrics.membership_config.voter_ids().eq([metrics.id])
+}
+
+impl SharedState {
+    pub(super) fn committed_voters(&self) -> Option<Voters> {
+        self.metrics(|metrics| voters_of(&metrics.committed_membership_config))
+    }
+
+    /// Fails if this node has committed a configuration that replaces the sender's `voters`.
+    pub(super) fn check_voters(&self, sender: NodeId, voters: &Voters) -> Result<(), Status> {
+        static REFUSALS: Throttle = Throttle::new(REFUSAL_LOG_INTERVAL);
+        let Some(own) = self.committed_voters().filter(|own| own.replace(voters)) else {
+            return Ok(());
+        };
+        if REFUSALS.allow() {
+            tracing::info!(
+                target: "roster::raft::quarantine",
+                node = sender.0,
+                changed_at = own.index,
+                "refusing a candidate or leader that lacks a committed change of the voters"
+            );
+        }
+        Err(Status::failed_precondition("the voters have changed"))
+    }
+
+    /// Quarantines this node if it is the sole voter, although `reporter` has committed the later configuration
+    /// `committed`.
+    pub(super) async fn check_sole_voter_against_report(&self, reporter: NodeId, committed: Voters) {
+        let index = committed.index;
+        let is_replaced = move |own: &Voters, _: &Vote| committed.replace(own);
+        if self.is_sole_voter_and(is_replaced).await == Some(true) {
+            self.diverge(format!(
+                "this node's log makes it the only voter, but node {reporter} has committed other voters at index \
+                 {index}"
+            ));
+        }
+    }
+
+    /// Returns false, and quarantines this node, if it is the sole voter and hasn't elected `leader`.
+    pub(super) async fn check_sole_voter_against_leader(&self, leader: Vote) -> bool {
+        let is_missed = self.is_sole_voter_and(move |_, own| has_missed_election(own, &leader));
+        match is_missed.await {
+            Some(false) => true,
+            Some(true) => {
+                let (term, node) = (leader.leader_id.term, leader.leader_id.voted_for);
+                self.diverge(format!(
+                    "this node's log makes it the only voter, but node {node} has won term {term} without it"
+                ));
+                false
+            }
+            None => false,
+        }
+    }
+
+    /// Returns whether this node is the sole voter, and `condition` holds for its voters and its vote. Returns `None`
+    /// if openraft's state can't be read.
+    async fn is_sole_voter_and(&self, condition: impl FnOnce(&Voters, &Vote) -> bool + Send + 'static) -> Option<bool> {
+        if !self.metrics(is_sole_voter) {
+            return Some(false);
+        }
+        let own_id = self.node_id.0;
+        // The metrics can be outdated.
+        let check = move |state: &RaftState<TypeConfig>| {
+            let voters = voters_of(state.membership_state.effective());
+            voters.is_some_and(|voters| voters.ids == [own_id] && condition(&voters, state.vote_ref()))
+        };
+        self.core_state(check).await
+    }
+}
+
+/// Returns true if a node whose vote is `own` can't have voted for `leader`.
+fn has_missed_election(own: &Vote, leader: &Vote) -> bool {
+    leader.leader_id.term >= own.leader_id.term && leader.leader_id != own.leader_id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_leaders_of_past_terms_and_own_choice_are_expected() {
+        let own = Vote::new(4, 2);
+        let leaders = [(3, 3), (4, 2), (4, 3), (5, 2)];
+        let missed = leaders.map(|(term, node)| has_missed_election(&own, &Vote::new_committed(term, node)));
+        assert_eq!(missed, [false, false, true, true]);
+    }
+}
