@@ -17,7 +17,7 @@
 //! | `fencing` | N1, N3 in the log itself |
 //! | `keys` | K1 to K8: keys, their watches, locks and queues |
 //! | `nodes` | R1, R2, R3, D2 |
-//! | `availability` | A1, A2, A3; the harnesses check A4 |
+//! | `availability` | A1, A2, A3; the harnesses check A4, and the simulation A5 |
 //! | `members` | M1 to M4; the harnesses check M5 and M7, and `quorum` tracks membership for other checkers (M6) |
 //! | `coverage` | the run had enough calls, faults and other events |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |

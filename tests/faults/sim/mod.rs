@@ -22,7 +22,8 @@
 //! 6. In the *slow phase*, disks or links are slow while random faults overlap. A healthy majority must then commit and
 //!    keep its leader. In some runs with `--members`, a voter's disk is also lost or rolled back, and the cluster must
 //!    repair itself.
-//! 7. Finally everything is healed, the clients stop, and every node must be able to list all instances.
+//! 7. Everything is healed, the clients stop, and every node must be able to list all instances. The history ends here.
+//! 8. Finally a minority restarts on [old disks](old_disks), and the intact majority must keep serving.
 //!
 //! A violation found during the run aborts it and is the only one reported, because the checkers can't run on an
 //! incomplete history.
@@ -41,6 +42,7 @@ mod invariants;
 mod machine;
 mod nemesis;
 mod network;
+mod old_disks;
 mod operator;
 mod peer_wrapper;
 mod removals;
@@ -65,6 +67,7 @@ use self::{
     fault_kind::FaultKind,
     machine::CLIENT_PORT,
     nemesis::{LATE_MEMBER_KIND, Nemesis},
+    old_disks::OldDisks,
     operator::Operator,
     rollback::{ROLL_BACK_KIND, Rollbacks},
     trace::Trace,
@@ -246,17 +249,24 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
     let mut operator = config.members.then(|| Operator::new(&mut cluster, recorder.clone()));
     let stop = CancellationToken::new();
     start_clients(config, &mut cluster, &recorder, &stop);
-    let violation = run_safety_phase(config, &mut cluster, &mut nemesis, operator.as_mut())
+    let old_disks = run_safety_phase(config, &mut cluster, &mut nemesis, operator.as_mut())
         .and_then(|()| run_later_phases(config, &mut cluster, &mut nemesis, &mut recovery_time))
         .and_then(|()| run_slow_phase(&mut cluster, &mut nemesis, operator.as_mut(), &recorder))
         .and_then(|()| stop_clients(&mut cluster, &stop))
-        .and_then(|()| run_final_reads(config, &mut cluster, &recorder))
-        .err();
+        .and_then(|()| OldDisks::prepare(&mut cluster, operator.as_mut()))
+        .and_then(|old_disks| run_final_reads(config, &mut cluster, &recorder).map(|()| old_disks));
     let mut membership = operator.as_ref().map(Operator::counts).unwrap_or_default();
     let mut checked = std::mem::take(&mut cluster.invariants.configurations.checked);
     checked.extend(operator.iter().flat_map(Operator::checks_performed));
     nemesis.record_active_faults();
     committed_log::record_logs(&cluster.machines, &recorder);
+    let history_end = cluster.now_nanos();
+    let violation = old_disks.and_then(|old_disks| {
+        membership.extend(old_disks.counts().into_iter().filter(|_| config.members));
+        checked.insert("A5", 1);
+        old_disks.check(&mut cluster)
+    });
+    let violation = violation.err();
     let (simulated_time, committed, leaders) = (
         cluster.now(),
         cluster.invariants.max_committed_index,
@@ -269,7 +279,8 @@ pub(crate) fn simulate(config: &SimulationConfig) -> Result<SimulationResult, St
     }
     // Dropping the clients records their in-flight calls as unknown.
     drop(cluster);
-    let history = recorder.finish().map_err(|error| error.to_string())?;
+    let mut history = recorder.finish().map_err(|error| error.to_string())?;
+    history.faults.retain(|fault| fault.from <= history_end);
     let changes = count_membership_changes(&history).into_iter();
     membership.extend(changes.map(|(name, count)| (name, count as u64)));
     let (trace, events) = trace.hash_and_count();

@@ -130,10 +130,24 @@ impl Operator {
     /// Runs the healed cluster until every machine is in its desired role. Checks that the cluster leaves each joint
     /// configuration within `JOINT_TIMEOUT` (M4).
     pub(super) fn settle(&mut self, cluster: &mut SimCluster) -> Result<(), String> {
+        self.settle_with_voters(cluster, FINAL_VOTERS_MIN)
+    }
+
+    /// Adds or removes voters until the settled cluster has `count`.
+    pub(super) fn resize(&mut self, cluster: &mut SimCluster, count: usize) -> Result<(), String> {
+        while self.desired_voter_count() > count {
+            let node = cluster.random_voters(1)[0];
+            self.goals[node] = DesiredRole::Spare;
+            self.settle_with_voters(cluster, count)?;
+        }
+        self.settle_with_voters(cluster, count)
+    }
+
+    fn settle_with_voters(&mut self, cluster: &mut SimCluster, voters_min: usize) -> Result<(), String> {
         let healed_at = cluster.now();
         let mut unchanged = (0, healed_at);
         loop {
-            self.plan_final_voters(cluster);
+            self.plan_final_voters(cluster, voters_min);
             self.update(cluster)?;
             let (now, current) = (cluster.now(), cluster.invariants.configurations.current());
             if current.index != unchanged.0 {
@@ -142,7 +156,7 @@ impl Operator {
             }
             let is_joint = current.configuration.is_joint();
             let is_in_desired_state = (0..self.goals.len()).all(|node| self.is_in_desired_state(cluster, node));
-            let has_enough_voters = self.desired_voter_count() >= FINAL_VOTERS_MIN;
+            let has_enough_voters = self.desired_voter_count() >= voters_min;
             if is_in_desired_state && has_enough_voters && !is_joint && self.calls.state().in_flight == 0 {
                 self.record_view(cluster);
                 return Ok(());
@@ -165,12 +179,12 @@ impl Operator {
         }
     }
 
-    /// Plans more voters, up to `FINAL_VOTERS_MIN`. A removal is never called off, because a call that wasn't confirmed
-    /// may still take effect.
-    fn plan_final_voters(&mut self, cluster: &SimCluster) {
+    /// Plans more voters, up to `voters_min`. A removal is never called off, because a call that wasn't confirmed may
+    /// still take effect.
+    fn plan_final_voters(&mut self, cluster: &SimCluster, voters_min: usize) {
         for node in 0..self.goals.len() {
             let is_being_removed = self.goals[node] == DesiredRole::Spare && !self.is_in_desired_state(cluster, node);
-            if !is_being_removed && self.desired_voter_count() < FINAL_VOTERS_MIN {
+            if !is_being_removed && self.desired_voter_count() < voters_min {
                 self.goals[node] = DesiredRole::Voter;
             }
         }
