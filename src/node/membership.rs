@@ -6,13 +6,9 @@
 //!
 //! - The member's address has changed. Each node verifies the new address and uses it at once, so that an election is
 //!   possible even if all members have moved. The leader also commits the new address to the configuration.
-//! - The member has been removed. Any node that knows of the removal reports it in its response. The report doesn't
-//!   count while a quorum still confirms the member, because it may come from a rolled-back disk (ADR 46).
+//! - The member has been removed. Any node that knows of the removal reports it in its response.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::Instant;
@@ -101,12 +97,8 @@ impl Node {
     async fn check_in(&self, own: &Addresses, seeds: &[String]) -> Result<Vec<String>, StopReason> {
         let others = self.raft().members().into_iter().map(|member| member.node_id);
         let others = others.filter(|id| *id != self.node_id());
-        // The members that have confirmed this node, or may still do so.
-        let mut confirming: BTreeMap<NodeId, String> = others
-            .filter_map(|id| Some((id, self.peers().address(id)?)))
-            .chain([(self.node_id(), own.peer.clone())])
-            .collect();
-        let addresses: BTreeSet<String> = confirming.values().chain(seeds).cloned().collect();
+        let mut addresses: BTreeSet<String> = others.filter_map(|id| self.peers().address(id)).collect();
+        addresses.extend(seeds.iter().chain([&own.peer]).cloned());
         let request = JoinRequest {
             last_log_index: self.raft().status().last_log_index.0,
             ..self.peers().join_request(own, self.raft().newest_format())
@@ -114,19 +106,13 @@ impl Node {
         let call = async |address| (address, self.peers().request_join(address, &request).await);
         let mut responses: FuturesUnordered<_> = addresses.iter().map(String::as_str).map(call).collect();
         let mut errors = Vec::new();
-        let mut is_reported_as_removed = false;
         while let Some((address, result)) = responses.next().await {
-            let error = match result {
-                Ok(_) => continue,
+            match result {
+                Ok(_) => {}
+                Err(JoinError::Removed) => return Err(StopReason::Removed),
                 Err(JoinError::Conflict(reason)) => return Err(StopReason::Duplicate(reason)),
-                Err(error) => error,
-            };
-            is_reported_as_removed |= error == JoinError::Removed;
-            confirming.retain(|_, member_address| member_address != address);
-            if is_reported_as_removed && !self.raft().is_quorum(confirming.keys().copied()) {
-                return Err(StopReason::Removed);
+                Err(error) => errors.push(format!("{address}: {error}")),
             }
-            errors.push(format!("{address}: {error}"));
         }
         Ok(errors)
     }
@@ -190,6 +176,12 @@ impl Node {
             return Err(JoinError::Rejected(reason));
         }
         if self.raft().is_removed(id) {
+            // A sole voter may have forgotten the caller's join. The caller's next report on its log shows that.
+            if self.raft().is_sole_voter() {
+                tokio::time::sleep(CONTACT_TIMEOUT).await;
+                self.ensure_not_quarantined()
+                    .map_err(|error| JoinError::Unavailable(error.to_string()))?;
+            }
             return Err(JoinError::Removed);
         }
         let unknown = || JoinError::Unavailable(format!("the contacted node has no record of member {id}"));

@@ -1,17 +1,22 @@
 """Disks from before the cluster grew can be a quorum of the former voters. They never stop the intact majority."""
 
+import subprocess
+
 import pytest
 
-from operating import assert_unchanged, cli, instances, readiness, slow_down_syncs, wait, wait_for_alarm, write
+from operating import TIMEOUT_S, assert_unchanged, cli, instances, readiness, wait, wait_for_alarm, write
 from prove.alarms import QUARANTINE_LOGS
 from prove.images import roll_back, take_image
-from prove.logs import NO_QUORUM_LOGS
+from prove.logs import NO_QUORUM_LOGS, REMOVAL_LOGS
+from prove.ports import free_port
+from prove.runner import REPO_ROOT
 
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS | QUARANTINE_LOGS | {"LOG_DIVERGED": "disks are rolled back"})
 
 full = pytest.mark.full
 # Longer than two check-ins, after which a member that is reported as removed would have exited.
 CHECK_INS_S = 3
+KEPT_ENTRIES = 100
 
 
 def grow(cluster, size, rolled_back):
@@ -27,8 +32,6 @@ def grow(cluster, size, rolled_back):
     write(intact[0], "acknowledged")
     expect_instances(intact, "acknowledged", "before")
     for server in intact:
-        server.env = {**old[0].env, "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
-        slow_down_syncs([server], 0)
         server.kill()
     roll_back(*old)
     return old, intact
@@ -97,13 +100,13 @@ def test_snapshot_does_not_replace_the_writes_of_a_former_sole_voter(new_cluster
     run_alone([first], 1)
     first.kill()
     for server in intact:
-        server.flags.update(log_kept_entries=1, snapshot_after_bytes=1)
+        server.flags.update(log_kept_entries=KEPT_ENTRIES, snapshot_after_bytes=4096)
         server.start()
     # Their term passes the first node's, so that its log ids look like earlier ones of the same log.
     for _ in range(4):
         expect_service(intact)
         cluster.cli("cluster", "transfer")
-    for _ in range(50):
+    for _ in range(3 * KEPT_ENTRIES):
         write(intact[0], "after")
     first.start()
     expect_rescue(cluster, first, tmp_path / "rescued")
@@ -127,20 +130,58 @@ def test_former_quorum_neither_blocks_nor_quarantines_the_majority(new_cluster, 
 
 
 @full
-def test_former_voter_with_new_members_removes_no_intact_node(new_cluster):
+@pytest.mark.parametrize("change", ["address", "join"])
+def test_former_sole_voter_with_a_later_configuration_removes_no_node(new_cluster, change):
     cluster = new_cluster(size=1)
     (first,), intact = grow(cluster, 3, rolled_back=1)
     run_alone([first], 10)
-    # Its configuration is now later than the one that the others have joined, and doesn't list them.
-    cluster.join(cluster.add("n4"))
-    first.kill()
-    # They wait 5 s for the first node before they vote, and then need several slow syncs to elect a leader.
+    # Its configuration becomes later than the one that the others have joined, and doesn't list them.
+    if change == "join":
+        cluster.join(cluster.add("n4")).kill()
+    else:
+        first.kill()
+        first.client_port = free_port()
+        write(first.start(), "moved")
+        wait("the address is stored", lambda: first.client_address in cli([first], "cluster members").stdout)
+    intact[0].start()
+    wait_for_alarm(first, "LOG_DIVERGED", first)
+    assert_unchanged(lambda: intact[0].alive, CHECK_INS_S)
+    intact[1].start()
+    expect_service(intact)
+
+
+@full
+@pytest.mark.expected_logs(REMOVAL_LOGS)
+def test_quorum_of_removed_nodes_exits(new_cluster):
+    cluster = new_cluster()
+    first, *removed = cluster
+    write(first, "before")
+    for server in removed:
+        take_image(server)
+    added = [cluster.join(cluster.add(name)) for name in ("n4", "n5")]
+    cluster.cli("cluster", "promote", *(server.name for server in added))
+    for server in removed:
+        cluster.cli("cluster", "remove", server.name)
+        server.wait(TIMEOUT_S)
+    roll_back(*removed)
+    for server in removed:
+        server.start()
+    for server in removed:
+        server.wait(TIMEOUT_S)
+        assert (server.data_dir / "removed").exists()
+    write(first, "after")
+    expect_instances([first, *added], "after", "before")
+
+
+@full
+def test_former_sole_voter_on_the_last_release_blocks_no_election(new_cluster, monkeypatch):
+    cluster = new_cluster(size=1)
+    (first,), intact = grow(cluster, 3, rolled_back=1)
+    # The snapshot of a machine also takes its binary back.
+    build = subprocess.run([REPO_ROOT / "scripts/build-release", "18740b0c"], stdout=subprocess.PIPE, check=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster, "binary", build.stdout.decode().strip())
+        run_alone([first], 1)
     for server in intact:
-        server.start(election_min="2s", election_max="3s")
-    for server in intact:
-        wait(f"{server.name} responds", lambda it=server: it.node.status())
-    slow_down_syncs(intact, 1000)
-    first.start()
-    assert_unchanged(lambda: [server.alive for server in intact], CHECK_INS_S)
-    slow_down_syncs(intact, 0)
+        server.start()
     expect_service(intact)

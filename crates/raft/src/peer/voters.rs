@@ -4,8 +4,6 @@
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::model::NodeId;
-
 const VOTERS_KEY: &str = "roster-voters-bin";
 
 /// The voters of one configuration. A joint configuration has those of both halves.
@@ -18,6 +16,9 @@ pub struct Voters {
     /// The voters' ids, in ascending order.
     #[prost(uint64, repeated, tag = "2")]
     pub(crate) ids: Vec<u64>,
+    /// The term of the configuration's log entry.
+    #[prost(uint64, tag = "3")]
+    pub(crate) term: u64,
 }
 
 impl Voters {
@@ -25,10 +26,6 @@ impl Voters {
     /// nothing, because it need not overlap with any quorum of these.
     pub(crate) fn replace(&self, earlier: &Self) -> bool {
         self.index > earlier.index && self.ids != earlier.ids
-    }
-
-    pub(crate) fn contains(&self, id: NodeId) -> bool {
-        self.ids.contains(&id.0)
     }
 
     pub(super) fn insert_into(&self, metadata: &mut MetadataMap) {

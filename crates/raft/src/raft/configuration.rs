@@ -1,15 +1,11 @@
 //! Reports the cluster's configuration, and what the leader knows about each member.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use openraft::Instant as _;
 
 use super::{
     QuarantineCause, Raft, codec,
-    shared::is_quorum,
     types::{Metrics, StoredMembership},
 };
 use crate::model::{LogIndex, Member, NodeId, limits::VOTERS_MAX};
@@ -69,16 +65,6 @@ impl Raft {
         self.shared.metrics(|metrics| {
             let voter_sets = metrics.committed_membership_config.membership().get_joint_config();
             !voter_sets.is_empty() && voter_sets.iter().all(|voters| voters.contains(&metrics.id))
-        })
-    }
-
-    /// Returns true if `nodes` include a quorum of this node's newest configuration.
-    #[doc(hidden)]
-    pub fn is_quorum(&self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
-        let nodes: BTreeSet<u64> = nodes.into_iter().map(|id| id.0).collect();
-        self.shared.metrics(|metrics| {
-            let voter_sets = metrics.membership_config.membership().get_joint_config();
-            !voter_sets.is_empty() && is_quorum(voter_sets, &nodes)
         })
     }
 

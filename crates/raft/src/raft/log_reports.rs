@@ -93,9 +93,11 @@ impl SharedState {
         if cause == Some(QuarantineCause::Diverged) {
             self.standing.forget_reported_commit(reporter);
         } else if let Some(committed) = decode(report.committed) {
-            let voters = report.voters.clone();
-            self.check_reported_commit(reporter, ReportedCommit { committed, voters })
-                .await;
+            // An earlier release doesn't name its voters, which may have been replaced.
+            if let Some(voters) = report.voters.clone() {
+                self.check_reported_commit(reporter, ReportedCommit { committed, voters })
+                    .await;
+            }
             if cause.is_some() {
                 self.compare_with_own_log(reporter, committed).await;
             }
@@ -107,11 +109,7 @@ impl SharedState {
         }
     }
 
-    /// Lets a member's commit restrict this node's votes, unless the member doesn't count this node as a voter.
     async fn check_reported_commit(&self, reporter: NodeId, commit: ReportedCommit) {
-        if commit.voters.as_ref().is_some_and(|it| !it.contains(self.node_id)) {
-            return;
-        }
         if let Some(voters) = commit.committed_voters() {
             self.check_sole_voter_against_report(reporter, voters).await;
         }

@@ -14,8 +14,10 @@ use openraft::RaftState;
 use tonic::Status;
 
 use super::{
+    Raft,
+    divergence::lacks,
     shared::SharedState,
-    types::{Metrics, StoredMembership, TypeConfig, Vote},
+    types::{Metrics, StoredMembership, TypeConfig, Vote, log_id},
 };
 use crate::{model::NodeId, peer::Voters, throttle::Throttle};
 
@@ -23,14 +25,23 @@ const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns `None` if the node has no configuration yet.
 pub(super) fn voters_of(configuration: &StoredMembership) -> Option<Voters> {
-    let index = configuration.log_id().as_ref()?.index();
+    let entry = configuration.log_id().as_ref()?;
+    let (term, index) = (entry.committed_leader_id().term, entry.index());
     let mut ids: Vec<u64> = configuration.voter_ids().collect();
     ids.sort_unstable();
-    Some(Voters { index, ids })
+    Some(Voters { index, ids, term })
 }
 
 pub(super) fn is_sole_voter(metrics: &Metrics) -> bool {
     metrics.membership_config.voter_ids().eq([metrics.id])
+}
+
+impl Raft {
+    /// Returns true if this node is the only voter in its newest configuration.
+    #[doc(hidden)]
+    pub fn is_sole_voter(&self) -> bool {
+        self.shared.metrics(is_sole_voter)
+    }
 }
 
 impl SharedState {
@@ -55,12 +66,16 @@ impl SharedState {
         Err(Status::failed_precondition("the voters have changed"))
     }
 
-    /// Quarantines this node if it is the sole voter, although `reporter` has committed the later configuration
-    /// `committed`.
+    /// Quarantines this node if it is the sole voter, although `reporter` has committed other voters in an entry that
+    /// this node lacks.
     pub(super) async fn check_sole_voter_against_report(&self, reporter: NodeId, committed: Voters) {
         let index = committed.index;
-        let is_replaced = move |own: &Voters, _: &Vote| committed.replace(own);
-        if self.is_sole_voter_and(is_replaced).await == Some(true) {
+        // The lookup fails if this node has purged that part of its log, and the comparison of the indexes if it has
+        // changed its configuration since, for example for a new address.
+        let is_missed = move |own: &Voters, state: &RaftState<TypeConfig>| {
+            committed.replace(own) || (committed.ids != own.ids && lacks(state, log_id(committed.term, index)))
+        };
+        if self.is_sole_voter_and(is_missed).await == Some(true) {
             self.diverge(format!(
                 "this node's log makes it the only voter, but node {reporter} has committed other voters at index \
                  {index}"
@@ -70,7 +85,7 @@ impl SharedState {
 
     /// Returns false, and quarantines this node, if it is the sole voter and hasn't elected `leader`.
     pub(super) async fn check_sole_voter_against_leader(&self, leader: Vote) -> bool {
-        let is_missed = self.is_sole_voter_and(move |_, own| has_missed_election(own, &leader));
+        let is_missed = self.is_sole_voter_and(move |_, state| has_missed_election(state.vote_ref(), &leader));
         match is_missed.await {
             Some(false) => true,
             Some(true) => {
@@ -84,9 +99,12 @@ impl SharedState {
         }
     }
 
-    /// Returns whether this node is the sole voter, and `condition` holds for its voters and its vote. Returns `None`
+    /// Returns whether this node is the sole voter, and `condition` holds for its voters and its state. Returns `None`
     /// if openraft's state can't be read.
-    async fn is_sole_voter_and(&self, condition: impl FnOnce(&Voters, &Vote) -> bool + Send + 'static) -> Option<bool> {
+    async fn is_sole_voter_and(
+        &self,
+        condition: impl FnOnce(&Voters, &RaftState<TypeConfig>) -> bool + Send + 'static,
+    ) -> Option<bool> {
         if !self.metrics(is_sole_voter) {
             return Some(false);
         }
@@ -94,7 +112,7 @@ impl SharedState {
         // The metrics can be outdated.
         let check = move |state: &RaftState<TypeConfig>| {
             let voters = voters_of(state.membership_state.effective());
-            voters.is_some_and(|voters| voters.ids == [own_id] && condition(&voters, state.vote_ref()))
+            voters.is_some_and(|voters| voters.ids == [own_id] && condition(&voters, state))
         };
         self.core_state(check).await
     }

@@ -39,14 +39,14 @@ pub(super) struct Comparison {
 #[derive(Debug)]
 pub(super) struct ReportedCommit {
     pub(super) committed: LogId,
-    /// The member's newest voters at the time. Earlier releases don't report them.
-    pub(super) voters: Option<Voters>,
+    /// The member's newest voters at the time.
+    pub(super) voters: Voters,
 }
 
 impl ReportedCommit {
     /// Returns the member's voters if their configuration is committed.
     pub(super) fn committed_voters(&self) -> Option<Voters> {
-        self.voters.clone().filter(|it| it.index <= self.committed.index())
+        (self.voters.index <= self.committed.index()).then(|| self.voters.clone())
     }
 }
 
@@ -81,7 +81,7 @@ impl Standing {
                 *newest_voters = voters;
             }
         }
-        let counts = |commit: &ReportedCommit| commit.voters.as_ref().is_none_or(|it| !newest_voters.replace(it));
+        let counts = |commit: &ReportedCommit| !newest_voters.replace(&commit.voters);
         by_member.retain(|_, commit| counts(commit));
         let highest = by_member.get(&reporter).map(|highest| highest.committed);
         if counts(&commit) && Some(commit.committed) >= highest {
@@ -165,31 +165,31 @@ impl Standing {
 mod tests {
     use super::{super::types::log_id, *};
 
-    fn commit(term: u64, index: u64, voters: Option<Voters>) -> ReportedCommit {
+    fn commit(term: u64, index: u64, voters: Voters) -> ReportedCommit {
         let committed = log_id(term, index);
         ReportedCommit { committed, voters }
     }
 
     fn voters(index: u64, count: u64) -> Voters {
         let ids = (1..=count).collect();
-        Voters { index, ids }
+        Voters { index, ids, term: 1 }
     }
 
     #[test]
     fn commit_of_former_voters_blocks_no_election() {
-        let may_vote = |own: Voters, other: Option<Voters>| {
+        let may_vote = |own: Voters, other: Voters| {
             let standing = Standing::default();
             standing.checked.cancel();
-            let former = || commit(7, 50, Some(voters(3, 3)));
+            let former = || commit(7, 50, voters(3, 3));
             standing.record_reported_commit(NodeId(1), former(), None);
             standing.record_reported_commit(NodeId(4), commit(1, 20, other), Some(own));
             standing.record_reported_commit(NodeId(2), former(), None);
             standing.may_vote_for(Some(log_id(1, 20))) && standing.may_follow(2)
         };
-        assert!(may_vote(voters(15, 5), None));
-        assert!(may_vote(voters(3, 3), Some(voters(15, 5))), "this node lags");
-        assert!(!may_vote(voters(3, 3), Some(voters(21, 5))), "the change is pending");
-        assert!(!may_vote(voters(15, 3), None), "the voters are the same");
+        assert!(may_vote(voters(15, 5), voters(3, 3)));
+        assert!(may_vote(voters(3, 3), voters(15, 5)), "this node lags");
+        assert!(!may_vote(voters(3, 3), voters(21, 5)), "the change is pending");
+        assert!(!may_vote(voters(15, 3), voters(15, 3)), "the voters are the same");
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         let standing = Standing::default();
         standing.checked.cancel();
         for (reporter, term, index) in [(1, 3, 7), (1, 2, 9), (2, 2, 9), (3, 9, 9)] {
-            standing.record_reported_commit(NodeId(reporter), commit(term, index, None), None);
+            standing.record_reported_commit(NodeId(reporter), commit(term, index, voters(0, 3)), None);
         }
         standing.forget_reported_commit(NodeId(3));
         let logs = [(2, 9), (3, 6), (3, 7), (4, 8)];
