@@ -52,9 +52,7 @@ def consul_query(path, agent_name, is_late, site):
     current = site.consul(agent, "GET", path)
     assert new.text == current.text
 
-    started_at, index = time.monotonic(), current.headers["X-Consul-Index"]
-    site.consul(agent, "GET", f"{path}&index={index}&wait=300ms")
-    assert time.monotonic() - started_at >= 0.3, "it must block again"
+    assert_blocks(site, agent, f"{path}&index={current.headers['X-Consul-Index']}")
 
 
 def consul_query_at_new_agent(path, site):
@@ -64,6 +62,27 @@ def consul_query_at_new_agent(path, site):
     query = f"{path}&index={old.headers['X-Consul-Index']}&wait=5m"
     new = site.pool.submit(site.consul, site.new_agent, "GET", query).result(TIMEOUT_S)
     assert new.text == site.consul(site.new_agent, "GET", path).text != old.text
+
+
+def assert_blocks(site, agent, query):
+    started_at = time.monotonic()
+    site.consul(agent, "GET", f"{query}&wait=300ms")
+    assert time.monotonic() - started_at >= 0.3, "the client would spin"
+
+
+def consul_query_with_borrowed_index(site):
+    """Like Patroni, takes the index for a key from a list."""
+    yield
+    (listed,) = site.consul(site.agent, "GET", "kv/app/?recurse").json()
+    query = f"kv/app/db?borrowed&index={listed['ModifyIndex']}"
+    site.consul(site.agent, "GET", f"{query}&wait=300ms")
+    assert_blocks(site, site.agent, query)
+
+
+def consul_query_that_keeps_its_highest_index(site):
+    index = site.consul(site.agent, "GET", "kv/app/db").headers["X-Consul-Index"]
+    yield
+    assert_blocks(site, site.new_agent, f"kv/app/db?highest&index={index}")
 
 
 def zookeeper_watch(request, agent_name, is_late, site):
@@ -272,6 +291,7 @@ def all_waiters(site):
     yield "etcd prefix", partial(etcd_watch, under(b"app"))
     yield "etcd mount", partial(etcd_watch, under(b"/roster/default/web"))
     others = [etcd_gateway_watch, eureka_delta, native_watch, mirror_watch, http_events, xds_stream]
+    others += [consul_query_with_borrowed_index, consul_query_that_keeps_its_highest_index]
     for waiter in [*others, watch_command, wait_command, key_watch_command, lock_command]:
         yield waiter.__name__, waiter
 

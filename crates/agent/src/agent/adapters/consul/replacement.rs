@@ -2,7 +2,8 @@
 //!
 //! An index doesn't name its cluster, and the new cluster may have reached the same revision. So a replacement ends the
 //! queries that are waiting. Other clients are between two attempts at that time. For a while, a query therefore only
-//! blocks if this agent has since given that index to the same host, in response to the same query.
+//! blocks if this agent has since given that index to the same host, in response to the same query, or has already
+//! ended such a query. A client may take its index from another query or another agent, and must not spin.
 
 use std::{
     collections::BTreeSet,
@@ -85,6 +86,9 @@ impl IssuedIndexes {
             None => {
                 replaced_at = *replacements.borrow();
                 let mut response = read(parse()?).await?;
+                if let Some((index, replaced_at)) = known.zip(replaced_at).filter(|_| is_foreign) {
+                    self.record(replaced_at, &identify()?, index);
+                }
                 // Clients ignore a response with the index that they know. A lower one makes them start over.
                 if let Some(index) = index_of(&response).filter(|index| Some(*index) == known && *index > 1) {
                     response.headers_mut().insert(INDEX_HEADER, (index - 1).into());

@@ -57,6 +57,7 @@ impl Call<'_> {
             return self.read(ranges, keys_only).await;
         };
         let (known, deadline) = (i64::try_from(known).unwrap_or(i64::MAX), Instant::now() + wait);
+        let lower_index_due_at = deadline.min(Instant::now() + POLL_INTERVAL);
         let mut first_index = None;
         loop {
             let answer = self.read(ranges, keys_only).await?;
@@ -71,6 +72,10 @@ impl Call<'_> {
                 || answer.listing.kvs.iter().any(|kv| kv.mod_revision > known)
                 || Instant::now() >= deadline
             {
+                if is_lower {
+                    // A client that keeps its highest index would otherwise ask again without a pause.
+                    sleep_until(lower_index_due_at).await;
+                }
                 return Ok(answer);
             }
             first_index.get_or_insert(index);
