@@ -152,6 +152,12 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
     #[serde(deserialize_with = "config_file::text")]
     pub state_check_interval: Option<String>,
+    /// Cancel etcd watches that wait over 3 s for a future revision, to wake the clients of a cluster that an empty one
+    /// has replaced
+    #[arg(long, env = "ROSTER_CANCEL_FUTURE_WATCHES", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub cancel_future_watches: Option<bool>,
     /// Log level (error, warn, info or debug), or a filter such as info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
@@ -239,6 +245,7 @@ pub struct Config {
     pub(crate) history_changes: usize,
     /// The interval at which the leader compares the hashes of all members' states.
     pub state_check_interval: Duration,
+    pub(crate) cancels_future_watches: bool,
 }
 
 impl Settings {
@@ -281,6 +288,7 @@ impl Settings {
             log_kept_records: self.log_kept_records.or(fallback.log_kept_records),
             history_changes: self.history_changes.or(fallback.history_changes),
             state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
+            cancel_future_watches: self.cancel_future_watches.or(fallback.cancel_future_watches),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
             mounts: self.mounts.or(fallback.mounts),
@@ -358,6 +366,7 @@ impl Settings {
             history_changes: check_range("history-changes", self.history_changes, HISTORY_CHANGES_RANGE)?
                 .unwrap_or(HISTORY_MAX_CHANGES),
             state_check_interval: self.state_check_interval()?,
+            cancels_future_watches: self.cancel_future_watches == Some(true),
         };
         if config.role == Some(MemberRole::Replica) && !config.is_join_only() {
             return invalid(

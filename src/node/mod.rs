@@ -133,6 +133,7 @@ struct Inner {
     datacenters: OnceLock<Arc<Datacenters>>,
     check_in_requested: Notify,
     role: OnceLock<Option<MemberRole>>,
+    cancels_future_watches: OnceLock<bool>,
     started_at: Duration,
     started_with_data: bool,
     /// Cancelled when the node shuts down.

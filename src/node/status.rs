@@ -43,6 +43,15 @@ impl Node {
         self.0.role.get_or_init(|| role);
     }
 
+    /// Records the value of `--cancel-future-watches`. Only the first call has an effect.
+    pub(crate) fn set_cancels_future_watches(&self, cancels: bool) {
+        self.0.cancels_future_watches.get_or_init(|| cancels);
+    }
+
+    pub(crate) fn cancels_future_watches(&self) -> bool {
+        self.0.cancels_future_watches.get() == Some(&true)
+    }
+
     pub(crate) fn is_replica(&self) -> bool {
         self.0.role.get() == Some(&Some(MemberRole::Replica))
     }

@@ -468,6 +468,7 @@ async fn start_node(
         mounts: config.mounts.clone(),
     });
     node.set_role(config.role);
+    node.set_cancels_future_watches(config.cancels_future_watches);
     Ok((node, raft))
 }
 

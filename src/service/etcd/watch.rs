@@ -5,7 +5,8 @@
 //! canceled as compacted, and the client reads the keys again.
 //!
 //! A request doesn't name the cluster that its revision comes from. A client that outlives its cluster therefore asks
-//! the new one for a future revision, and would miss all changes up to it. So a new cluster cancels such watches, too.
+//! the new one for a future revision, and would miss all changes up to it. With `--cancel-future-watches`, the node
+//! cancels such watches, too (ADR 21).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ use super::{
     watcher::Watcher,
 };
 use crate::{
-    model::{KeyRange, LeaseTime, Revision, Role, limits::KEY_MAX_BYTES},
+    model::{KeyRange, Revision, Role, limits::KEY_MAX_BYTES},
     node::NodeError,
     service::{
         call::RpcResult,
@@ -45,10 +46,8 @@ use crate::{
 /// The maximum time that a new watch waits for a quorum. After this timeout, the watch starts from the node's last
 /// known state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for which a watch may wait for a future revision in a new cluster.
+/// The time for which a watch may wait for a future revision with `--cancel-future-watches`.
 const FUTURE_REVISION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The lease time up to which a cluster counts as new. Later, watches wait for any revision, as in etcd.
-const NEW_CLUSTER_MAX_AGE: Duration = Duration::from_secs(3_600);
 /// The interval between progress notifications for watches that set `progress_notify`. The value matches etcd's
 /// default.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
@@ -254,7 +253,7 @@ impl WatchSession {
         if position.next() < oldest {
             return self.cancel_compacted(id, oldest).await;
         }
-        if position > revision && node.state().clock() < LeaseTime::default().after(NEW_CLUSTER_MAX_AGE) {
+        if position > revision && node.cancels_future_watches() {
             self.schedule_future_check();
         }
         self.catch_up(id, node.revision()).await?;
@@ -285,7 +284,7 @@ impl WatchSession {
             let waiting = self.watches.get(id).filter(|watch| watch.position > revision);
             match waiting.map(|watch| watch.created_at) {
                 Some(since) if since + FUTURE_REVISION_TIMEOUT <= now => {
-                    self.cancel_compacted(id, revision.next()).await?
+                    self.cancel_compacted(id, revision.next()).await?;
                 }
                 Some(_) => self.schedule_future_check(),
                 None => {}
