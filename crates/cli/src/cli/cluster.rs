@@ -243,11 +243,11 @@ async fn query_node(client: &Client, mut address: String, name: Option<String>) 
 }
 
 /// Asks each reachable endpoint for the cluster's members, and returns the first non-empty list. Nodes that report a
-/// quorum are queried first, because their member list comes from the leader. `nodes` must be in the same order as the
-/// client's endpoints.
+/// quorum are queried first, because their member list comes from the leader. Quarantined nodes come last, because
+/// theirs may be from an old disk. `nodes` must be in the same order as the client's endpoints.
 async fn list_members(client: &Client, nodes: &[NodeStatusResult]) -> Vec<v1::Member> {
     let mut candidates: Vec<_> = client.endpoints().as_slice().iter().zip(nodes).collect();
-    candidates.sort_by_key(|(_, node)| !node.has_quorum());
+    candidates.sort_by_key(|(_, node)| (node.reports_quarantine(), !node.has_quorum()));
     for (endpoint, node) in candidates {
         let client = Client::for_node(endpoint.clone(), client.options().clone());
         if node.result.is_ok()
