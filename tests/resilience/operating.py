@@ -1,8 +1,10 @@
 """What an operator does to a node, and sees of it."""
 
 import shutil
+import subprocess
 import time
 import urllib.error
+from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
@@ -10,6 +12,7 @@ import grpc
 from prove.checks import CheckFailed, http_get, poll
 from prove.client import list_all, new_instance, parse_error, register
 from prove.cluster import run_cli
+from prove.runner import REPO_ROOT
 from prove.stubs import pb
 
 # Far longer than anything takes, even on a busy machine.
@@ -42,6 +45,17 @@ def assert_unchanged(probe, seconds):
 def slow_down_syncs(servers, milliseconds):
     for server in servers:
         Path(server.env["SLOW_SYNC_FILE"]).write_text(str(milliseconds))
+
+
+@contextmanager
+def last_release(cluster):
+    """Nodes that start within the block run release 0.3.0."""
+    binary = cluster.binary
+    cluster.binary = subprocess.check_output([REPO_ROOT / "scripts/build-release", "18740b0c"], text=True).strip()
+    try:
+        yield
+    finally:
+        cluster.binary = binary
 
 
 def wipe(*servers):

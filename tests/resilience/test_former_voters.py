@@ -1,15 +1,12 @@
 """Disks from before the cluster grew can be a quorum of the former voters. They never stop the intact majority."""
 
-import subprocess
-
 import pytest
 
-from operating import TIMEOUT_S, assert_unchanged, cli, instances, readiness, wait, wait_for_alarm, write
+from operating import TIMEOUT_S, assert_unchanged, cli, instances, last_release, readiness, wait, wait_for_alarm, write
 from prove.alarms import QUARANTINE_LOGS
 from prove.images import roll_back, take_image
 from prove.logs import NO_QUORUM_LOGS, REMOVAL_LOGS
 from prove.ports import free_port
-from prove.runner import REPO_ROOT
 
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS | QUARANTINE_LOGS | {"LOG_DIVERGED": "disks are rolled back"})
 
@@ -55,6 +52,16 @@ def run_alone(servers, writes):
             server.start()
         for number in range(writes):
             write(servers[0], f"alone-{start}-{number}")
+
+
+def move_client_port(servers):
+    """Starts the nodes, the first with a new address, and waits until their configuration has it."""
+    moved = servers[0]
+    moved.client_port = free_port()
+    for server in servers:
+        server.start()
+    write(moved, "moved")
+    wait("the address is stored", lambda: moved.client_address in cli([moved], "cluster members").stdout)
 
 
 def expect_rescue(cluster, server, backup):
@@ -140,9 +147,7 @@ def test_former_sole_voter_with_a_later_configuration_removes_no_node(new_cluste
         cluster.join(cluster.add("n4")).kill()
     else:
         first.kill()
-        first.client_port = free_port()
-        write(first.start(), "moved")
-        wait("the address is stored", lambda: first.client_address in cli([first], "cluster members").stdout)
+        move_client_port([first])
     intact[0].start()
     wait_for_alarm(first, "LOG_DIVERGED", first)
     assert_unchanged(lambda: intact[0].alive, CHECK_INS_S)
@@ -174,13 +179,31 @@ def test_quorum_of_removed_nodes_exits(new_cluster):
 
 
 @full
-def test_former_sole_voter_on_the_last_release_blocks_no_election(new_cluster, monkeypatch):
+@pytest.mark.expected_logs(REMOVAL_LOGS)
+def test_removed_nodes_with_a_later_configuration_quarantine_no_sole_voter(new_cluster):
+    cluster = new_cluster()
+    first, *removed = cluster
+    write(first, "before")
+    for server in removed:
+        take_image(server)
+    write(first, "acknowledged")
+    for server in removed:
+        cluster.cli("cluster", "remove", server.name)
+        server.wait(TIMEOUT_S)
+    first.kill()
+    roll_back(*removed)
+    move_client_port(removed)
+    first.start()
+    expect_service([first])
+    assert_unchanged(lambda: instances(first), CHECK_INS_S)
+
+
+@full
+def test_former_sole_voter_on_the_last_release_blocks_no_election(new_cluster):
     cluster = new_cluster(size=1)
     (first,), intact = grow(cluster, 3, rolled_back=1)
     # The snapshot of a machine also takes its binary back.
-    build = subprocess.run([REPO_ROOT / "scripts/build-release", "18740b0c"], stdout=subprocess.PIPE, check=True)
-    with monkeypatch.context() as patch:
-        patch.setattr(cluster, "binary", build.stdout.decode().strip())
+    with last_release(cluster):
         run_alone([first], 1)
     for server in intact:
         server.start()

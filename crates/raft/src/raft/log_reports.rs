@@ -93,8 +93,7 @@ impl SharedState {
         if cause == Some(QuarantineCause::Diverged) {
             self.standing.forget_reported_commit(reporter);
         } else if let Some(committed) = decode(report.committed) {
-            // An earlier release doesn't name its voters, which may have been replaced.
-            if let Some(voters) = report.voters.clone() {
+            if let Some(voters) = report.voters.clone().or_else(|| self.assumed_voters()) {
                 self.check_reported_commit(reporter, ReportedCommit { committed, voters })
                     .await;
             }

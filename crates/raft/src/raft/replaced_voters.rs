@@ -6,7 +6,8 @@
 //! - A node refuses the Raft calls of a sender whose voters it has seen replaced. That sender lacks a committed entry,
 //!   so with intact disks it can't win an election, and is at most a deposed leader.
 //! - A sole voter takes part in every election and every commit. If it hears of one that it has missed, it has
-//!   forgotten that the cluster has grown, and quarantines itself. It may have accepted writes since.
+//!   forgotten that the cluster has grown, and quarantines itself. It may have accepted writes since. An initial member
+//!   proves no growth: that member was removed, and its own disk is the old one.
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tonic::Status;
 
 use super::{
     Raft,
+    configuration::ID_OFFSET,
     divergence::lacks,
     shared::SharedState,
     types::{Metrics, StoredMembership, TypeConfig, Vote, log_id},
@@ -36,6 +38,10 @@ pub(super) fn is_sole_voter(metrics: &Metrics) -> bool {
     metrics.membership_config.voter_ids().eq([metrics.id])
 }
 
+fn is_initial_member(id: u64) -> bool {
+    id < ID_OFFSET
+}
+
 impl Raft {
     /// Returns true if this node is the only voter in its newest configuration.
     #[doc(hidden)]
@@ -47,6 +53,13 @@ impl Raft {
 impl SharedState {
     pub(super) fn committed_voters(&self) -> Option<Voters> {
         self.metrics(|metrics| voters_of(&metrics.committed_membership_config))
+    }
+
+    /// Returns the voters of a member whose release doesn't name them, unless a voter has joined since the cluster
+    /// formed. The member may then go by former voters.
+    pub(super) fn assumed_voters(&self) -> Option<Voters> {
+        let voters = self.committed_voters()?;
+        voters.ids.iter().copied().all(is_initial_member).then_some(voters)
     }
 
     /// Fails if this node has committed a configuration that replaces the sender's `voters`.
@@ -69,6 +82,9 @@ impl SharedState {
     /// Quarantines this node if it is the sole voter, although `reporter` has committed other voters in an entry that
     /// this node lacks.
     pub(super) async fn check_sole_voter_against_report(&self, reporter: NodeId, committed: Voters) {
+        if is_initial_member(reporter.0) {
+            return;
+        }
         let index = committed.index;
         // The lookup fails if this node has purged that part of its log, and the comparison of the indexes if it has
         // changed its configuration since, for example for a new address.
@@ -83,19 +99,19 @@ impl SharedState {
         }
     }
 
-    /// Returns false, and quarantines this node, if it is the sole voter and hasn't elected `leader`.
+    /// Returns false if this node is the sole voter and hasn't elected `leader`. Quarantines it if that proves a growth.
     pub(super) async fn check_sole_voter_against_leader(&self, leader: Vote) -> bool {
         let is_missed = self.is_sole_voter_and(move |_, state| has_missed_election(state.vote_ref(), &leader));
         match is_missed.await {
             Some(false) => true,
-            Some(true) => {
+            Some(true) if !is_initial_member(leader.leader_id.voted_for) => {
                 let (term, node) = (leader.leader_id.term, leader.leader_id.voted_for);
                 self.diverge(format!(
                     "this node's log makes it the only voter, but node {node} has won term {term} without it"
                 ));
                 false
             }
-            None => false,
+            Some(true) | None => false,
         }
     }
 
