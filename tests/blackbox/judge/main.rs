@@ -1,6 +1,6 @@
 //! Checks histories of a register for linearizability. The search is that of `porcupine-rs`; only the model is ours.
 //!
-//! Each line of the input is a [`Request`] in JSON. Each line of the output is `linearizable`, `violation` or `timeout`.
+//! Each line of the input is a [`Request`] in JSON. Each output line is `linearizable`, `violation` or `timeout`.
 
 use std::{error::Error, io, time::Duration};
 

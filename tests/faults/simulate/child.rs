@@ -165,7 +165,7 @@ pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
 
 /// Runs a program until it exits or times out, capturing its output in files in `dir`.
 ///
-/// The timeout limits the sum of the program's CPU time and the time for which all its threads are blocked. It thus ends
+/// The timeout limits the program's CPU time plus the time for which all its threads are blocked. It thus ends
 /// both an endless loop and a deadlock, but not a program that waits for a core on a busy machine.
 ///
 /// # Errors

@@ -10,8 +10,7 @@ use tokio::sync::watch;
 
 use super::{
     DiskSpace, codec,
-    replaced_voters::voters_of,
-    shared::SharedState,
+    shared::{SharedState, voters_of},
     types::{Leadership, LogId, Metrics, TypeConfig, Vote},
 };
 use crate::model::{Member, NodeId, Term};

@@ -9,8 +9,8 @@ use super::{
     codec::{log_id_from_proto, log_id_to_proto},
     divergence,
     quarantine::Ack,
-    replaced_voters::{is_sole_voter, voters_of},
-    shared::SharedState,
+    replaced_voters::is_sole_voter,
+    shared::{SharedState, voters_of},
     standing::{Comparison, ReportedCommit},
     types::{LogId, Metrics, Vote},
 };

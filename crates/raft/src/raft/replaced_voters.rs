@@ -18,21 +18,12 @@ use super::{
     Raft,
     configuration::ID_OFFSET,
     divergence::lacks,
-    shared::SharedState,
-    types::{Metrics, StoredMembership, TypeConfig, Vote, log_id},
+    shared::{SharedState, voters_of},
+    types::{Metrics, TypeConfig, Vote, log_id},
 };
 use crate::{model::NodeId, peer::Voters, throttle::Throttle};
 
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Returns `None` if the node has no configuration yet.
-pub(super) fn voters_of(configuration: &StoredMembership) -> Option<Voters> {
-    let entry = configuration.log_id().as_ref()?;
-    let (term, index) = (entry.committed_leader_id().term, entry.index());
-    let mut ids: Vec<u64> = configuration.voter_ids().collect();
-    ids.sort_unstable();
-    Some(Voters { index, ids, term })
-}
 
 pub(super) fn is_sole_voter(metrics: &Metrics) -> bool {
     metrics.membership_config.voter_ids().eq([metrics.id])
@@ -99,7 +90,7 @@ impl SharedState {
         }
     }
 
-    /// Returns false if this node is the sole voter and hasn't elected `leader`. Quarantines it if that proves a growth.
+    /// Returns false if this node is the sole voter and hasn't elected `leader`. Quarantines it if that proves growth.
     pub(super) async fn check_sole_voter_against_leader(&self, leader: Vote) -> bool {
         let is_missed = self.is_sole_voter_and(move |_, state| has_missed_election(state.vote_ref(), &leader));
         match is_missed.await {

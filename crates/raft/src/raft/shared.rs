@@ -18,11 +18,11 @@ use super::{
     quarantine::Acknowledgements,
     standing::Standing,
     state_machine::Core,
-    types::{Leadership, LogId, Metrics, TypeConfig},
+    types::{Leadership, LogId, Metrics, StoredMembership, TypeConfig},
 };
 use crate::{
     model::{LogIndex, NodeId, Term},
-    peer::{LogReport, Peers},
+    peer::{LogReport, Peers, Voters},
     storage::SnapshotStore,
     watch::Hub,
 };
@@ -153,4 +153,13 @@ pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> 
     voter_sets
         .iter()
         .all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+}
+
+/// Returns the voters that this node names to others, or `None` if it has no configuration yet.
+pub(super) fn voters_of(configuration: &StoredMembership) -> Option<Voters> {
+    let entry = configuration.log_id().as_ref()?;
+    let (term, index) = (entry.committed_leader_id().term, entry.index());
+    let mut ids: Vec<u64> = configuration.voter_ids().collect();
+    ids.sort_unstable();
+    Some(Voters { index, ids, term })
 }
