@@ -244,14 +244,14 @@ async fn tls_on_a_plain_port_gets_a_clear_error() {
     );
 }
 
-/// Sends a vote request, an append and a snapshot as node 2, and returns which of them reached Raft. The append makes
-/// the node adopt term 99. The vote request doesn't, because a leader rejects it.
+/// Sends a vote request, an append and a snapshot as node 20, and returns which of them reached Raft. The append makes
+/// the sole voter quarantine itself. The vote request has no effect, because a leader rejects it.
 async fn send_raft_messages(channel: Channel, cluster_id: &str) -> [bool; 3] {
     fn request<T>(cluster_id: &str, message: T) -> Request<T> {
         let mut request = Request::new(message);
         for (key, value) in [
             ("roster-cluster-id", cluster_id),
-            ("roster-from", "2"),
+            ("roster-from", "20"),
             ("roster-to", "1"),
         ] {
             request.metadata_mut().insert(key, value.parse().expect("ASCII"));
@@ -260,7 +260,7 @@ async fn send_raft_messages(channel: Channel, cluster_id: &str) -> [bool; 3] {
     }
     let vote = Some(internal::Vote {
         term: 99,
-        node_id: 2,
+        node_id: 20,
         committed: true,
     });
     let mut client = PeerClient::new(channel);
@@ -281,7 +281,8 @@ async fn send_raft_messages(channel: Channel, cluster_id: &str) -> [bool; 3] {
     if let Ok(responses) = &mut responses {
         // Dropping the stream would cancel the call, possibly before the node has read the request.
         let response = responses.get_mut().message().await;
-        assert!(matches!(response, Ok(Some(_))), "{response:?}");
+        let code = response.as_ref().map_err(tonic::Status::code).err();
+        assert_eq!(code, Some(tonic::Code::FailedPrecondition), "{response:?}");
     }
     [
         vote.is_ok(),
@@ -298,9 +299,9 @@ async fn peer_port_only_accepts_valid_node_certificates() {
     let with_pair = |pair: &CertAndKey| Some(ca.config(&TLS13, Some(pair)));
     let valid = channel(address, with_pair(&ca.issue(|_| {})));
     let cluster_id = hello(valid.clone()).await.expect("a node is accepted").cluster_id;
-    let term = async || {
+    let has_leader = async || {
         let status = ca.client(&cluster).node_status().await.expect("the node responds");
-        status.header.unwrap_or_default().term
+        !status.leader.is_empty()
     };
     let attack = async |channel: Channel| send_raft_messages(channel, &cluster_id).await;
 
@@ -327,14 +328,13 @@ async fn peer_port_only_accepts_valid_node_certificates() {
             with_pair(&ca.issue(|params| params.extended_key_usages.truncate(1))),
         ),
     ];
-    let term_before = term().await;
     for (name, config) in cases {
         assert!(hello(channel(address, config.clone())).await.is_err(), "{name}");
         assert_eq!(attack(channel(address, config)).await, [false; 3], "{name}");
     }
-    assert_eq!(term().await, term_before);
+    assert!(has_leader().await);
     assert_eq!(attack(valid).await, [true; 3]);
-    eventually("the new term", async || (term().await >= 99).then_some(())).await;
+    eventually("the quarantine", async || (!has_leader().await).then_some(())).await;
 }
 
 /// The third node keeps its old certificate, like a node whose key was stolen.

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{model::NodeId, peer::Voters, throttle::Throttle};
 
-const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
+static REFUSALS: Throttle = Throttle::new(Duration::from_secs(10));
 
 pub(super) fn is_sole_voter(metrics: &Metrics) -> bool {
     metrics.membership_config.voter_ids().eq([metrics.id])
@@ -55,7 +55,6 @@ impl SharedState {
 
     /// Fails if this node has committed a configuration that replaces the sender's `voters`.
     pub(super) fn check_voters(&self, sender: NodeId, voters: &Voters) -> Result<(), Status> {
-        static REFUSALS: Throttle = Throttle::new(REFUSAL_LOG_INTERVAL);
         let Some(own) = self.committed_voters().filter(|own| own.replace(voters)) else {
             return Ok(());
         };
@@ -102,7 +101,14 @@ impl SharedState {
                 ));
                 false
             }
-            Some(true) | None => false,
+            Some(true) => {
+                if REFUSALS.allow() {
+                    let node = leader.leader_id.voted_for;
+                    tracing::info!(target: "roster::raft::quarantine", node, "refusing a leader that was removed");
+                }
+                false
+            }
+            None => false,
         }
     }
 

@@ -228,7 +228,10 @@ impl SharedState {
         }
         match self.check_leader(leader, ids).await {
             true => Ok(()),
-            false => Err(self.stopped_status()),
+            false if self.stopping.is_cancelled() => Err(self.stopped_status()),
+            false => Err(Status::failed_precondition(
+                "this node cannot verify the leader's election",
+            )),
         }
     }
 
