@@ -8,7 +8,9 @@ from prove.images import roll_back, take_image
 from prove.logs import NO_QUORUM_LOGS, REMOVAL_LOGS
 from prove.ports import free_port
 
-pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS | QUARANTINE_LOGS | {"LOG_DIVERGED": "disks are rolled back"})
+pytestmark = pytest.mark.expected_logs(
+    NO_QUORUM_LOGS | QUARANTINE_LOGS | dict.fromkeys(["MEMBER_QUARANTINED", "LOG_DIVERGED"], "disks are rolled back")
+)
 
 full = pytest.mark.full
 # Longer than two check-ins, after which a member that is reported as removed would have exited.
