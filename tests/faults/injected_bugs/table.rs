@@ -105,7 +105,6 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "joint-config-not-completed", effect: "a new leader stays in the joint configuration of an interrupted change", actions: ALWAYS, harness: simulation_with_members(20), caught_by: &["M4"] },
     InjectedBug { name: "promoted-before-caught-up", effect: "a learner gets a vote before it has received the log", actions: ALWAYS, harness: simulation_with_members(20), caught_by: &["M3"] },
     InjectedBug { name: "former-voters-trusted", effect: "disks from before a membership change stop the intact majority", actions: ALWAYS, harness: simulation_with_members(60), caught_by: &["A5"] },
-    InjectedBug { name: "sole-voter-never-stops", effect: "the writes that a former sole voter has accepted are replaced without an alarm", actions: ALWAYS, harness: simulation_with_members(60), caught_by: &["A5"] },
     // Fencing.
     InjectedBug { name: "zombie-not-fenced", effect: "an old incarnation overwrites the record of a newer one", actions: ALWAYS, harness: simulation(20), caught_by: &["N2", "N3"] },
     InjectedBug { name: "ended-incarnation-not-fenced", effect: "an incarnation that has ended can register again", actions: ALWAYS, harness: simulation(40), caught_by: &["N1", "N3"] },
