@@ -42,7 +42,7 @@ stage_python() { pytest_side_by_side -m 'not full' tests; }
 define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python-full behaviour suites 21 "all Python tests that aren't timed, except those of installation"
+define_stage python-full behaviour suites 34 "all Python tests that aren't timed, except those of installation"
 stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 # In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
