@@ -79,6 +79,21 @@ groups:
           description: "`roster services --lost -A` lists them. Start each, or run `roster dismiss -n NAMESPACE SERVICE`."
           runbook: "docs/operations.md#lost-services"
 
+      # Only the node that a backup was confirmed to knows its time, so a recent value still counts while that node is down.
+      # A node without any reports +Inf.
+      - alert: RosterBackupOld
+        expr: |
+          min by (job) (roster_backup_age_seconds) > 26 * 3600
+          and min by (job) (min_over_time(roster_backup_age_seconds[1d])) > 2 * 3600
+          and (
+            min by (job) (min_over_time(roster_backup_age_seconds[7d])) < Inf
+            or max by (job) (roster_keys offset 1d) > 0
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has had no backup for more than a day"
+          runbook: "docs/operations.md#old-backups"
+
       - alert: RosterSlowFsync
         expr: histogram_quantile(0.99, rate(roster_log_fsync_seconds_bucket[5m])) > 0.1
         for: 5m

@@ -7,9 +7,11 @@ use std::{
 };
 
 use clap::Args;
+use roster_api::transport::HANDSHAKE_FAILED;
 use roster_cli::cli::{failure::Failure, session::Session, signals::Signals};
-use roster_client::{Client, Endpoints, Options};
+use roster_client::{Client, Endpoints, ErrorKind, Options};
 use rustix::process::Signal;
+use tonic::Code;
 
 use crate::{
     agent::{Agent, Settings},
@@ -19,6 +21,7 @@ use crate::{
     throttle::Throttle,
 };
 
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -42,7 +45,7 @@ pub(super) struct AgentArgs {
     /// TOML file with settings, mounts and services
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Check the settings, --consul-config-dir and --consul-data-dir, and exit without opening a port
+    /// Check the settings, all files and the token, and exit without opening a port
     #[arg(long)]
     dry_run: bool,
 }
@@ -69,9 +72,12 @@ impl AgentArgs {
         result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
         telemetry::abort_on_panic();
         if self.dry_run {
-            let result = Agent::dry_run(&config);
+            let result = match Agent::dry_run(&config, &session.client) {
+                Ok(()) => check_cluster(&session.client).await,
+                Err(reason) => Err(Failure::Other(reason)),
+            };
             telemetry::flush();
-            return result.map_err(Failure::Other);
+            return result;
         }
         if settings.needs_default_address() {
             let address = wait_for_address(session.client.endpoints()).await;
@@ -99,6 +105,22 @@ impl AgentArgs {
         telemetry::flush();
         Ok(())
     }
+}
+
+/// Fails if the cluster refuses the agent, which would then never become ready. An agent outwaits a cluster that is down.
+async fn check_cluster(client: &Client) -> Result<(), Failure> {
+    let Err(error) = client.with_timeout(CHECK_TIMEOUT).caller().await else {
+        return Ok(());
+    };
+    let is_refused = match &error.kind {
+        ErrorKind::Unreachable(cause) => cause.starts_with(HANDSHAKE_FAILED),
+        _ => matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied),
+    };
+    if is_refused {
+        return Err(error.into());
+    }
+    tracing::warn!(%error, "cannot check the agent's token, because the cluster doesn't answer");
+    Ok(())
 }
 
 /// Returns the local address that this host uses to reach the cluster. Retries on failure, because there may be no

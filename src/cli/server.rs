@@ -8,6 +8,7 @@ use crate::server::{self, DevCluster, DevOptions, ServerError, ServerOptions};
 fn server_failure(error: ServerError) -> Failure {
     match error {
         ServerError::Config(error) => Failure::Usage(error.to_string()),
+        ServerError::Hangup => Failure::Hangup(error.to_string()),
         error => Failure::Other(error.to_string()),
     }
 }

@@ -13,6 +13,7 @@ use roster_cli::cli::{failure::Failure, instance, session::Session, signals::Sig
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::{
     files,
@@ -144,9 +145,10 @@ async fn save(path: &Path, session: &mut Session) -> Result<(), Failure> {
     }
     let directory = path.parent().filter(|parent| *parent != Path::new(""));
     let directory = directory.unwrap_or(Path::new("."));
-    let file = write_temp_file(directory, session, to_failure).await?;
+    let (file, origin) = write_temp_file(directory, session, to_failure).await?;
     let (backup, checksum) = Backup::read(file.path()).map_err(backup_failure)?;
     files::persist(file.as_file(), file.path(), path).map_err(to_failure)?;
+    confirm(origin, session).await;
     if session.output.is_json() {
         return print_summary(&backup, Some(checksum), session);
     }
@@ -163,7 +165,7 @@ async fn save_to_stdout(session: &mut Session) -> Result<(), Failure> {
     }
     let directory = env::temp_dir();
     let to_failure = |error: io::Error| Failure::Other(format!("cannot write to {}: {error}", directory.display()));
-    let file = write_temp_file(&directory, session, to_failure).await?;
+    let (file, origin) = write_temp_file(&directory, session, to_failure).await?;
     let contents = describe_contents(&Backup::read(file.path()).map_err(backup_failure)?.0);
     let mut reader = file.reopen().map_err(to_failure)?;
     drop(file);
@@ -177,21 +179,40 @@ async fn save_to_stdout(session: &mut Session) -> Result<(), Failure> {
         .map_err(io::Error::other)
         .flatten()
         .map_err(Failure::Output)?;
+    confirm(origin, session).await;
     session
         .output
         .print_note(&format!("saved {contents} to standard output"));
     Ok(())
 }
 
+#[derive(Clone, Copy)]
+enum Origin {
+    Cluster,
+    StoppedNode,
+}
+
+/// Tells the cluster that its backup is safe. A failure leaves the backup as good as it is.
+async fn confirm(origin: Origin, session: &mut Session) {
+    if let Origin::Cluster = origin
+        && let Err(error) = session.client.confirm_snapshot().await
+        && error.code() != Code::Unimplemented
+    {
+        let note = format!("the backup is complete, but roster_backup_age_seconds doesn't count it: {error}");
+        session.output.print_note(&note);
+    }
+}
+
 async fn write_temp_file(
     directory: &Path,
     session: &mut Session,
     to_failure: impl Fn(io::Error) -> Failure + Copy,
-) -> Result<NamedTempFile, Failure> {
+) -> Result<(NamedTempFile, Origin), Failure> {
     let file = NamedTempFile::with_prefix_in(TEMP_FILE_PREFIX, directory).map_err(to_failure)?;
     match session.data_dir.as_deref().map(Backup::from_data_dir) {
         None | Some(Err(BackupError::Open(OpenError::InUse { .. }))) => {
             download(file.as_file(), session, to_failure).await?;
+            Ok((file, Origin::Cluster))
         }
         Some(backup) => {
             backup
@@ -200,9 +221,9 @@ async fn write_temp_file(
                 .map_err(to_failure)?;
             let note = "the node is stopped, so this backup only includes the writes that reached its Raft log";
             session.output.print_note(note);
+            Ok((file, Origin::StoppedNode))
         }
     }
-    Ok(file)
 }
 
 fn describe_contents(backup: &Backup) -> String {

@@ -66,6 +66,7 @@ pub(super) fn render(node: &Node, api: &Api, sources: &Sources) -> String {
     add_client_traffic(&mut page, node, api, &sources.quotas);
     add_quorum(&mut page, node, &sources.counts);
     add_disk(&mut page, node, &sources.storage);
+    add_backups(&mut page, api);
     add_leases(&mut page, node);
     add_watches(&mut page, node);
     add_registry(&mut page, node);
@@ -95,6 +96,12 @@ fn add_resources(page: &mut Page, sources: &Sources) {
         "The amount of a limited resource that calls hold",
         budgets,
     );
+}
+
+fn add_backups(page: &mut Page, api: &Api) {
+    let age = api.last_backup().age().map_or(f64::INFINITY, |age| age.as_secs_f64());
+    let help = "The time since a client last confirmed a backup to this node";
+    page.gauge("backup_age_seconds", help, age);
 }
 
 fn add_remotes(page: &mut Page, node: &Node) {

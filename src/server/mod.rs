@@ -17,21 +17,19 @@ mod node_storage;
 mod raft_runtime;
 mod repair;
 mod running_node;
+mod signals;
 mod watchdog;
 
 use std::path::PathBuf;
 
-use tokio::{
-    runtime::Builder,
-    signal::unix::{Signal, SignalKind, signal},
-};
+use tokio::runtime::Builder;
 use tracing_subscriber::EnvFilter;
 
 pub use self::{
     dev::{DevCluster, DevOptions, run_dev},
     error::ServerError,
 };
-use self::{raft_runtime::RaftRuntime, running_node::RunningNode};
+use self::{raft_runtime::RaftRuntime, running_node::RunningNode, signals::Signals};
 use crate::{
     config::{Config, ConfigError, Settings},
     file_limit,
@@ -58,7 +56,8 @@ roster_api::renamed!(
 /// Flags take precedence over environment variables, which take precedence over the file.
 ///
 /// On SIGTERM, the node transfers its leadership to another node, closes its watches, and exits. A node that
-/// has been removed from its cluster exits with 0.
+/// has been removed from its cluster exits with 0. SIGHUP stops a node with exit code 129, unless it runs under nohup,
+/// under the packages' systemd unit, or as a container's first process.
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(after_help = "\
 Examples:
@@ -82,7 +81,7 @@ pub struct ServerOptions {
     pub check: bool,
 }
 
-/// Runs a node, blocking until the process receives SIGTERM or SIGINT.
+/// Runs a node, blocking until the process receives SIGTERM, SIGINT or SIGHUP.
 pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     let settings = match &options.config {
         Some(path) => options.settings.with_fallback(Settings::from_file(path)?),
@@ -109,7 +108,11 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     })
 }
 
-async fn run_node(mut config: Config, raft_runtime: &mut RaftRuntime, mut signals: Signals) -> Result<(), ServerError> {
+async fn run_node(
+    mut config: Config,
+    raft_runtime: &mut RaftRuntime,
+    signals: &mut Signals,
+) -> Result<(), ServerError> {
     let (node, result) = loop {
         let node = tokio::select! {
             result = RunningNode::start(&config, raft_runtime.handle()) => result?,
@@ -154,7 +157,7 @@ fn run_process(
     log_filter: EnvFilter,
     log_json: bool,
     api_threads: Option<usize>,
-    main: impl AsyncFnOnce(&mut RaftRuntime, Signals) -> Result<(), ServerError>,
+    main: impl AsyncFnOnce(&mut RaftRuntime, &mut Signals) -> Result<(), ServerError>,
 ) -> Result<(), ServerError> {
     telemetry::start_buffered(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
     telemetry::abort_on_panic();
@@ -171,34 +174,15 @@ fn run_process(
     let api = api.map_err(ServerError::system("cannot start threads"))?;
     let mut raft = RaftRuntime::start(raft_threads)?;
     api.spawn(service::monitor_load());
-    let result = api.block_on(async { main(&mut raft, Signals::new()?).await });
+    let result = api.block_on(async {
+        let mut signals = Signals::new()?;
+        main(&mut raft, &mut signals).await?;
+        signals.check_hangup()
+    });
     api.shutdown_timeout(raft_runtime::STOP_TIMEOUT);
     raft.stop();
     telemetry::flush();
     result
-}
-
-/// The signals that stop a node.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn new() -> Result<Self, ServerError> {
-        let handler = |kind| signal(kind).map_err(ServerError::system("cannot install signal handlers"));
-        Ok(Self {
-            terminate: handler(SignalKind::terminate())?,
-            interrupt: handler(SignalKind::interrupt())?,
-        })
-    }
-
-    async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-        }
-    }
 }
 
 #[cfg(test)]

@@ -88,6 +88,10 @@ impl Ports {
             stop_client_port: CancellationToken::new(),
             stop_peer_port: CancellationToken::new(),
         };
+        ports
+            .api
+            .last_backup()
+            .keep_in(sources.storage.data_dir.last_backup_path());
         ports.api.set_readiness(Readiness::NotReady).await;
         let monitoring = monitoring::router(ports.monitored_node.clone(), ports.api.clone(), sources.clone());
         let metrics::Sources {

@@ -40,7 +40,7 @@ use super::{
     status,
     v1::{
         auth::AuthService, cluster::ClusterService, datacenters::DatacentersService, history::HistoryService,
-        leases::LeasesService, registry::RegistryService,
+        last_backup::LastBackup, leases::LeasesService, registry::RegistryService,
     },
     xds::{Failover, XdsService},
 };
@@ -92,6 +92,7 @@ struct Shared {
     health: HealthReporter,
     requests: Arc<RequestMetrics>,
     xds_failover: Arc<Failover>,
+    last_backup: Arc<LastBackup>,
 }
 
 struct Services {
@@ -161,6 +162,7 @@ impl Default for Api {
                 health,
                 requests: Arc::default(),
                 xds_failover: Arc::default(),
+                last_backup: Arc::default(),
             }),
             connection: Connection::new(Origin::UNKNOWN_CLIENT),
             authorization: None,
@@ -187,7 +189,7 @@ impl Api {
             history: HistoryServer::new(HistoryService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             datacenters: DatacentersServer::new(DatacentersService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
-            cluster: ClusterServer::new(ClusterService::new())
+            cluster: ClusterServer::new(ClusterService::new(Arc::clone(&self.shared.last_backup)))
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
             node,
@@ -241,6 +243,10 @@ impl Api {
         let holder = Caller::identify(&services.node, &self.connection, &head).holder();
         let share = self.connection.limits.streams.reserve_event_stream(holder, limit);
         share.map_err(|error| error.into_status())
+    }
+
+    pub(crate) fn last_backup(&self) -> &LastBackup {
+        &self.shared.last_backup
     }
 
     pub(crate) fn request_metrics(&self) -> &RequestMetrics {

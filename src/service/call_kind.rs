@@ -43,6 +43,7 @@ const METHODS: &[Method] = &[
     method("/roster.v1.Cluster/RemoveMember", Change, Unary),
     method("/roster.v1.Cluster/TransferLeadership", Change, Unary),
     method("/roster.v1.Cluster/SaveSnapshot", Change, ResponseStream),
+    method("/roster.v1.Cluster/ConfirmSnapshot", Change, Unary),
     method("/roster.v1.Cluster/GetSettings", Status, Unary).reading_registry(),
     method("/roster.v1.Cluster/ChangeSettings", Change, Unary),
     method("/roster.v1.Cluster/GetStateHash", Status, Unary),
@@ -183,7 +184,7 @@ impl Method {
     }
 }
 
-fn is_etcd_path(path: &str) -> bool {
+pub(super) fn is_etcd_path(path: &str) -> bool {
     ETCD_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
@@ -317,9 +318,10 @@ mod tests {
             names.sort_unstable();
             names.join(" ")
         };
-        let changes = "Authenticate ChangeSettings Compact CreateToken DeleteRange DeltaAggregatedResources Deregister \
-                       DismissLostService Drain LeaseRevoke ListTokens PromoteMembers RemoveMember Resign RevokeLease \
-                       RevokeToken SaveSnapshot SetAnonymousAccess TransferLeadership Undrain Unlock Update";
+        let changes = "Authenticate ChangeSettings Compact ConfirmSnapshot CreateToken DeleteRange \
+                       DeltaAggregatedResources Deregister DismissLostService Drain LeaseRevoke ListTokens \
+                       PromoteMembers RemoveMember Resign RevokeLease RevokeToken SaveSnapshot SetAnonymousAccess \
+                       TransferLeadership Undrain Unlock Update";
         assert_eq!(names(|method| method.kind == Change), changes);
         assert_eq!(names(|method| method.access == Access::Login), "Authenticate");
     }

@@ -748,6 +748,13 @@ impl Cluster for NodeService {
         Err(Status::unimplemented("not implemented by the fake node"))
     }
 
+    async fn confirm_snapshot(
+        &self,
+        _: Request<v1::ConfirmSnapshotRequest>,
+    ) -> Result<Response<v1::ConfirmSnapshotResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
     async fn get_settings(
         &self,
         _: Request<v1::GetSettingsRequest>,

@@ -277,7 +277,7 @@ def caddy(harness):
 
 def verify_unit(box: Sandbox, name: str, text: str) -> dict:
     """Verifies a unit with systemd-analyze, and returns its settings."""
-    (box.dir / name).write_text(replace_all(text, {"ExecStart=roster": f"ExecStart={box.dir}/roster"}))
+    (box.dir / name).write_text(text.replace("ExecStart=roster", f"ExecStart={box.dir}/roster"))
     # Unknown keys and invalid values only cause warnings.
     warnings = [line for line in box.run("systemd-analyze", "verify", box.dir / name).splitlines() if name in line]
     assert_equal(warnings, [], f"warnings about {name}")

@@ -23,6 +23,7 @@ ALWAYS_EXPECTED_LOGS = {
     "alarm raised kind=OVERLOADED": "several checks flood a node",
     "lost: deadline has elapsed": "a busy machine delays an agent's connection",
     "the agent is open": "most checks give an agent a token without closing it",
+    "rejected a connection to the client port": "several checks try certificates that aren't trusted",
     "rejecting a Eureka request": "the checks see the status of each response",
     "rejecting a request for an unknown host": "the checks see the status of each response",
     "closing a ZooKeeper connection after a bad request": "several checks send garbage to each port",

@@ -457,6 +457,11 @@ def _test_save_snapshot(node):
     require(0 < max(sizes) <= 1 << 20, f"the largest part has {max(sizes)} bytes")
 
 
+@rpc_test("Cluster/ConfirmSnapshot")
+def _test_confirm_snapshot(node):
+    check_header(node.cluster.ConfirmSnapshot(pb.ConfirmSnapshotRequest(), timeout=CALL_TIMEOUT_S))
+
+
 @rpc_test("Cluster/GetSettings")
 def _test_get_settings(node):
     response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))

@@ -42,7 +42,7 @@ async fn settings_changes_reach_all_nodes() {
             assert_eq!(read_setting(other, "format-max "), "3");
         }
     }
-    assert_eq!(read_setting(&cluster.nodes[0], "active log format"), "3");
+    assert_eq!(read_setting(&cluster.nodes[0], "active log format"), "4");
 
     let too_low = run_settings_command(&cluster.nodes[0], &["instances=1"]);
     assert_eq!(too_low.status.code(), Some(1));

@@ -162,6 +162,7 @@ enum Permission {
     WriteService,
     ReadAll,
     ReadKey,
+    Backups,
     Admin,
 }
 
@@ -198,7 +199,8 @@ const REQUESTS: &[(&str, Permission, &str)] = &[
     ("Cluster/PromoteMembers", Permission::Admin, r#"{"memberIds": [1]}"#),
     ("Cluster/RemoveMember", Permission::Admin, r#"{"memberId": 77}"#),
     ("Cluster/TransferLeadership", Permission::Admin, r#"{"toMemberId": 1}"#),
-    ("Cluster/SaveSnapshot", Permission::Admin, "{}"),
+    ("Cluster/SaveSnapshot", Permission::Backups, "{}"),
+    ("Cluster/ConfirmSnapshot", Permission::Backups, "{}"),
     ("Cluster/GetSettings", Permission::ReadAll, "{}"),
     ("Cluster/ChangeSettings", Permission::Admin, r#"{"settings": {}}"#),
     ("Cluster/GetStateHash", Permission::Admin, "{}"),
@@ -269,7 +271,8 @@ async fn grants_allow_exactly_their_services() {
         all_methods()
     );
     let secured = SecuredCluster::start(1).await;
-    let tokens: [(&[&str], &[Permission]); 8] = [
+    let tokens: [(&[&str], &[Permission]); 9] = [
+        (&["--backups"], &[AnyGrant, Backups]),
         (&["--read=other"], &[AnyGrant]),
         (
             &["--write=prod/web", "--write=web2", "--write=we", "--write-keys=*"],

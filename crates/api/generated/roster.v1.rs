@@ -133,7 +133,12 @@ pub struct Grant {
     /// The level of access: READ, WRITE or ADMIN.
     #[prost(enumeration = "grant::Role", tag = "1")]
     pub role: i32,
-    /// The services or keys that the grant applies to. Required for READ and WRITE, and not allowed for ADMIN.
+    /// True for a grant that only allows SaveSnapshot and ConfirmSnapshot. Its role must be READ, and it has no target. A
+    /// backup holds all services and keys, and the hashes of all tokens. Needs log format 4.
+    #[prost(bool, tag = "4")]
+    pub backups: bool,
+    /// The services or keys that the grant applies to. Required for READ and WRITE, except with `backups`, and not
+    /// allowed for ADMIN.
     #[prost(oneof = "grant::Target", tags = "2, 3")]
     pub target: ::core::option::Option<grant::Target>,
 }
@@ -191,7 +196,8 @@ pub mod grant {
             }
         }
     }
-    /// The services or keys that the grant applies to. Required for READ and WRITE, and not allowed for ADMIN.
+    /// The services or keys that the grant applies to. Required for READ and WRITE, except with `backups`, and not
+    /// allowed for ADMIN.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Target {
         /// A service name pattern: "prod/web", "prod/web-*", "prod/*" or "\*". Without a slash, the namespace is "default".
@@ -850,6 +856,36 @@ impl ::prost::Name for SaveSnapshotResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.SaveSnapshotResponse".into()
+    }
+}
+/// A report that a backup is stored and verified.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmSnapshotRequest {}
+impl ::prost::Name for ConfirmSnapshotRequest {
+    const NAME: &'static str = "ConfirmSnapshotRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ConfirmSnapshotRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ConfirmSnapshotRequest".into()
+    }
+}
+/// The response to a ConfirmSnapshotRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmSnapshotResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+}
+impl ::prost::Name for ConfirmSnapshotResponse {
+    const NAME: &'static str = "ConfirmSnapshotResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ConfirmSnapshotResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ConfirmSnapshotResponse".into()
     }
 }
 /// A request for the status of the node that receives it.
@@ -4914,6 +4950,32 @@ pub mod cluster_client {
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Cluster", "SaveSnapshot"));
             self.inner.server_streaming(req, path, codec).await
+        }
+        /// Reports that the caller has just stored and verified a backup. The node that receives the call records the time for
+        /// its metric `roster_backup_age_seconds`.
+        pub async fn confirm_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfirmSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmSnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Cluster/ConfirmSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Cluster", "ConfirmSnapshot"));
+            self.inner.unary(req, path, codec).await
         }
         /// Returns the replicated settings.
         pub async fn get_settings(

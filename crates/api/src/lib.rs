@@ -18,6 +18,8 @@ pub mod resolver;
 pub mod time;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(feature = "tls")]
+mod tls_refusal;
 pub mod transport;
 
 /// The gRPC metadata key for the expected cluster id. A node accepts the call only if it belongs to the expected

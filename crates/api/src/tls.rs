@@ -9,13 +9,15 @@ use std::{
 
 use http::Uri;
 use rustls::{
-    CertificateError, ClientConfig, RootCertStore,
+    ClientConfig, RootCertStore,
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, ServerName, pem::PemObject as _},
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+#[doc(hidden)]
+pub use crate::tls_refusal::describe_refusal;
 use crate::{
     input::text_file::{self, UTF8_BOM},
     transport::{ByteStream, Connector, HANDSHAKE_FAILED, connect_tcp, host},
@@ -52,7 +54,8 @@ pub fn parse_certificates(pem: &[u8]) -> io::Result<Vec<CertificateDer<'static>>
 pub fn parse_roots(pem: &[u8]) -> io::Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in parse_certificates(pem)? {
-        roots.add(certificate).map_err(io::Error::other)?;
+        let added = roots.add(certificate);
+        added.map_err(|error| io::Error::other(describe_refusal(&error)))?;
     }
     Ok(roots)
 }
@@ -71,22 +74,7 @@ pub fn explain_handshake_error(error: io::Error) -> io::Error {
     let (kind, reason) = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         None => return error,
         Some(rustls::Error::InvalidMessage(_)) => (io::ErrorKind::Unsupported, "the port doesn't use TLS".into()),
-        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            (error.kind(), "the certificate is not signed by a trusted CA".into())
-        }
-        Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
-            (error.kind(), "the certificate has expired".into())
-        }
-        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, .. })) => (
-            error.kind(),
-            format!("the certificate is not valid for {}", expected.to_str()),
-        ),
-        Some(rustls::Error::AlertReceived(alert)) => (
-            error.kind(),
-            format!("the other side rejected the connection ({alert:?})"),
-        ),
-        Some(rustls::Error::General(reason)) => (error.kind(), reason.clone()),
-        Some(other) => (error.kind(), other.to_string()),
+        Some(cause) => (error.kind(), describe_refusal(cause)),
     };
     io::Error::new(kind, format!("{HANDSHAKE_FAILED}: {reason}"))
 }

@@ -27,6 +27,16 @@ impl Client {
             timeout: self.options.timeout,
         })
     }
+
+    /// Reports that a backup is stored and verified, for the metric `roster_backup_age_seconds`. Nodes before version
+    /// 0.4.0 fail with `UNIMPLEMENTED`.
+    pub async fn confirm_snapshot(&self) -> Result<v1::ConfirmSnapshotResponse, Error> {
+        let send = |channel, request| async move { ClusterClient::new(channel).confirm_snapshot(request).await };
+        Ok(self
+            .call(CallKind::Read, v1::ConfirmSnapshotRequest {}, send)
+            .await?
+            .response)
+    }
 }
 
 impl BackupDownload {

@@ -123,7 +123,7 @@ function notAllowedView() {
   return [
     title,
     h("div.card", emptyState("lock", `The token ${token} may not read this page`, "This is what it has access to:",
-      h("ul.grants", grants.map((grant) => h("li",
+      h("ul.grants", grants.map((grant) => grant.backups ? h("li", h("span.muted", "Save backups")) : h("li",
         h("span.muted", `${capitalize(grant.role)} ${grant.keys ? "keys" : "services"}`),
         grant.keys ? keysLink(grant.keys) : servicesLink(grant.services)))),
       h("a.button", { href: "#/sign-in" }, "Use another token"))),

@@ -143,7 +143,7 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&DevCluster)) -> Resu
             temp_dir.path()
         }
     };
-    run_process(log_filter, options.log_json, None, async |raft_runtime, mut signals| {
+    run_process(log_filter, options.log_json, None, async |raft_runtime, signals| {
         let raft_runtime = raft_runtime.handle();
         let root = &std::path::absolute(root).map_err(ServerError::system("cannot resolve --data-dir"))?;
         let mut sites = Site::plan(options, root)?;

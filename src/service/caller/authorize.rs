@@ -196,7 +196,17 @@ impl Caller {
     /// Authorizes an administrative call. `action` describes the call, and is written to the audit log along with the
     /// call's result.
     pub(in crate::service) fn authorize_admin(&self, action: impl Display) -> Result<&Node, Denied> {
-        let node = self.allow_or_deny(self.has_grant(Role::Admin, |_| true), Role::Admin, || "the cluster")?;
+        self.authorize_audited(self.has_grant(Role::Admin, |_| true), "the cluster", action)
+    }
+
+    /// Like [`Self::authorize_admin`], for the calls that a grant for backups allows, too.
+    pub(in crate::service) fn authorize_backup(&self, action: &str) -> Result<&Node, Denied> {
+        let is_allowed = self.has_grant(Role::Read, |grant| *grant == Grant::Backups);
+        self.authorize_audited(is_allowed, "the cluster or save backups", action)
+    }
+
+    fn authorize_audited(&self, is_allowed: bool, subject: &str, action: impl Display) -> Result<&Node, Denied> {
+        let node = self.allow_or_deny(is_allowed, Role::Admin, || subject)?;
         self.check_not_revoked()?;
         self.0.record.lock().admin_action = Some(action.to_string());
         Ok(node)

@@ -45,8 +45,8 @@ struct Inner {
     connection: Arc<Connection>,
     identity: Identity,
     method: Uri,
-    /// True if the token was sent in etcd's `token` metadata key. This matters because etcd clients identify errors by
-    /// the message text.
+    /// True if the token was sent in etcd's `token` metadata key, or if a certificate stands for it in a call of etcd's
+    /// API. This matters because etcd clients identify errors by the message text.
     is_etcd_client: bool,
     /// True if the call has an `Authorization` header, even if that header contains no Roster token.
     has_credential: bool,

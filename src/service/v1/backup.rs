@@ -44,7 +44,7 @@ pub(super) async fn save(
     backups: &Quota,
     deadline: Instant,
 ) -> Result<ResponseStream<v1::SaveSnapshotResponse>, Status> {
-    let node = caller.authorize_admin("save a backup")?;
+    let node = caller.authorize_backup("save a backup")?;
     let busy = || read_error(NodeError::Overloaded { call_kind: "backups" });
     let permit = backups.try_acquire().ok_or_else(busy)?;
     // After a linearizable read, the local state includes every write that was acknowledged before the call.

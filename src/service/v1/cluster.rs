@@ -1,10 +1,13 @@
 //! The `roster.v1.Cluster` service. The status, hash and member list RPCs work without a quorum.
 
+use std::{sync::Arc, time::SystemTime};
+
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
 
-use super::{backup, members};
+use super::{backup, last_backup::LastBackup, members};
 use crate::{
+    blocking,
     model::{Member, MemberRole, Role},
     mount::Adapter,
     node::{Alarm, Node},
@@ -37,6 +40,7 @@ use crate::{
 pub(in crate::service) struct ClusterService {
     /// Allows only one backup at a time, because each backup pins an old version of the state in memory.
     backups: Quota,
+    last_backup: Arc<LastBackup>,
 }
 
 pub(in crate::service) fn local_status(node: &Node) -> v1::GetNodeStatusResponse {
@@ -74,8 +78,11 @@ fn alarm_to_proto(alarm: &Alarm) -> v1::Alarm {
 }
 
 impl ClusterService {
-    pub(in crate::service) fn new() -> Self {
-        Self { backups: Quota::new(1) }
+    pub(in crate::service) fn new(last_backup: Arc<LastBackup>) -> Self {
+        Self {
+            backups: Quota::new(1),
+            last_backup,
+        }
     }
 }
 
@@ -195,6 +202,19 @@ impl Cluster for ClusterService {
         let caller = Caller::of(&request);
         let stream = backup::save(&caller, &self.backups, deadline(request.metadata())).await?;
         Ok(respond(caller, stream))
+    }
+
+    async fn confirm_snapshot(
+        &self,
+        request: Request<v1::ConfirmSnapshotRequest>,
+    ) -> RpcResult<v1::ConfirmSnapshotResponse> {
+        let caller = Caller::of(&request);
+        let header = Some(stale_header(caller.authorize_backup("confirm a backup")?));
+        let last_backup = Arc::clone(&self.last_backup);
+        if let Ok(Err(error)) = blocking::run(move || last_backup.record(SystemTime::now())).await {
+            tracing::warn!(%error, "cannot save the time of the last backup");
+        }
+        Ok(Response::new(v1::ConfirmSnapshotResponse { header }))
     }
 
     async fn get_settings(&self, request: Request<v1::GetSettingsRequest>) -> RpcResult<v1::GetSettingsResponse> {

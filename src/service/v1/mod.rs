@@ -18,6 +18,7 @@ mod explain;
 pub(super) mod history;
 mod ignored_field;
 mod keep_alive;
+pub(super) mod last_backup;
 pub(super) mod leases;
 pub(super) mod members;
 pub(super) mod registry;

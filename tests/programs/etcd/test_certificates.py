@@ -9,6 +9,8 @@ from http.client import HTTPSConnection
 import grpc
 import pytest
 
+from prove.checks import poll
+from prove.cluster import run_cli
 from prove.logs import REJECTED_CALL_LOGS
 
 from .client import TIMEOUT_S, Client, error_of
@@ -60,7 +62,45 @@ def test_certificate_has_the_grants_of_its_token(cluster):
         watch = client.watch(key=b"app/a")
         cluster.cli("auth", "token", "revoke", "app")
         assert error_of(next, watch)[0] == "UNAUTHENTICATED"
-        assert 'stands for the token "app"' in error_of(client.call, "Put", key=b"app/a")[1]
+        assert error_of(client.call, "Put", key=b"app/a")[1] == "etcdserver: invalid auth token"
+        poll("the node logs the cause", lambda: "stands for the token" in cluster["n1"].output(), TIMEOUT_S)
+
+
+def test_errors_are_the_same_as_with_a_password(cluster):
+    password = [("token", cluster.create_token("other", "--write-keys", "app/*"))]
+    with connect(cluster, "certs/clients/app") as certified, connect(cluster) as plain:
+        for method in "Range", "Put", "DeleteRange":
+            expected = ("PERMISSION_DENIED", "etcdserver: permission denied")
+            assert error_of(certified.call, method, key=b"health") == expected
+            assert error_of(plain.call, method, password, key=b"health") == expected
+    files = cluster.root / "certs/clients/app"
+    flags = ["--cacert", cluster.client_ca, "--cert", files / "tls.crt", "--key", files / "tls.key"]
+    endpoint = f"https://{cluster['n1'].client_address}"
+    subprocess.run(
+        ["etcdctl", "--endpoints", endpoint, *flags, "--command-timeout=60s", "endpoint", "health"], check=True
+    )
+
+
+def test_version_1_is_refused_in_words(cluster):
+    directory = cluster.root / "old"
+    directory.mkdir()
+    authority = cluster.root / "certs/client-ca"
+    for arguments in (
+        "req -newkey rsa:2048 -noenc -keyout tls.key -out request -subj /CN=app",
+        f"x509 -req -in request -CA {authority}.crt -CAkey {authority}.key -out tls.crt",
+    ):
+        subprocess.run(["openssl", *arguments.split()], cwd=directory, check=True, capture_output=True)
+    if "Version: 1" not in subprocess.check_output(
+        ["openssl", "x509", "-in", directory / "tls.crt", "-text"], text=True
+    ):
+        pytest.skip("this OpenSSL creates no certificates of version 1")
+    with connect(cluster, "old") as client:
+        assert error_of(client.call, "Put", key=b"app/a")[0] == "UNAVAILABLE"
+    poll("the node logs the cause", lambda: "X.509 version 1" in cluster["n1"].output(), TIMEOUT_S)
+    flags = ["--source-cert", directory / "tls.crt", "--source-key", directory / "tls.key"]
+    assert "X.509 version 1" in run_cli(cluster.binary, "127.0.0.1:1", "import", "etcd", "127.0.0.1:1", *flags).stderr
+    cluster["n1"].kill()
+    assert "old/tls.crt" in cluster["n1"].expect_start_failure("X.509 version 1", client_tls=directory)
 
 
 def test_other_certificates_give_no_access(cluster):

@@ -352,7 +352,7 @@ fn valid_admin_request(method: &MethodDescriptor) -> DynamicMessage {
             },
         ),
         "TransferLeadership" => to_dynamic(&input, &v1::TransferLeadershipRequest { to_member_id: 1 }),
-        "SaveSnapshot" | "ListTokens" | "GetAuthStatus" | "GetCaller" => DynamicMessage::new(input),
+        "SaveSnapshot" | "ConfirmSnapshot" | "ListTokens" | "GetAuthStatus" | "GetCaller" => DynamicMessage::new(input),
         "CreateToken" => {
             let grants = Grant::for_everything(Role::Write).into();
             to_dynamic(

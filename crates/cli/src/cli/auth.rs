@@ -90,7 +90,8 @@ Examples:
   roster auth token create payments --write 'prod/payments-*' --read 'prod/*' > payments.token
   roster auth token create payments-2 --like payments --valid-for 90d
   roster auth token create legacy --write legacy --secret-file consul.token
-  roster auth token create backup --write-keys 'locks/backup/*'")]
+  roster auth token create cron --write-keys 'locks/cron/*'
+  roster auth token create backup --backups")]
 pub struct CreateArgs {
     /// Name of the token, for the audit log
     name: TokenName,
@@ -100,6 +101,9 @@ pub struct CreateArgs {
     /// Allow everything, including managing members, settings, backups and tokens
     #[arg(long, group = "grants")]
     admin: bool,
+    /// Allow saving backups, which hold all services and keys
+    #[arg(long, group = "grants", alias = "backup")]
+    backups: bool,
     /// Services that the token may list and watch: NAMESPACE/SERVICE, SERVICE (in the "default" namespace), or * for
     /// all
     #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
@@ -163,6 +167,7 @@ impl AuthCommand {
 impl CreateArgs {
     async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let mut grants = Vec::from_iter(self.admin.then_some(Grant::Admin));
+        grants.extend(self.backups.then_some(Grant::Backups));
         for (role, services, keys) in [
             (Role::Write, self.write, self.write_keys),
             (Role::Read, self.read, self.read_keys),
@@ -433,6 +438,7 @@ fn describe_grants(grants: &[v1::Grant]) -> String {
         match &grant.target {
             Some(Target::Services(pattern)) => format!("{role} {pattern}"),
             Some(Target::Keys(pattern)) => format!("{role} keys {pattern}"),
+            None if grant.backups => "backups".into(),
             None => role,
         }
     };

@@ -36,6 +36,9 @@ pub enum Failure {
     /// The child process couldn't be started. Holds the message and the exit code that a shell would use (126 or 127).
     #[error("{0}")]
     CannotStart(String, u8),
+    /// SIGHUP has stopped a node. The exit code is the one that a shell reports for that signal.
+    #[error("{0}")]
+    Hangup(String),
     /// The output pipe is closed. The command exits silently with code 0.
     #[error("output pipe closed")]
     ClosedPipe,
@@ -49,6 +52,7 @@ impl Failure {
     /// Returns the exit code, as documented in `roster --help`.
     pub fn exit_code(&self) -> u8 {
         match self {
+            Self::Hangup(_) => 129,
             Self::LockLost(_) => 6,
             Self::LockBusy(_) => 5,
             Self::OutcomeUnknown(_) => 4,
@@ -90,7 +94,7 @@ impl Failure {
             Self::Usage(_) => Code::InvalidArgument,
             Self::Unavailable(_) => Code::Unavailable,
             Self::OutcomeUnknown(_) => Code::DeadlineExceeded,
-            Self::LockLost(_) => Code::Aborted,
+            Self::LockLost(_) | Self::Hangup(_) => Code::Aborted,
             Self::Other(_) | Self::LockBusy(_) | Self::CannotStart(..) => Code::FailedPrecondition,
             Self::Output(_) | Self::Json(_) | Self::ClosedPipe => Code::Internal,
         };

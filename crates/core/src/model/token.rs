@@ -132,6 +132,9 @@ pub enum Grant {
     Services(Role, ServicePattern),
     Keys(Role, Pattern),
     Admin,
+    /// Allows saving backups, and covers no service or key.
+    #[doc(hidden)]
+    Backups,
 }
 
 impl Grant {
@@ -139,6 +142,7 @@ impl Grant {
         match self {
             Self::Services(role, _) | Self::Keys(role, _) => *role,
             Self::Admin => Role::Admin,
+            Self::Backups => Role::Read,
         }
     }
 
@@ -167,6 +171,7 @@ impl fmt::Display for Grant {
             Self::Services(role, pattern) => write!(f, "{role} {pattern}"),
             Self::Keys(role, pattern) => write!(f, "{role} keys {pattern}"),
             Self::Admin => f.write_str("admin"),
+            Self::Backups => f.write_str("backups"),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Determines the log format that a command needs. A node proposes no command before that format is active (ADR 16).
 
 use super::{AccessChange, Command, CompareTarget, Format, KeyWrite, Txn};
-use crate::model::limits::TTL_MAX_MS;
+use crate::model::{Grant, limits::TTL_MAX_MS};
 
 /// The largest value in format 1. Its nodes can't read a snapshot item of more than 1 MiB.
 const FIRST_VALUE_MAX_BYTES: usize = 512 << 10;
@@ -23,6 +23,9 @@ impl Command {
             }
             Self::Txn(txn) => second_format_feature(txn),
             Self::Compact(_) => Some("compaction on all nodes"),
+            Self::ChangeAccess(AccessChange::CreateToken(token)) if token.grants.contains(&Grant::Backups) => {
+                return Some((Format::FOURTH, "a token for backups"));
+            }
             Self::ChangeAccess(change) => return third_format_feature(change).map(|feature| (Format::THIRD, feature)),
             Self::Dismiss(_) => return Some((Format::THIRD, "dismissing a lost service")),
             Self::ChangeSettings(change) => {

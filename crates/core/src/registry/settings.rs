@@ -132,6 +132,9 @@ impl Format {
     /// The format that adds the lifetimes and the cutoffs of tokens (ADR 52), and the history (ADR 55).
     #[doc(hidden)]
     pub const THIRD: u32 = 3;
+    /// The format that adds the grant for backups (ADR 61).
+    #[doc(hidden)]
+    pub const FOURTH: u32 = 4;
 
     /// Returns a format as this version of Roster enables it.
     pub fn of_this_version(number: u32) -> Self {
@@ -305,7 +308,7 @@ mod tests {
         assert_eq!(harness.revision(), Revision(0));
         assert_eq!(set_format(&mut harness, 3), Ok(Outcome::FormatSet { format: 3 }));
         assert_eq!(set_format(&mut harness, 2), Ok(Outcome::FormatSet { format: 3 }));
-        assert_eq!(harness.registry.state().format().version, "0.3.0");
+        assert_eq!(harness.registry.state().format().version, env!("CARGO_PKG_VERSION"));
         assert_eq!(harness.revision(), Revision(1));
     }
 

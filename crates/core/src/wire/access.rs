@@ -32,8 +32,9 @@ pub fn grant_to_proto(grant: &Grant) -> v1::Grant {
         target: match grant {
             Grant::Services(_, pattern) => Some(Target::Services(pattern.to_string())),
             Grant::Keys(_, pattern) => Some(Target::Keys(pattern.to_string())),
-            Grant::Admin => None,
+            Grant::Admin | Grant::Backups => None,
         },
+        backups: *grant == Grant::Backups,
     }
 }
 
@@ -193,8 +194,10 @@ impl Validator {
         }
     }
 
-    fn grant(&mut self, path: &Path<'_>, v1::Grant { role, target }: v1::Grant) -> Option<Grant> {
+    fn grant(&mut self, path: &Path<'_>, v1::Grant { role, target, backups }: v1::Grant) -> Option<Grant> {
         match (self.role(&path.field("role"), role)?, target) {
+            (Some(Role::Read), None) if backups => Some(Grant::Backups),
+            _ if backups => self.reject(&path.field("backups"), "needs the role READ, and no target"),
             (None, _) => self.reject(&path.field("role"), "must be READ, WRITE or ADMIN"),
             (Some(Role::Admin), None) => Some(Grant::Admin),
             (Some(Role::Admin), Some(_)) => self.reject(&path.field("target"), "must be unset for ADMIN"),

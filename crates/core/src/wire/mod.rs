@@ -112,7 +112,7 @@ mod generated {
 /// Don't use a new format until the cluster has upgraded to it. Add each new feature to
 /// [`Command::required_format`](crate::registry::Command::required_format), so that its writes are rejected with
 /// [`Reason::FormatNotActive`] until then. See ADR 16.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));

@@ -11,6 +11,7 @@
 //! the contents of the log or the behaviour of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1`
 //! writes the files of a new version. Never change the files of a released version.
 
+mod fourth_format;
 mod second_format;
 mod third_format;
 
@@ -438,6 +439,7 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (126, third_format::expiries()),
         (127, third_format::recorded_writes()),
         (130, third_format::ends_of_losses()),
+        (131, fourth_format::writes()),
     ]
 }
 

@@ -29,6 +29,7 @@ pub(super) const IDENTITY_FILE: &str = "identity";
 pub(super) const DELETIONS_FILE: &str = "deletions";
 pub(super) const QUARANTINE_FILE: &str = "quarantine";
 const RESERVE_FILE: &str = "reserve";
+const LAST_BACKUP_FILE: &str = "last-backup";
 pub(super) const LOG_DIR: &str = "log";
 pub(super) const LOG_FORMAT_FILE: &str = "log-format";
 pub(super) const SNAPSHOT_DIR: &str = "snapshots";
@@ -44,7 +45,7 @@ const MEMBER_FILE_NAMES: [&str; 8] = [
     SNAPSHOT_DIR,
     STAGING_DIR,
 ];
-const OTHER_FILE_NAMES: [&str; 3] = [ADMIN_SOCKET_FILE, LOCK_FILE, RESERVE_FILE];
+const OTHER_FILE_NAMES: [&str; 4] = [ADMIN_SOCKET_FILE, LAST_BACKUP_FILE, LOCK_FILE, RESERVE_FILE];
 
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserve file. Deleting the file frees enough disk space to log hours of lease renewals.
@@ -155,6 +156,12 @@ impl DataDir {
     #[doc(hidden)]
     pub fn set_aside_at_next_open(&self) -> Result<(), OpenError> {
         create_directory(&self.path().join(OLD_DATA_DIR))
+    }
+
+    /// Returns the file for the time of the last backup.
+    #[doc(hidden)]
+    pub fn last_backup_path(&self) -> PathBuf {
+        self.path().join(LAST_BACKUP_FILE)
     }
 
     /// Returns the free space that this process can use, in bytes, excluding reserved space.

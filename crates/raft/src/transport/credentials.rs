@@ -6,7 +6,7 @@
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
-use roster_api::tls::{ALPN_HTTP2, parse_certificates, provider};
+use roster_api::tls::{ALPN_HTTP2, describe_refusal, parse_certificates, provider};
 use rustls::{
     ClientConfig, ServerConfig, client::Resumption, pki_types::CertificateDer, sign::SingleCertAndKey, version::TLS13,
 };
@@ -70,10 +70,7 @@ impl PeerCredentials {
         let trusted = parse_certificates(&files.ca.pem).map_err(TlsError::at(&files.ca.path))?;
         let expires_at = path_expiry(&pair.cert, &trusted);
         let result = verifier.verify(&pair.cert).map_err(|error| {
-            let error = match error {
-                rustls::Error::General(reason) => reason,
-                error => error.to_string(),
-            };
+            let error = describe_refusal(&error);
             format!(
                 "other nodes would reject this certificate: {error}; it must be signed by {CA_FILE}, and be valid now \
                  for both server and client authentication"

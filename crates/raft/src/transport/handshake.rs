@@ -1,6 +1,6 @@
 //! Establishes connections with or without TLS. If only one side uses TLS, reports the mismatch with a clear error.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use http::Uri;
 use roster_api::{
@@ -77,7 +77,6 @@ pub(super) async fn accept(
     port: Port,
     tls: Option<Tls>,
 ) -> io::Result<Accepted> {
-    static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
     let is_tls = starts_with_tls(&stream).await?;
     let from = stream.peer_addr()?;
     let accepted = |stream, handshake| Accepted { stream, handshake };
@@ -93,15 +92,23 @@ pub(super) async fn accept(
         // Don't log this: nodes with `--tls-optional` try TLS first.
         (None, true) => return Err(refuse(stream, TLS_REFUSED, "this port doesn't use TLS").await),
     };
-    if let Err(error) = &result
-        && port == Port::Peer
+    result.inspect_err(|error| log_rejection(port, from, error))
+}
+
+/// The other side only gets an alert, which doesn't say what is wrong with its certificate.
+fn log_rejection(port: Port, from: SocketAddr, error: &io::Error) {
+    static PEER_LOG: Throttle = Throttle::new(LOG_INTERVAL);
+    static CLIENT_LOG: Throttle = Throttle::new(LOG_INTERVAL);
+    match port {
         // Don't log disconnects, because a peer may simply have shut down during the handshake.
-        && !is_disconnect(error)
-        && FAILURE_LOG.allow()
-    {
-        tracing::warn!(target: "roster::transport::handshake", %from, %error, "rejected a connection to the peer port");
+        Port::Peer if !is_disconnect(error) && PEER_LOG.allow() => {
+            tracing::warn!(target: "roster::transport::handshake", %from, %error, "rejected a connection to the peer port");
+        }
+        Port::Client if error.kind() == io::ErrorKind::InvalidData && CLIENT_LOG.allow() => {
+            tracing::warn!(target: "roster::transport::handshake", %from, %error, "rejected a connection to the client port");
+        }
+        Port::Peer | Port::Client => {}
     }
-    result
 }
 
 async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls) -> io::Result<Stream> {

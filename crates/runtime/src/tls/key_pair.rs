@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
-use roster_api::tls::{parse_certificates, provider};
+use roster_api::tls::{describe_refusal, parse_certificates, provider};
 use rustls::{
     ServerConfig,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
@@ -42,10 +42,13 @@ impl KeyPairFiles {
         let der = PrivateKeyDer::from_pem_slice(&key.pem).map_err(|_| "no private key in PEM format found");
         let der = der.map_err(TlsError::at(&key.path))?;
         let pair = CertifiedKey::from_der(chain, der, &provider()).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => format!("the key doesn't match {CERTIFICATE_FILE}"),
-            error => error.to_string(),
+            rustls::Error::InconsistentKeys(_) => {
+                TlsError::at(&key.path)(format!("the key doesn't match {CERTIFICATE_FILE}"))
+            }
+            rustls::Error::InvalidCertificate(_) => TlsError::at(&certificate.path)(describe_refusal(&error)),
+            error => TlsError::at(&key.path)(describe_refusal(&error)),
         });
-        Ok(Arc::new(pair.map_err(TlsError::at(&key.path))?))
+        pair.map(Arc::new)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{
         import::overlaps,
         policy::Policy,
     },
-    model::{Grant, InstanceKey, Namespace, Pattern, Role, SecretHash, Selector, ServicePattern},
+    model::{Grant, InstanceKey, KeyRange, Namespace, Pattern, Role, SecretHash, Selector, ServicePattern},
     wire::text::truncate,
 };
 
@@ -115,6 +115,23 @@ impl Access {
         self.has_key_grant(role, |pattern| pattern.matches(key))
     }
 
+    /// Returns the parts of some ranges, which must be in ascending order, that the caller may read.
+    pub(in crate::agent) fn readable_parts(&self, ranges: &[KeyRange]) -> Vec<KeyRange> {
+        let patterns = match &self.0 {
+            _ if self.has_key_grant(Role::Read, |it| *it == Pattern::ALL) => return ranges.into(),
+            Identity::Anonymous(_) => return Vec::new(),
+            Identity::Token(token) => token.grants.iter().filter_map(|grant| match grant {
+                Grant::Keys(_, pattern) => Some(pattern),
+                _ => None,
+            }),
+        };
+        let patterns = Vec::from_iter(patterns);
+        ranges
+            .iter()
+            .flat_map(|range| matching_parts(range, &patterns))
+            .collect()
+    }
+
     /// Returns true if the caller has `role` on all services that the selector can select.
     pub(in crate::agent) fn allows_all(&self, role: Role, selector: &Selector) -> bool {
         self.has_service_grant(role, |pattern| pattern.covers_selector(selector))
@@ -148,5 +165,53 @@ impl Access {
     pub(in crate::agent) fn require_write(&self, key: &InstanceKey) -> Result<()> {
         self.require_login()?;
         self.require_service(Role::Write, &key.namespace, key.service.as_str())
+    }
+}
+
+/// Returns the parts of a range that the patterns match, in ascending order. Each is within one pattern, as a node
+/// requires. The range must hold either all or none of the keys with any longer prefix.
+fn matching_parts(range: &KeyRange, patterns: &[&Pattern]) -> Vec<KeyRange> {
+    if patterns.iter().any(|pattern| pattern.covers_range(range)) {
+        return vec![range.clone()];
+    }
+    let parts = patterns.iter().map(|pattern| match pattern {
+        Pattern::Exact(key) => KeyRange::new(key.as_bytes(), b""),
+        Pattern::Prefix(prefix) => KeyRange::with_prefix(prefix.as_bytes()),
+    });
+    let mut parts = Vec::from_iter(parts.filter(|part| range.contains(&part.start)));
+    // Two patterns are either nested or disjoint. The outer one comes first.
+    parts.sort_by(|a, b| (&a.start, a.is_single_key()).cmp(&(&b.start, b.is_single_key())));
+    parts.dedup_by(|inner, outer| outer.contains(&inner.start));
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_hold_each_readable_key_once() {
+        let keys = ["a", "a/", "a/b", "a/b/c", "a/bc", "ab", "b"];
+        let texts = ["a", "a*", "a/*", "a/b", "a/b*", "a/b/*", "b"];
+        for mask in 0..1 << texts.len() {
+            let chosen = texts.iter().enumerate().filter(|(index, _)| (mask >> index) & 1 == 1);
+            let patterns = Vec::from_iter(chosen.map(|(_, text)| Pattern::parse(text).unwrap()));
+            let is_readable = |key: &str| patterns.iter().any(|it| it.matches(key.as_bytes()));
+            for prefix in keys.into_iter().chain([""]) {
+                let parts = matching_parts(&KeyRange::with_prefix(prefix.as_bytes()), &Vec::from_iter(&patterns));
+                let listed = parts
+                    .iter()
+                    .flat_map(|part| keys.into_iter().filter(|key| part.contains(key.as_bytes())));
+                let expected = keys
+                    .into_iter()
+                    .filter(|key| key.starts_with(prefix) && is_readable(key));
+                assert_eq!(
+                    Vec::from_iter(listed),
+                    Vec::from_iter(expected),
+                    "{prefix} {patterns:?}"
+                );
+                assert!(parts.iter().all(|part| patterns.iter().any(|it| it.covers_range(part))));
+            }
+        }
     }
 }

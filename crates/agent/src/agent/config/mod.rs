@@ -3,7 +3,7 @@
 mod settings;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
@@ -57,6 +57,8 @@ pub struct Config {
     pub(super) zookeeper_shared_zxids: bool,
     pub(super) client_tls: Option<PathBuf>,
     pub(super) tls_optional: bool,
+    /// The index of the listener that serves Consul's API in plain text, beside one with TLS.
+    pub(super) plain_consul: Option<usize>,
     pub(super) check_tls: Option<PathBuf>,
     pub(super) policy: Policy,
     pub(super) allowed_hosts: AllowedHosts,
@@ -90,6 +92,12 @@ impl Config {
         self.listeners.iter().any(|(own, _)| *own == protocol)
     }
 
+    /// Returns each protocol once, even if it has two ports.
+    pub(super) fn protocols(&self) -> impl Iterator<Item = Protocol> + Clone {
+        let all = Protocol::ALL.into_iter().chain([Protocol::Eureka]);
+        all.filter(|protocol| self.serves(*protocol))
+    }
+
     pub(super) fn serves_consul_or_dns(&self) -> bool {
         self.serves(Protocol::Consul) || self.serves(Protocol::Dns)
     }
@@ -104,8 +112,16 @@ impl Config {
 
 impl Settings {
     /// Validates the settings and fills in defaults. `default_address` is used if `--address` isn't set.
-    pub fn validate(self, namespace: Namespace, default_address: String) -> Result<Config, String> {
+    pub fn validate(mut self, namespace: Namespace, default_address: String) -> Result<Config, String> {
+        if self.consul_https.is_some() && self.client_tls.is_none() {
+            return Err("--consul-https: needs --client-tls".into());
+        }
+        if self.consul.is_none() && !self.all {
+            self.consul = self.consul_https.take();
+        }
         let listeners = self.listeners()?;
+        let first_consul = listeners.iter().position(|(protocol, _)| *protocol == Protocol::Consul);
+        let plain_consul = self.consul_https.and(first_consul);
         let policy = self.policy()?;
         let ineffective = self.ineffective();
         let without_address = self.services.iter().filter(|service| service.address.is_none());
@@ -113,14 +129,7 @@ impl Settings {
         if self.keys && !self.all && self.consul.is_none() && self.zookeeper.is_none() {
             return Err("--keys: only Consul and ZooKeeper use keys: add --consul, --zookeeper or --all".into());
         }
-        let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let name = self.name.unwrap_or_else(host_name);
-        NodeName::parse(&name).map_err(|error| format!("--name: {name:?} {error}"))?;
-        if name.parse::<u16>().is_ok() {
-            return Err(format!(
-                "--name: {name:?} would look like a port in instance ids: choose a non-numeric name"
-            ));
-        }
+        let name = parse_name(self.name)?;
         let address = parse_service_address(&self.address.unwrap_or(default_address));
         let address = address.map_err(|reason| format!("--address: {reason}"))?;
         let duration = |flag: &str, text: Option<String>| {
@@ -145,8 +154,7 @@ impl Settings {
             node
         };
         let import = ServicePattern::parse(self.import.as_deref().unwrap_or("*"));
-        let consul = listeners.iter().find(|(protocol, _)| *protocol == Protocol::Consul);
-        let consul_port = consul.map(|(_, address)| address.port());
+        let consul_port = first_consul.map(|index| listeners[index].1.port());
         Ok(Config {
             identity: Arc::new(Identity::new(&namespace, &node, consul_port)),
             datacenter: self.datacenter.as_deref().map(parse_datacenter).transpose()?,
@@ -170,6 +178,7 @@ impl Settings {
             consul_defaults: self.consul_defaults,
             client_tls: self.client_tls,
             tls_optional: self.tls_optional,
+            plain_consul,
             check_tls: self.check_tls,
             policy,
             keys: self.keys,
@@ -182,7 +191,8 @@ impl Settings {
 
     /// Returns true if `--address` isn't set and the agent needs an address for its node or its services.
     pub fn needs_default_address(&self) -> bool {
-        self.address.is_none() && (self.all || self.consul.is_some() || self.dns.is_some() || self.has_services())
+        let listeners = [self.consul, self.consul_https, self.dns];
+        self.address.is_none() && (self.all || listeners.iter().any(Option::is_some) || self.has_services())
     }
 
     fn has_services(&self) -> bool {
@@ -244,7 +254,14 @@ impl Settings {
                 .all
                 .then(|| SocketAddr::from(([127, 0, 0, 1], protocol.default_port())));
             let Some(address) = address.or(usual) else { continue };
-            if self.insecure != Some(true) && self.client_tls.is_none() && !address.ip().to_canonical().is_loopback() {
+            let needs_tls = self.insecure != Some(true) && !address.ip().to_canonical().is_loopback();
+            if needs_tls && protocol == Protocol::Consul && self.consul_https.is_some() {
+                return Err(format!(
+                    "--consul: {address} is not a loopback address, and beside --consul-https it serves plain text. \
+                     Use 127.0.0.1, or allow this with --insecure"
+                ));
+            }
+            if needs_tls && self.client_tls.is_none() {
                 return Err(format!(
                     "--{}: {address} is not a loopback address, and traffic would be neither encrypted nor \
                      authenticated. Use 127.0.0.1 or --client-tls, or allow this with --insecure",
@@ -253,6 +270,13 @@ impl Settings {
             }
             listeners.push((protocol, address));
         }
+        listeners.extend(self.consul_https.map(|address| (Protocol::Consul, address)));
+        let mut earlier = BTreeSet::new();
+        if let Some((_, address)) = listeners.iter().find(|(_, it)| it.port() != 0 && !earlier.insert(*it)) {
+            return Err(format!(
+                "{address} is given twice: each protocol needs a port of its own"
+            ));
+        }
         if listeners.is_empty() && !self.has_services() {
             return Err(
                 "nothing to serve: pass --all, or one of --consul, --dns, --redis, --zookeeper and --eureka".into(),
@@ -260,6 +284,18 @@ impl Settings {
         }
         Ok(listeners)
     }
+}
+
+fn parse_name(name: Option<String>) -> Result<String, String> {
+    let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let name = name.unwrap_or_else(host_name);
+    NodeName::parse(&name).map_err(|error| format!("--name: {name:?} {error}"))?;
+    if name.parse::<u16>().is_ok() {
+        return Err(format!(
+            "--name: {name:?} would look like a port in instance ids: choose a non-numeric name"
+        ));
+    }
+    Ok(name)
 }
 
 fn parse_datacenter(text: &str) -> Result<Text, String> {

@@ -22,6 +22,10 @@ pub struct Settings {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
     #[serde(deserialize_with = "listen_address")]
     pub consul: Option<SocketAddr>,
+    /// Serve Consul's API with TLS on this address, usually port 8501; --consul then serves plain text
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
+    #[serde(deserialize_with = "listen_address")]
+    pub consul_https: Option<SocketAddr>,
     /// Serve DNS on this address, usually port 8600
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
     #[serde(deserialize_with = "listen_address")]
@@ -156,6 +160,7 @@ impl Settings {
         let file = file.map_err(|error| format!("--config {}: {error}", path.display()))?;
         Ok(Self {
             consul: self.consul.or(file.consul),
+            consul_https: self.consul_https.or(file.consul_https),
             dns: self.dns.or(file.dns),
             redis: self.redis.or(file.redis),
             zookeeper: self.zookeeper.or(file.zookeeper),

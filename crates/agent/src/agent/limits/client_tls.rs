@@ -117,7 +117,7 @@ impl ClientTls {
         expires_at.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
-    pub(in crate::agent) fn add_metrics(&self, page: &mut Page, listeners: &[(Protocol, SocketAddr)]) {
+    pub(in crate::agent) fn add_metrics(&self, page: &mut Page, protocols: impl Iterator<Item = Protocol> + Clone) {
         page.gauge(
             "agent_certificate_expiry_seconds",
             "Time until the agent's certificate or one of its intermediates expires",
@@ -128,7 +128,7 @@ impl ClientTls {
             "1 while the certificate files can't be reloaded",
             u64::from(self.is_reload_failing.load(Ordering::Relaxed)),
         );
-        let counters = listeners.iter().map(|&(protocol, _)| {
+        let counters = protocols.map(|protocol| {
             (
                 [("protocol", protocol.name())],
                 &self.ports[protocol as usize].plain_text,

@@ -6,7 +6,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::check::Check;
 use crate::{
-    agent::{config::Config, error::StartError},
+    agent::config::Config,
     health_check::{Credentials, Dialer, Reach},
 };
 
@@ -20,23 +20,26 @@ pub(in crate::agent) struct Dialers {
 
 impl Dialers {
     /// Takes the addresses that the agent's ports are bound to.
-    pub(in crate::agent) fn new(config: &Config, listeners: Vec<SocketAddr>) -> Result<Self, StartError> {
-        let credentials = config.check_tls.as_deref().map(Credentials::load).transpose();
-        let credentials = credentials.map_err(StartError::CheckTls)?.map(Arc::new);
-        let dialer = |reach| Arc::new(Dialer::new(reach, credentials.clone()));
+    pub(in crate::agent) fn new(
+        config: &Config,
+        listeners: Vec<SocketAddr>,
+        credentials: Option<Arc<Credentials>>,
+    ) -> Self {
         let remote_reach = if config.policy.is_closed() {
             Reach::OtherHosts
         } else {
             Reach::NoWritesTo(listeners)
         };
-        let reload = credentials.clone().map(Credentials::reload_periodically);
-        Ok(Self {
+        let dialer = |reach| Arc::new(Dialer::new(reach, credentials.clone()));
+        let (local, remote) = (dialer(Reach::Anywhere), dialer(remote_reach));
+        let reload = credentials.map(Credentials::reload_periodically);
+        Self {
             own_host: config.name.clone(),
             is_damped: !config.consul_defaults,
-            local: dialer(Reach::Anywhere),
-            remote: dialer(remote_reach),
+            local,
+            remote,
             _reload_task: reload.map(tokio::spawn).map(AbortOnDropHandle::new),
-        })
+        }
     }
 
     /// Starts the probes of a host's checks, unless they are already running.

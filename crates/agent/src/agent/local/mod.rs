@@ -9,6 +9,7 @@ mod cutoff;
 mod dialers;
 mod files;
 mod host;
+mod initial;
 mod node;
 mod reconcile;
 mod store;
@@ -27,7 +28,6 @@ use std::{
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use roster_client::new_incarnation;
-use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard},
     time::{Instant, timeout},
@@ -36,6 +36,7 @@ use tokio::{
 use self::{
     capacity::{Capacity, Reservation},
     host::{Registrant, start_checks},
+    initial::{SavedState, data_dir_error, initial_hosts},
     store::Store,
 };
 pub(super) use self::{
@@ -70,14 +71,6 @@ pub(super) enum ExistingChecks {
     Replace,
 }
 
-/// The contents of the store.
-#[derive(Default, Serialize, Deserialize)]
-struct SavedState<Hosts> {
-    /// The agent's name. The agent's own host is stored in `hosts` under this name.
-    name: String,
-    hosts: Hosts,
-}
-
 pub(super) struct LocalState {
     backend: Arc<Backend>,
     identity: Arc<Identity>,
@@ -96,31 +89,15 @@ pub(super) struct LocalState {
     hasher: RandomState,
 }
 
-/// Fails if the view wouldn't show one of the services, because the agent couldn't keep it registered.
-fn check_imported(config: &Config, hosts: &BTreeMap<String, Host>) -> Result<(), StartError> {
-    for (name, host) in hosts {
-        for (id, service) in &host.services {
-            if let Err(error) = config
-                .import
-                .require_instance(&service.definition.key(&config.namespace, name))
-            {
-                let origin = if service.is_configured {
-                    "--config"
-                } else {
-                    "--data-dir"
-                };
-                return Err(StartError::InvalidService(format!(
-                    "the service {id:?} in {origin} is {error}"
-                )));
-            }
-        }
-    }
-    Ok(())
-}
-
 impl LocalState {
-    /// Loads the saved services. Services that came from the configuration file are replaced with the services that the
-    /// file defines now.
+    /// Fails if [`Self::open`] would, unless another agent is using the directory. Changes nothing.
+    pub(super) fn check(config: &Config, files: ServiceFiles, inheritance: Inheritance) -> Result<(), StartError> {
+        let saved = config.data_dir.as_deref().map(Store::inspect).transpose();
+        let saved = saved.map_err(|error| data_dir_error(config, error))?;
+        initial_hosts(config, saved, files, inheritance).map(drop)
+    }
+
+    /// Loads the saved services, and starts their probes.
     pub(super) async fn open(
         config: &Config,
         files: ServiceFiles,
@@ -128,63 +105,9 @@ impl LocalState {
         backend: Arc<Backend>,
         dialers: Dialers,
     ) -> Result<Self, StartError> {
-        let to_error = |error| {
-            let path = config.data_dir.clone().unwrap_or_default();
-            StartError::DataDir { path, error }
-        };
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
-        let (store, saved) = opened.map_err(to_error)?.unzip();
-        let SavedState::<BTreeMap<String, Host>> { name, mut hosts } = saved.unwrap_or_default();
-        // The agent's name is part of each instance id. After a rename, existing drains and fencing would no longer
-        // apply to its instances.
-        if name != config.name && hosts.remove(&name).is_some_and(|own| !own.is_empty()) {
-            let reason = format!(
-                "it contains registrations from an agent named {name:?}: start with --name {name}, or remove {FILE} \
-                 and register the services again"
-            );
-            return Err(to_error(io::Error::other(reason)));
-        }
-        // The records of obsolete services expire.
-        let own = hosts.entry(config.name.clone()).or_default();
-        own.follow_files(files);
-        own.inherit(inheritance);
-        let script = hosts
-            .values()
-            .flat_map(Host::all_checks)
-            .find(|(_, check)| check.spec.kind.is_script());
-        if let Some((_, check)) = script.filter(|_| !config.enable_script_checks) {
-            let reason = format!(
-                "it contains the script check {:?}: start with --enable-script-checks, and deregister it first",
-                check.spec.id
-            );
-            return Err(to_error(io::Error::other(reason)));
-        }
-        let mut configured = BTreeMap::new();
-        for Registration { definition, checks, .. } in &config.services {
-            let invalid = |reason| StartError::InvalidService(format!("invalid service {:?}: {reason}", definition.id));
-            definition
-                .validate_plain(&config.namespace, &config.name)
-                .map_err(invalid)?;
-            let old = hosts
-                .get(&config.name)
-                .and_then(|host| host.services.get(&definition.id));
-            let incarnation = old.map_or_else(new_incarnation, |old| old.incarnation);
-            let mut service =
-                LocalService::new(definition.clone(), start_checks(checks.clone(), old), old, incarnation);
-            service.is_configured = true;
-            if configured.insert(definition.id.clone(), service).is_some() {
-                return Err(invalid("it is listed twice: give each one an `id`".into()));
-            }
-        }
-        for host in hosts.values_mut() {
-            host.services.retain(|_, service| !service.is_configured);
-        }
-        hosts
-            .entry(config.name.clone())
-            .or_default()
-            .services
-            .extend(configured);
-        check_imported(config, &hosts)?;
+        let (store, saved) = opened.map_err(|error| data_dir_error(config, error))?.unzip();
+        let hosts = initial_hosts(config, saved, files, inheritance)?;
         for (name, host) in &hosts {
             dialers.start_probes(name, host.all_checks().map(|(_, check)| check));
         }

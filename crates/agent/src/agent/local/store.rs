@@ -3,13 +3,14 @@
 use std::{
     fs::{self, File},
     io,
-    path::{Path, PathBuf},
+    path::{self, Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
+use rustix::fs::Access;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
@@ -41,16 +42,7 @@ impl Store {
             fs::TryLockError::WouldBlock => io::Error::other("the directory is in use by another agent"),
             fs::TryLockError::Error(error) => error,
         })?;
-        let damaged = |error| {
-            io::Error::other(format!(
-                "cannot read {FILE}: {error}; remove it to start without services"
-            ))
-        };
-        let value = match fs::read(path.join(FILE)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(damaged)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
-            Err(error) => return Err(error),
-        };
+        let value = read(path)?;
         // Remove any temporary file left by a crash, so that the next save doesn't inherit that file's permissions.
         let _ = fs::remove_file(path.join(FILE).with_added_extension(TEMP_EXTENSION));
         let path = path.to_owned();
@@ -61,6 +53,16 @@ impl Store {
         }));
         let requested = AtomicU64::new(0);
         Ok((Self { requested, writer }, value))
+    }
+
+    /// Returns the saved value, and fails if the directory can't be written or created. Takes no lock.
+    pub(super) fn inspect<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+        let path = path::absolute(path)?;
+        let value = read(&path)?;
+        let existing = path.ancestors().find(|it| it.exists()).unwrap_or(&path);
+        let result = rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK);
+        result.map_err(|error| io::Error::other(format!("cannot write to {}: {error}", existing.display())))?;
+        Ok(value)
     }
 
     /// Saves the current state, as serialized by `encode`. Calls that are waiting at the same time are coalesced into
@@ -75,6 +77,19 @@ impl Store {
         // Encode while holding the lock, so that an older state can't overwrite a newer one.
         let json = encode()?;
         blocking::run(move || writer.write(&json).map(|()| writer.saved = covered)).await?
+    }
+}
+
+fn read<T: DeserializeOwned + Default>(directory: &Path) -> io::Result<T> {
+    let damaged = |error| {
+        io::Error::other(format!(
+            "cannot read {FILE}: {error}; remove it to start without services"
+        ))
+    };
+    match fs::read(directory.join(FILE)) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(damaged),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(error),
     }
 }
 

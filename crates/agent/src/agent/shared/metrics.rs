@@ -72,9 +72,8 @@ pub(in crate::agent) fn page(context: &Context) -> Page {
     }
     let protocols = context
         .config
-        .listeners
-        .iter()
-        .map(|(protocol, _)| ([("protocol", protocol.name())], *protocol));
+        .protocols()
+        .map(|protocol| ([("protocol", protocol.name())], protocol));
     let with_tokens = protocols.clone().filter(|(_, protocol)| *protocol != Protocol::Dns);
     let anonymous = with_tokens.map(|(labels, protocol)| (labels, counts.anonymous_calls[protocol as usize].value()));
     page.counters(
@@ -110,7 +109,7 @@ pub(in crate::agent) fn page(context: &Context) -> Page {
         budgets,
     );
     if let Some(tls) = &context.tls {
-        tls.add_metrics(&mut page, &context.config.listeners);
+        tls.add_metrics(&mut page, context.config.protocols());
     }
     add_process_metrics(&mut page, counts.started_at);
     page

@@ -1,5 +1,6 @@
 //! Starts the agent, and runs its tasks.
 
+mod inputs;
 mod listener;
 mod threads;
 
@@ -9,12 +10,9 @@ use roster_client::{Client, Options};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::{listener::Listener, threads::BackgroundRuntime};
+use self::{inputs::Inputs, listener::Listener, threads::BackgroundRuntime};
 use super::{
-    adapters::{
-        Adapters,
-        consul::{config_dir, data_dir},
-    },
+    adapters::{Adapters, consul::config_dir},
     backend::Backend,
     config::Config,
     error::StartError,
@@ -38,27 +36,9 @@ pub struct Agent {
 impl Agent {
     /// Binds the ports, and loads the registrations of the previous run.
     pub async fn start(config: Config, mut client: Client) -> Result<Self, StartError> {
-        if let Some(address) = config.wildcard_address() {
-            tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
-        }
-        for reason in &config.ineffective {
-            tracing::warn!(target: "roster::agent", reason, "a setting has no effect");
-        }
-        let files = config_dir::load(&config).map_err(StartError::InvalidService)?;
-        let inheritance = data_dir::load(&config).map_err(StartError::InvalidService)?;
-        let load_tls = |directory| ClientTls::load(directory, config.tls_optional).map(Arc::new);
-        let tls = config
-            .client_tls
-            .as_deref()
-            .map(load_tls)
-            .transpose()
-            .map_err(StartError::ClientTls)?;
-        let takes_writes = config.listeners.iter().any(|(protocol, _)| *protocol != Protocol::Dns);
-        if takes_writes && client.options().token.is_some() && !config.policy.is_closed() {
-            tracing::warn!(
-                target: "roster::agent",
-                "the agent is open: callers without a token may do all that its own token allows; see docs/operate/agent-access.md"
-            );
+        let inputs = Inputs::load(&config, &client)?;
+        for reason in inputs.security_gaps {
+            tracing::warn!(target: "roster::agent", reason, "the agent is more open than Consul was");
         }
         let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
@@ -81,8 +61,9 @@ impl Agent {
         }
         let client = client.with_runtime(Handle::current());
         let backend = Arc::new(Backend::new(&config, client.clone()));
-        let dialers = Dialers::new(&config, listeners.iter().map(|listener| listener.address).collect())?;
-        let local = LocalState::open(&config, files, inheritance, Arc::clone(&backend), dialers).await?;
+        let addresses = listeners.iter().map(|listener| listener.address).collect();
+        let dialers = Dialers::new(&config, addresses, inputs.check_credentials);
+        let local = LocalState::open(&config, inputs.files, inputs.inheritance, Arc::clone(&backend), dialers).await?;
         let threads = listeners
             .iter()
             .map(|listener| &listener.threads)
@@ -97,7 +78,7 @@ impl Agent {
             local,
             counts: Counts::new(runtimes),
             main_runtime: Handle::current(),
-            tls,
+            tls: inputs.tls,
             are_nodes_loaded: Default::default(),
         });
         Ok(Self {
@@ -108,11 +89,16 @@ impl Agent {
         })
     }
 
-    /// Reads Consul's directories as a start would, and logs what they define.
+    /// Checks all that a start does, except for the ports, and writes nothing. Unlike a start, it also fails if the agent
+    /// would be more open than Consul.
     #[doc(hidden)]
-    pub fn dry_run(config: &Config) -> Result<(), String> {
-        let from_files = config_dir::load(config)?.services.len();
-        let from_data_dir = data_dir::load(config)?.services.len();
+    pub fn dry_run(config: &Config, client: &Client) -> Result<(), String> {
+        let inputs = Inputs::load(config, client).map_err(|error| error.to_string())?;
+        let (from_files, from_data_dir) = (inputs.files.services.len(), inputs.inheritance.services.len());
+        LocalState::check(config, inputs.files, inputs.inheritance).map_err(|error| error.to_string())?;
+        if !inputs.security_gaps.is_empty() {
+            return Err(inputs.security_gaps.join("; "));
+        }
         tracing::info!(target: "roster::agent", from_files, from_data_dir, "the settings and services are valid");
         Ok(())
     }
@@ -148,8 +134,14 @@ impl Agent {
         } = self;
         let adapters = Arc::new(Adapters::new(Arc::clone(&context)));
         let limit = connection::limit(listeners.len(), context.config.max_connections);
-        let spawn = |listener: Listener| listener.spawn(Arc::clone(&adapters), limit, context.tls.clone());
-        let _adapter_threads: Vec<_> = listeners.into_iter().map(spawn).collect();
+        let spawn = |(index, listener): (usize, Listener)| {
+            let tls = context
+                .tls
+                .clone()
+                .filter(|_| context.config.plain_consul != Some(index));
+            listener.spawn(Arc::clone(&adapters), limit, tls)
+        };
+        let _adapter_threads: Vec<_> = listeners.into_iter().enumerate().map(spawn).collect();
         let reload = context.tls.clone().map(ClientTls::reload_periodically);
         let _reload_task = reload.map(tokio::spawn).map(AbortOnDropHandle::new);
         renewal_thread

@@ -181,13 +181,20 @@ impl Caller {
         let params = Params::parse(head.uri.query().unwrap_or_default())?;
         let secret = token::presented(head, &params);
         let is_for_keys = kv::has_route(head.uri.path());
-        let is_left_to_node =
-            is_for_keys && !context.config.policy.checks_passwords && secret.is_some_and(token::is_from_roster);
-        if !is_left_to_node {
+        // The node would refuse a list as a whole, so the agent needs the grants for it.
+        let is_left_to_node = is_for_keys
+            && !context.config.policy.checks_passwords
+            && secret.is_some_and(token::is_from_roster)
+            && !kv::lists_keys(head, &params);
+        let is_public = token::is_public(&context.config, head, secret);
+        if !is_left_to_node && !is_public {
             *access = token::log_in(context, secret).await?;
             context.admit(Protocol::Consul, access)?;
         }
-        self.eviction_guard.lock().take();
+        // A caller that may do nothing else must not hold a connection against those that have a token.
+        if !is_public || access.require_login().is_ok() {
+            self.eviction_guard.lock().take();
+        }
         let (access, body) = (&*access, &body);
         let dispatch = |params| async move {
             if is_for_keys {

@@ -1,17 +1,30 @@
 //! The token of a Consul client, and what it may do with services.
 
-use http::request::Parts;
+use http::{Method, request::Parts};
 
 use super::params::Params;
 use crate::{
     agent::{
         backend::{self, trim_password},
+        config::Config,
         consul_model::{Entry, service_name},
         error::Result,
         shared::{context::Context, http_server::authorization},
     },
     model::{Namespace, Role, Token},
 };
+
+/// The routes for which Consul checks no ACL, and ignores any token.
+const PUBLIC_PATHS: [&str; 3] = ["/v1/status/leader", "/v1/status/peers", "/v1/catalog/datacenters"];
+/// Spring's health indicator also sends no token here. Consul answers it with the services that anybody may read.
+const SERVICES_PATH: &str = "/v1/catalog/services";
+
+/// Returns true if a request is served as that of an anonymous caller, even if such a caller may do nothing.
+pub(super) fn is_public(config: &Config, head: &Parts, secret: Option<&str>) -> bool {
+    let path = head.uri.path();
+    let gets_empty_list = config.consul_defaults && config.policy.anonymous.is_none() && secret.is_none();
+    head.method == Method::GET && (PUBLIC_PATHS.contains(&path) || (path == SERVICES_PATH && gets_empty_list))
+}
 
 pub(super) fn is_from_roster(secret: &str) -> bool {
     secret.starts_with(Token::SECRET_PREFIX)

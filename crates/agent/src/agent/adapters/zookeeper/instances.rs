@@ -52,7 +52,7 @@ impl MountedNode<'_> {
         let grants = self.backend.own_grants().await?;
         let may_write = |grant: &Grant| match grant {
             Grant::Services(role, pattern) => *role == Role::Write && covers(pattern),
-            Grant::Keys(..) => false,
+            Grant::Keys(..) | Grant::Backups => false,
             Grant::Admin => true,
         };
         if grants.iter().any(may_write) {

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, mem};
 
 use serde_json::Value as Json;
 
+use super::security::Security;
 use crate::agent::{
     adapters::consul::input::{parse_check, parse_service},
     config::Config,
@@ -23,6 +24,7 @@ pub(super) struct Definitions<'a> {
     checks: Vec<(Option<String>, CheckSpec)>,
     check_ids: BTreeSet<String>,
     ignored: BTreeSet<String>,
+    pub(super) security: Security,
 }
 
 impl<'a> Definitions<'a> {
@@ -33,6 +35,7 @@ impl<'a> Definitions<'a> {
             checks: Vec::new(),
             check_ids: BTreeSet::new(),
             ignored: BTreeSet::new(),
+            security: Security::default(),
         }
     }
 
@@ -108,7 +111,7 @@ impl<'a> Definitions<'a> {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Result<ServiceFiles, String> {
+    pub(super) fn finish(self) -> Result<(ServiceFiles, Security), String> {
         let (mut services, mut node_checks) = (self.services, Vec::new());
         for (service_id, check) in self.checks {
             let Some(id) = service_id else {
@@ -124,6 +127,6 @@ impl<'a> Definitions<'a> {
             };
             service.ok_or_else(unknown)?.checks.push(check);
         }
-        Ok(ServiceFiles { services, node_checks })
+        Ok((ServiceFiles { services, node_checks }, self.security))
     }
 }

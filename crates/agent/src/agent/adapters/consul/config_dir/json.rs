@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{
     Deserialize as _, Deserializer,
-    de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
+    de::{DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
 };
 use serde_json::Value as Json;
 
@@ -33,7 +33,7 @@ impl<'de> Visitor<'de> for File<'_, '_> {
         while let Some(key) = members.next_key::<String>()? {
             match self.0.classify(&key) {
                 Some(kind) => members.next_value_seed(OneOrMany(kind, self.0))?,
-                None => members.next_value().map(|IgnoredAny| ())?,
+                None => self.0.security.note(&key, &members.next_value()?),
             }
         }
         Ok(())

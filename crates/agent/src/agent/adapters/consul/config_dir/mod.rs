@@ -3,6 +3,7 @@
 mod definitions;
 mod hcl;
 mod json;
+mod security;
 
 use std::{
     fs, io,
@@ -13,7 +14,7 @@ use std::{
 use roster_api::input::text_file;
 use tokio::sync::Mutex;
 
-use self::definitions::Definitions;
+use self::{definitions::Definitions, security::Security};
 use crate::{
     agent::{
         config::Config,
@@ -25,9 +26,9 @@ use crate::{
 };
 
 /// Reads the directory, and logs what it ignores. Blocks on disk I/O.
-pub(in crate::agent) fn load(config: &Config) -> Result<ServiceFiles, String> {
+pub(in crate::agent) fn load(config: &Config) -> Result<(ServiceFiles, Security), String> {
     let Some(directory) = &config.consul_config_dir else {
-        return Ok(ServiceFiles::default());
+        return Ok(Default::default());
     };
     let invalid = |path: &Path, reason: String| format!("--consul-config-dir: {}: {reason}", path.display());
     let mut definitions = Definitions::new(config);
@@ -70,7 +71,7 @@ pub(in crate::agent) async fn reload(context: &Arc<Context>) -> Result<()> {
     }
     let _guard = ONE_AT_A_TIME.lock().await;
     let owned = Arc::clone(context);
-    let files = blocking::run(move || load(&owned.config))
+    let (files, _) = blocking::run(move || load(&owned.config))
         .await?
         .map_err(Error::Invalid)?;
     let services = files.services.len();

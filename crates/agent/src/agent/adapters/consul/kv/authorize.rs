@@ -21,7 +21,8 @@ impl Call<'_> {
         if self.access.is_unrestricted(Role::Write) {
             return Ok(());
         }
-        for Operation { verb, key, .. } in operations {
+        // The result of `get-tree` is filtered instead.
+        for Operation { verb, key, .. } in operations.iter().filter(|it| it.verb != Verb::GetTree) {
             let role = if verb.is_write() { Role::Write } else { Role::Read };
             let is_covered = |range| self.access.has_key_grant(role, |pattern| pattern.covers_range(&range));
             let is_allowed = ranges(key, verb.takes_prefix()).into_iter().all(is_covered);

@@ -17,7 +17,10 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::keys::{KeyStore, range_request},
+        backend::{
+            Access,
+            keys::{KeyStore, range_request},
+        },
         error::{Error, Result},
     },
     model::{KeyRange, limits::TXN_OPERATIONS_MAX},
@@ -77,7 +80,7 @@ async fn attempt(call: &Call<'_>, operations: &[Operation], conflicts: Conflicts
         }
     };
     let takes_lock = operations.iter().any(|it| it.verb == Verb::Lock);
-    let mut read = Read::run(store(takes_lock), operations).await?;
+    let mut read = Read::run(store(takes_lock), call.access, operations).await?;
     let mut after = read.draft.clone();
     let results = after.run(operations);
     let writes = writes(operations, &read.draft, &after);
@@ -91,7 +94,7 @@ async fn attempt(call: &Call<'_>, operations: &[Operation], conflicts: Conflicts
     let trees: Vec<_> = operations
         .iter()
         .filter(|it| it.verb == Verb::GetTree)
-        .flat_map(reads)
+        .flat_map(|it| reads(it, call.access))
         .collect();
     let inner = TxnRequest {
         compare: keys_of(operations, |verb| verb == Verb::Lock)
@@ -135,9 +138,9 @@ struct Read {
 }
 
 impl Read {
-    async fn run(store: &KeyStore, operations: &[Operation]) -> Result<Self> {
+    async fn run(store: &KeyStore, access: &Access, operations: &[Operation]) -> Result<Self> {
         let locked = keys_of(operations, |verb| verb == Verb::Lock);
-        let response = store.run_idempotent(Self::request(operations, &locked)).await?;
+        let response = store.run_idempotent(Self::request(access, operations, &locked)).await?;
         let revision = response.header.unwrap_or_default().revision;
         let mut parts = nested_responses(response);
         let [keys, sessions, delays] = [(); 3].map(|()| parts.next().unwrap_or_default());
@@ -160,7 +163,7 @@ impl Read {
         Ok(Self { draft, revision })
     }
 
-    fn request(operations: &[Operation], locked: &BTreeSet<&str>) -> TxnRequest {
+    fn request(access: &Access, operations: &[Operation], locked: &BTreeSet<&str>) -> TxnRequest {
         // If a key is read twice, the later result counts, so the reads with values come last.
         let mut keys = Vec::from_iter(operations.iter().filter(|it| it.verb != Verb::DeleteTree));
         keys.sort_by_key(|it| it.verb.needs_value());
@@ -181,7 +184,7 @@ impl Read {
         };
         TxnRequest {
             success: vec![
-                group(keys.into_iter().flat_map(reads).collect()),
+                group(keys.into_iter().flat_map(|it| reads(it, access)).collect()),
                 group(sessions.collect()),
                 group(locked.iter().map(delay).collect()),
                 nested(grants),
@@ -266,8 +269,11 @@ fn delete(range: KeyRange) -> RequestOp {
     }))
 }
 
-fn reads(Operation { key, verb, .. }: &Operation) -> Vec<RequestOp> {
-    let ranges = ranges(key, verb.takes_prefix());
+fn reads(Operation { key, verb, .. }: &Operation, access: &Access) -> Vec<RequestOp> {
+    let mut ranges = ranges(key, verb.takes_prefix());
+    if *verb == Verb::GetTree {
+        ranges = access.readable_parts(&ranges);
+    }
     ranges
         .iter()
         .map(|range| RangeRequest {

@@ -4,7 +4,7 @@ use std::mem;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use http::StatusCode;
+use http::{HeaderValue, StatusCode};
 use roster_api::input::text_file;
 use serde_json::{Value as Json, json};
 
@@ -21,21 +21,39 @@ use crate::{
         error::{Error, Result},
         shared::context::scan,
     },
-    model::limits::TXN_OPERATIONS_MAX,
+    model::{KeyRange, limits::TXN_OPERATIONS_MAX},
     wire::text::{parse_digits, truncate},
 };
 
 /// The maximum number of keys whose JSON is written on an async thread.
 const INLINE_KEYS_MAX: usize = 200;
+/// Says that the caller's grants may hide a part of a list.
+const FILTERED_HEADER: &str = "x-consul-results-filtered-by-acls";
 
 impl Call<'_> {
     pub(super) async fn read_keys(&self, key: &str) -> Result<Reply> {
-        if self.params.has("keys") {
-            return self.list_names(key).await;
-        }
-        let is_prefix = self.params.has("recurse");
+        let is_prefix = self.params.has("recurse") || self.params.has("keys");
         validate_key(key, is_prefix)?;
-        let Answer { mut listing, freshness } = self.query(&ranges(key, is_prefix), false).await?;
+        let asked = ranges(key, is_prefix);
+        if !is_prefix {
+            return self.read_entries(&asked, false).await;
+        }
+        let readable = self.access.readable_parts(&asked);
+        let mut reply = if self.params.has("keys") {
+            self.list_names(key, &readable).await?
+        } else {
+            self.read_entries(&readable, true).await?
+        };
+        if readable != asked {
+            reply
+                .headers_mut()
+                .insert(FILTERED_HEADER, HeaderValue::from_static("true"));
+        }
+        Ok(reply)
+    }
+
+    async fn read_entries(&self, ranges: &[KeyRange], is_prefix: bool) -> Result<Reply> {
+        let Answer { mut listing, freshness } = self.query(ranges, false).await?;
         let kvs = mem::take(&mut listing.kvs);
         let reply = match kvs.as_slice() {
             [] => text(StatusCode::NOT_FOUND, ""),
@@ -55,9 +73,8 @@ impl Call<'_> {
         Ok(freshness.add_to(reply))
     }
 
-    async fn list_names(&self, prefix: &str) -> Result<Reply> {
-        validate_key(prefix, true)?;
-        let Answer { listing, freshness } = self.query(&ranges(prefix, true), true).await?;
+    async fn list_names(&self, prefix: &str, ranges: &[KeyRange]) -> Result<Reply> {
+        let Answer { listing, freshness } = self.query(ranges, true).await?;
         // Consul accepts both spellings.
         let separator = self.params.first("separator").or(self.params.first("seperator"));
         let mut names = Vec::new();

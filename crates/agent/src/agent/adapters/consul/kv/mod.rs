@@ -36,6 +36,10 @@ pub(super) fn has_route(path: &str) -> bool {
     path.starts_with("/v1/kv/") || path.starts_with("/v1/session/") || path == "/v1/txn" || path == "/v1/kv"
 }
 
+pub(super) fn lists_keys(head: &Parts, params: &Params) -> bool {
+    head.method == Method::GET && head.uri.path().starts_with("/v1/kv") && (params.has("recurse") || params.has("keys"))
+}
+
 /// Serves a request of a program on `node`.
 pub(super) async fn serve(
     context: &Context,

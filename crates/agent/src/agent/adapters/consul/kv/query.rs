@@ -109,7 +109,9 @@ impl Call<'_> {
             };
             ranges.iter().map(request).collect::<Vec<_>>()
         };
-        let (listing, age) = if self.params.has("stale") {
+        let (listing, age) = if ranges.is_empty() {
+            (Listing::default(), None)
+        } else if self.params.has("stale") {
             self.read_preferring_quorum(requests(false), requests(true)).await?
         } else {
             let read = self.store.list(requests(false));
@@ -117,6 +119,8 @@ impl Call<'_> {
         };
         let index = match (ranges, listing.kvs.as_slice()) {
             ([range], [kv]) if range.is_single_key() => kv.mod_revision,
+            // The caller may read none of the keys, so its list never changes.
+            ([], _) => 1,
             _ => listing.revision,
         };
         Ok(Answer {
