@@ -1,6 +1,9 @@
 //! `--copy-back`: registers Roster's own instances at the source, for the callers that haven't moved (ADR 57).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -26,6 +29,7 @@ use crate::{
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURES_PRINTED_MAX: usize = 20;
+const OMISSIONS_PRINTED_MAX: usize = 1_000;
 
 /// The state of a name at the source.
 #[derive(Clone, Copy, PartialEq)]
@@ -49,6 +53,8 @@ pub(super) struct CopyBack {
     renewed_at: Option<Instant>,
     /// Set if a write has failed.
     retry_at: Option<Instant>,
+    /// The warnings that have been printed.
+    omissions: BTreeSet<String>,
 }
 
 impl CopyBack {
@@ -59,6 +65,7 @@ impl CopyBack {
             remote: BTreeMap::new(),
             renewed_at: None,
             retry_at: None,
+            omissions: BTreeSet::new(),
         }
     }
 
@@ -130,7 +137,7 @@ impl CopyBack {
         copier.source.clean_up(self.id).await
     }
 
-    async fn wanted(&self, copier: &Copier<'_>) -> Result<Wanted, Failure> {
+    async fn wanted(&mut self, copier: &mut Copier<'_>) -> Result<Wanted, Failure> {
         let listed = copier
             .target
             .instances(all_services(&self.namespace))
@@ -143,12 +150,26 @@ impl CopyBack {
         // As in a mount, the latest of several instances with one name wins.
         own.sort_by_key(|it| it.mod_revision);
         let mut wanted = Wanted::new();
-        for instance in own.iter().filter(|it| it.is_serving() || copier.source.has_history()) {
+        own.retain(|it| it.is_serving() || copier.source.has_history());
+        for instance in &own {
             for (name, content) in copier.source.render(self.id, instance, &copier.target.mounts) {
+                if self.remote.get(&name) != Some(&Remote::Copy(instance.mod_revision)) {
+                    self.warn_of_omissions(copier, instance);
+                }
                 wanted.insert(name, (instance.mod_revision, content));
             }
         }
         Ok(wanted)
+    }
+
+    fn warn_of_omissions(&mut self, copier: &mut Copier<'_>, instance: &Instance) {
+        let Some(omitted) = copier.source.omissions(instance) else {
+            return;
+        };
+        let warning = format!("warning: copying {} back without {omitted}", instance.key().service);
+        if self.omissions.len() < OMISSIONS_PRINTED_MAX && self.omissions.insert(warning.clone()) {
+            copier.progress.print(warning);
+        }
     }
 
     /// Writes the names that are wanted, and removes the others. Returns the last failure.

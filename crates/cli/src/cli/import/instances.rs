@@ -296,13 +296,13 @@ fn has_owner(current: &v1::Instance, snapshot: &Snapshot) -> bool {
     }
 }
 
-fn name_of(instance: &v1::Instance) -> Vec<u8> {
+pub(super) fn name_of(instance: &v1::Instance) -> Vec<u8> {
     let v1::InstanceKey { namespace, service, id } = instance.key.clone().unwrap_or_default();
     format!("{namespace}/{service}/{id}").into()
 }
 
 /// Hashes the fields that an owner sets, in the form in which Roster stores them.
-fn version(instance: &v1::Instance) -> Version {
+pub(super) fn version(instance: &v1::Instance) -> Version {
     let stored = spec_from_proto(instance.clone()).map(|spec| spec_to_proto(&spec));
     let mut stored = stored.unwrap_or_else(|_| instance.clone());
     if stored.annotations.remove(IMPORTED).is_some() {

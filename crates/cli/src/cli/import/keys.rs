@@ -328,7 +328,7 @@ fn version(change: &Change) -> Option<Version> {
     })
 }
 
-fn current(slot: &Slot) -> Option<Current> {
+pub(super) fn current(slot: &Slot) -> Option<Current> {
     slot.kv.as_ref().map(|kv| Current {
         digest: value_digest(&kv.value, kv.attributes.as_ref()),
         revision: kv.mod_revision,

@@ -13,8 +13,10 @@ mod leases;
 mod moved_keys;
 mod owners;
 mod report;
+mod restore;
 mod run;
 mod source;
+mod subject;
 mod swapped_hosts;
 mod target;
 mod verdict;
@@ -25,25 +27,23 @@ use clap::{Args, Subcommand};
 use roster_api::time::parse_duration_with_unit;
 
 use self::{
-    journal::Journal,
-    run::{Import, Options},
+    run::{Options, start},
     source::{
-        Source,
-        connection::{Connections, ServerArgs, read_login, read_secret},
+        connection::{Connections, ServerArgs},
         consul::Consul,
         copy_host::ImportId,
         etcd::Etcd,
         eureka::Eureka,
+        secret::{Login, variable},
         zookeeper::Zookeeper,
     },
-    target::{ALL_NAMESPACES, Target},
-    verdict::digest,
+    target::ALL_NAMESPACES,
 };
 use super::{etcd::NAMESPACE_FLAG_ERROR, failure::Failure, session::Session};
 use crate::{
     agent::Settings,
-    model::{KeyRange, Namespace},
-    mount::{Adapter, MountConfig, Mounts},
+    model::Namespace,
+    mount::{MountConfig, Mounts},
 };
 
 const SERVICE_TTL_MAX: Duration = Duration::from_hours(24);
@@ -60,6 +60,8 @@ pub enum ImportCommand {
 ///
 /// Leases keep their ids and TTLs, and locks keep their owners. Keys under Roster's mounts become instances. Roster's
 /// revision ends above etcd's, so that watches can resume.
+///
+/// ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY apply as for etcdctl.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -76,11 +78,11 @@ pub struct EtcdArgs {
     keep_history: bool,
     #[command(flatten)]
     servers: ServerArgs,
-    /// User name for etcd
+    /// User name for etcd [default: the name in ETCDCTL_USER, if any]
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     source_user: Option<String>,
     /// File with the user's password [default: the password in ETCDCTL_PASSWORD]
-    #[arg(long, value_name = "FILE", requires = "source_user")]
+    #[arg(long, value_name = "FILE")]
     source_password_file: Option<PathBuf>,
 }
 
@@ -88,6 +90,9 @@ pub struct EtcdArgs {
 ///
 /// Keys keep their flags. Sessions, held locks and the definitions of checks don't move. A service keeps its last
 /// status until its program registers with a Roster agent, or until --service-ttl has passed after the import.
+///
+/// CONSUL_HTTP_SSL, CONSUL_HTTP_AUTH, CONSUL_CACERT, CONSUL_CAPATH, CONSUL_CLIENT_CERT, CONSUL_CLIENT_KEY and
+/// CONSUL_TLS_SERVER_NAME apply as for Consul's commands.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -106,7 +111,7 @@ pub struct ConsulArgs {
     services: ServiceArgs,
     #[command(flatten)]
     servers: ServerArgs,
-    /// File with a Consul ACL token [default: the token in CONSUL_HTTP_TOKEN, if any]
+    /// File with a Consul ACL token [default: CONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN_FILE, if set]
     #[arg(long, value_name = "FILE")]
     source_token_file: Option<PathBuf>,
 }
@@ -131,7 +136,7 @@ pub struct ZookeeperArgs {
     /// The agents' TOML file, for its mounts [default: the default mounts]
     #[arg(long, value_name = "FILE")]
     agent_config: Option<PathBuf>,
-    /// Also copy nodes that an ACL protects, although any client can then read and change them
+    /// Also copy nodes that an ACL protects, although any client of an open agent can then read and change them
     #[arg(long)]
     drop_acls: bool,
     /// Delete the stored nodes in the copied subtrees that only Roster has
@@ -206,6 +211,9 @@ struct CopyArgs {
     /// Also register Roster's instances at the source until Ctrl-C, for the callers that haven't moved
     #[arg(long, requires = "follow", conflicts_with = "dry_run")]
     copy_back: bool,
+    /// Take over the copies that another import has left at the source; a warning names its ID
+    #[arg(long, value_name = "ID", requires = "copy_back", value_parser = parse_import_id)]
+    adopt_copies: Option<ImportId>,
     /// Replace what others have written to Roster; with --follow, only during the first copy
     #[arg(long)]
     overwrite: bool,
@@ -233,13 +241,13 @@ impl EtcdArgs {
             ..self.keys.options(&self.copy)
         };
         let connections = Connections::new(&self.servers, &Etcd::PROTOCOL)?;
-        let login = read_login(
-            self.source_user.as_deref(),
+        let login = Login::find(
+            self.source_user.or_else(|| variable("ETCDCTL_USER")).as_deref(),
             self.source_password_file.as_deref(),
             "ETCDCTL_PASSWORD",
         )?;
         let source = Etcd::new(connections, login, &options.prefix);
-        self.copy.run(session, Arc::new(source), options).await
+        start(session, Arc::new(source), options).await
     }
 }
 
@@ -256,14 +264,13 @@ impl ConsulArgs {
             options.prefix.remove(0);
         }
         let connections = Connections::new(&self.servers, &Consul::PROTOCOL)?;
-        let token = read_secret(self.source_token_file.as_deref(), "CONSUL_HTTP_TOKEN")?;
         let source = Consul::new(
             connections,
-            token.as_deref(),
+            self.source_token_file.as_deref(),
             &options.prefix,
             options.namespace.clone(),
         )?;
-        self.copy.run(session, Arc::new(source), options).await
+        start(session, Arc::new(source), options).await
     }
 }
 
@@ -295,7 +302,7 @@ impl ZookeeperArgs {
             drop_acls: self.drop_acls,
             state: Default::default(),
         };
-        self.copy.run(session, Arc::new(source), options).await
+        start(session, Arc::new(source), options).await
     }
 }
 
@@ -311,13 +318,13 @@ impl EurekaArgs {
         let path = self.servers.take_path()?;
         let connections = Connections::new(&self.servers, &Eureka::PROTOCOL)?;
         let source = Eureka::new(connections, path.as_deref(), self.login.read()?, namespace);
-        self.copy.run(session, Arc::new(source), options).await
+        start(session, Arc::new(source), options).await
     }
 }
 
 impl LoginArgs {
-    fn read(&self) -> Result<Option<(String, String)>, Failure> {
-        read_login(
+    fn read(&self) -> Result<Option<Login>, Failure> {
+        Login::find(
             self.source_user.as_deref(),
             self.source_password_file.as_deref(),
             "ROSTER_SOURCE_PASSWORD",
@@ -341,54 +348,16 @@ impl CopyArgs {
             dry_run: self.dry_run,
             follow: self.follow,
             copy_back: self.copy_back,
+            adopted_copies: self.adopt_copies,
+            journal: self.journal.clone(),
             overwrite: self.overwrite,
             ..Options::default()
         }
     }
+}
 
-    async fn run(self, session: &mut Session, source: Arc<dyn Source>, mut options: Options) -> Result<(), Failure> {
-        let mut target = Target::open(&session.client).await?;
-        let identity = source.identify().await?;
-        if identity.etcd_cluster_id == Some(target.cluster_id) {
-            return Err(Failure::Usage(
-                "the source is the Roster cluster itself: check the URL and --endpoints".into(),
-            ));
-        }
-        if source.has_history() && !options.dry_run {
-            target.expect_etcd(options.compact).await?;
-            let range = KeyRange::with_prefix(&options.prefix);
-            let is_configured = |mount| target.mounts.configured(Adapter::Etcd).any(|other| other == mount);
-            if options.copy_back && !range.mounts(&target.mounts).any(|(mount, _)| is_configured(mount)) {
-                return Err(Failure::Usage(
-                    "--copy-back only copies instances, so it needs log format 3, and nodes with an etcd mount for the \
-                     imported keys: see docs/use/mounts.md".into(),
-                ));
-            }
-        }
-        let subject = format!(
-            "{}, prefix \"{}\", into cluster {:x}",
-            identity.name,
-            options.prefix.escape_ascii(),
-            target.cluster_id
-        );
-        let [a, b, c, d, ..] = digest(&[
-            subject.as_bytes(),
-            options.namespace.as_deref().unwrap_or_default().as_bytes(),
-        ])
-        .to_be_bytes();
-        options.id = ImportId(u32::from_be_bytes([a, b, c, d]));
-        if options.copy_back {
-            source.check_permission(options.id).await?;
-        }
-        let path = match self.journal {
-            Some(path) => path,
-            None => journal::default_path(&subject, &identity.urls)?,
-        };
-        let journal = Journal::open(path, &subject, options.dry_run)?;
-        Import::new(source, target, journal, options, &mut session.output)
-            .run()
-            .await
-    }
+fn parse_import_id(text: &str) -> Result<ImportId, &'static str> {
+    ImportId::parse(text).ok_or("expected the 8 hexadecimal digits that a warning of the import has named")
 }
 
 fn parse_node_path(text: &str) -> Result<String, String> {

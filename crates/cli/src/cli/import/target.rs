@@ -40,6 +40,7 @@ const FORMAT_WITH_GAPS: u32 = 3;
 const LEAD: i64 = 500_000_000;
 /// A key that no mount can contain.
 const STORED_KEY: &[u8] = &[0];
+const OTHER_CLUSTER: &str = "another cluster has taken its place";
 /// Stands for the namespace if the source chooses it for each instance.
 pub(super) const ALL_NAMESPACES: &str = "*";
 pub(super) const PAGE_KEYS: usize = 10_000;
@@ -136,7 +137,22 @@ impl Target {
             selector: Some(selector),
             ..Default::default()
         };
-        Ok(self.client.list_all(request).await?.instances)
+        let response = self.client.list_all(request).await?;
+        let cluster_id = u64::from_str_radix(&response.header.unwrap_or_default().cluster_id, 16);
+        self.check_cluster(cluster_id.unwrap_or(self.cluster_id))?;
+        Ok(response.instances)
+    }
+
+    pub(super) async fn revision(&self) -> Result<i64, Error> {
+        let response = self.keys().range(key_only_request(STORED_KEY)).await?;
+        let header = response.header.unwrap_or_default();
+        self.check_cluster(header.cluster_id).map(|()| header.revision)
+    }
+
+    /// What the import knows of one cluster is wrong for the next, so it must not act on a response of that.
+    fn check_cluster(&self, cluster_id: u64) -> Result<(), Error> {
+        let error = || Error::new("Roster", ErrorKind::Grpc(Code::DataLoss, OTHER_CLUSTER.into()));
+        (cluster_id == self.cluster_id).then_some(()).ok_or_else(error)
     }
 
     /// Returns the lease, or 0, of each instance at a mounted key, including those that the mount hides.
@@ -294,7 +310,9 @@ impl Target {
     }
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
-        self.keys().txn_idempotent(txn).await
+        let response = self.keys().txn_idempotent(txn).await?;
+        self.check_cluster(response.header.unwrap_or_default().cluster_id)?;
+        Ok(response)
     }
 
     fn keys(&self) -> KeyClient<'_> {
@@ -335,6 +353,11 @@ pub(super) fn all_services(namespace: &str) -> v1::Selector {
         scope: Some(v1::selector::Scope::AllServices(true)),
         ..Default::default()
     }
+}
+
+/// Returns true if another cluster has answered than the one that the target was opened for.
+pub(super) fn is_other_cluster(failure: &Failure) -> bool {
+    matches!(failure, Failure::Call(error) if has_message(error, OTHER_CLUSTER))
 }
 
 /// Returns true if Roster refuses this request, but may accept those for other keys or instances.

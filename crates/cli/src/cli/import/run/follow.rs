@@ -38,10 +38,15 @@ impl Import<'_> {
             )),
             ..Default::default()
         };
-        let mut in_roster = Watcher::new(self.copier.target.client.clone(), request).without_view();
+        let client = self.copier.target.client.clone();
+        let watch_roster = || Watcher::new(client.clone(), request.clone()).without_view();
+        let mut in_roster = watch_roster();
         loop {
             snapshot.keys = Vec::new();
             if let Err(failure) = self.follow_changes(&snapshot, &mut in_roster).await {
+                if matches!(failure, Failure::Call(_)) {
+                    in_roster = watch_roster();
+                }
                 self.pause_after(failure).await?;
             }
             let started_at = Instant::now();
@@ -100,6 +105,9 @@ impl Import<'_> {
 
     /// Returns true if the instances should be compared again.
     async fn tick(&mut self, is_quiet: bool) -> Result<bool, Failure> {
+        let started_at = Instant::now();
+        // This fails after a restore, which nothing else would show while the source is idle.
+        self.copier.target.revision().await?;
         self.copy_leases(&[]).await?;
         let waiting = self.copier.waiting.len();
         self.copier.retry_waiting().await?;
@@ -111,14 +119,19 @@ impl Import<'_> {
         if self.source.has_history() {
             match self.source.revision().await? - self.copier.journal.position() {
                 lag @ 1.. => self.print_position(&format!("{lag} behind")),
-                _ => self.print_position("caught up"),
+                _ => self.note_caught_up(started_at),
             }
         } else if is_quiet {
-            self.print_position("caught up");
+            self.note_caught_up(started_at);
         }
         Ok(self.copier.awaits_return
             || self.copier.waiting.len() < waiting
             || self.copy_back.as_ref().is_some_and(CopyBack::needs_retry))
+    }
+
+    fn note_caught_up(&mut self, at: Instant) {
+        self.current_at = Some(at);
+        self.print_position("caught up");
     }
 
     fn print_position(&mut self, lag: &str) {

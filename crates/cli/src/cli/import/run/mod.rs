@@ -4,15 +4,16 @@
 //! signal and `kill -9` is therefore the same: synchronize again.
 
 mod follow;
+mod start;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, path::PathBuf, sync::Arc, time::Duration};
 
 use futures_util::TryStreamExt as _;
 use roster_api::{error::Reason, time::format_duration};
-use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
+pub(super) use self::start::start;
 use super::{
     copier::Copier,
     copy_back::CopyBack,
@@ -31,8 +32,10 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time without progress after which an import gives up, unless it is following.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// The lag during an outage is printed in multiples of this.
+const LAG_STEP_SECONDS: u64 = 10;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Options {
     pub(super) prefix: Vec<u8>,
     /// The namespace of the instances, or `ALL_NAMESPACES`, or `None` to copy only keys.
@@ -41,28 +44,53 @@ pub(super) struct Options {
     pub(super) dry_run: bool,
     pub(super) follow: bool,
     pub(super) copy_back: bool,
-    pub(super) id: ImportId,
+    pub(super) adopted_copies: Option<ImportId>,
+    pub(super) journal: Option<PathBuf>,
     pub(super) overwrite: bool,
     pub(super) prune: bool,
     /// True to compact the revisions whose changes weren't copied one by one.
     pub(super) compact: bool,
 }
 
-pub(super) struct Import<'a> {
+/// An import into one cluster. A restore of Roster ends it.
+struct Import<'a> {
     source: Arc<dyn Source>,
     copier: Copier<'a>,
+    /// Set from the first snapshot on, until the copies at the source have been removed.
     copy_back: Option<CopyBack>,
     options: Options,
+    ids: Ids,
+    warnings: Vec<String>,
+    /// The last time at which Roster had all of the source's changes, as far as the import could tell.
+    current_at: Option<Instant>,
+    is_stopping: bool,
+}
+
+struct Ids {
+    /// Names the import's gap in the history of keys.
+    gap: ImportId,
+    /// Marks the copies at the source.
+    mark: ImportId,
+    /// The marks that earlier runs may have used. The first snapshot shows whether one has, and then empties this.
+    earlier_marks: Vec<ImportId>,
+}
+
+/// What an import needs to know of Roster's cluster.
+struct Setup {
+    target: Target,
+    journal: Journal,
+    ids: Ids,
+    warnings: Vec<String>,
 }
 
 impl<'a> Import<'a> {
-    pub(super) fn new(
-        source: Arc<dyn Source>,
-        target: Target,
-        journal: Journal,
-        options: Options,
-        output: &'a mut Output,
-    ) -> Self {
+    fn new(source: Arc<dyn Source>, setup: Setup, options: Options, output: &'a mut Output) -> Self {
+        let Setup {
+            target,
+            journal,
+            ids,
+            warnings,
+        } = setup;
         let copier = Copier {
             source: Arc::clone(&source),
             leases: Arc::new(Leases::new(
@@ -86,19 +114,20 @@ impl<'a> Import<'a> {
         Self {
             source,
             copier,
-            copy_back: options
-                .copy_back
-                .then(|| CopyBack::new(options.id, options.namespace.as_deref().unwrap_or(ALL_NAMESPACES))),
+            copy_back: None,
             options,
+            ids,
+            warnings,
+            current_at: None,
+            is_stopping: false,
         }
     }
 
-    pub(super) async fn run(mut self) -> Result<(), Failure> {
-        let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;
+    async fn run(&mut self, signals: &mut Signals) -> Result<(), Failure> {
         let report = if self.options.dry_run {
-            unless_interrupted(&mut signals, self.retry(PATIENCE, Self::preview)).await?
+            unless_interrupted(signals, self.retry(PATIENCE, Self::preview)).await?
         } else {
-            self.copy(&mut signals).await?
+            self.copy(signals).await?
         };
         self.source.close().await;
         // A closed pipe must not hide a failed comparison.
@@ -116,8 +145,8 @@ impl<'a> Import<'a> {
         // From now on, clients may move over, and their writes must stay.
         self.copier.overwrite = false;
         if self.options.follow {
-            for warning in &snapshot.warnings {
-                self.copier.progress.print(warning.clone());
+            for warning in self.warnings_about(&snapshot) {
+                self.copier.progress.print(warning);
             }
             self.copier
                 .progress
@@ -126,6 +155,7 @@ impl<'a> Import<'a> {
                 Err(failure) = self.follow(snapshot) => return Err(failure),
                 signal = signals.next() => signal,
             };
+            self.is_stopping = true;
             let stop = async |this: &mut Self| this.stop_following(signal).await;
             if let Err(failure) = unless_interrupted(signals, self.retry(PATIENCE, stop)).await {
                 self.copier
@@ -142,6 +172,7 @@ impl<'a> Import<'a> {
 
     async fn preview(&mut self) -> Result<Report, Failure> {
         let snapshot = self.snapshot().await?;
+        self.copier.review_restore(self.options.namespace.as_deref()).await?;
         self.copy_leases(&snapshot.keys).await?;
         let mut report = self.compare(&snapshot).await?;
         let datacenter = self.copier.target.client.datacenters().await?.local;
@@ -149,7 +180,7 @@ impl<'a> Import<'a> {
         Ok(report)
     }
 
-    async fn snapshot(&self) -> Result<Snapshot, Failure> {
+    async fn snapshot(&mut self) -> Result<Snapshot, Failure> {
         let snapshot = self.source.snapshot(self.copier.target.key_bytes_max).await?;
         let position = self.copier.journal.position();
         // Consul's index also falls when it forgets old deletions, so only that and missing data are suspicious.
@@ -162,12 +193,40 @@ impl<'a> Import<'a> {
                 self.copier.journal.path().display()
             )));
         }
+        if !self.options.dry_run {
+            self.source.connections().note_success();
+        }
+        let is_in_use = |mark: &ImportId| snapshot.copies.values().any(|it| it == mark);
+        let earlier_marks = mem::take(&mut self.ids.earlier_marks);
+        if !is_in_use(&self.ids.mark) {
+            self.ids.mark = earlier_marks.into_iter().find(is_in_use).unwrap_or(self.ids.mark);
+        }
+        if self.options.copy_back && self.copy_back.is_none() && !self.is_stopping {
+            let namespace = self.options.namespace.as_deref().unwrap_or(ALL_NAMESPACES);
+            self.copy_back = Some(CopyBack::new(self.ids.mark, namespace));
+        }
         Ok(snapshot)
+    }
+
+    fn warnings_about(&self, snapshot: &Snapshot) -> Vec<String> {
+        let mut counts = BTreeMap::<_, usize>::new();
+        for mark in snapshot.copies.values().filter(|mark| **mark != self.ids.mark) {
+            *counts.entry(mark).or_default() += 1;
+        }
+        let of_others = counts.into_iter().map(|(mark, count)| {
+            format!(
+                "the source lists copies of another import: {count}; if that has ended, run this one with \
+                 --follow --copy-back --adopt-copies {mark}, and press Ctrl-C to remove them"
+            )
+        });
+        Vec::from_iter(snapshot.warnings.iter().chain(&self.warnings).cloned().chain(of_others))
     }
 
     /// Takes a snapshot of the source, and brings Roster to that state.
     async fn synchronize(&mut self) -> Result<Snapshot, Failure> {
+        let started_at = Instant::now();
         let snapshot = self.snapshot().await?;
+        self.copier.review_restore(self.options.namespace.as_deref()).await?;
         // This fails without an admin token, before anything is written.
         self.copier.target.raise_above(self.copier.journal.position()).await?;
         self.copier.leases.renew(false).await?;
@@ -186,6 +245,7 @@ impl<'a> Import<'a> {
         self.exchange_instances(&snapshot).await?;
         self.copier.leases.save(&mut self.copier.journal);
         self.copier.journal.save_position(snapshot.revision)?;
+        self.current_at = Some(started_at);
         Ok(snapshot)
     }
 
@@ -210,7 +270,7 @@ impl<'a> Import<'a> {
         let ranges = self.source.lost_history(revision).await?;
         Ok(target
             .record_gap(HistoryGap {
-                id: self.options.id.0.into(),
+                id: self.ids.gap.0.into(),
                 ranges,
             })
             .await?)
@@ -317,8 +377,8 @@ impl<'a> Import<'a> {
         report.source_revision = snapshot.revision;
         report.writes = self.copier.writes;
         report.leases = self.copier.leases.count();
-        report.warnings.clone_from(&snapshot.warnings);
-        if let count @ 1.. = snapshot.copies.values().filter(|id| **id == self.options.id).count() {
+        report.warnings = self.warnings_about(snapshot);
+        if let count @ 1.. = snapshot.copies.values().filter(|id| **id == self.ids.mark).count() {
             report.warnings.push(format!(
                 "the source still lists copies of Roster's instances: {count}; an import with --follow --copy-back \
                  keeps them current, and removes them after Ctrl-C"
@@ -369,23 +429,37 @@ impl<'a> Import<'a> {
 
     /// Waits before the next attempt, or returns the failure if it is permanent.
     async fn pause_after(&mut self, failure: Failure) -> Result<(), Failure> {
-        let is_temporary = match &failure {
-            Failure::Unavailable(_) => true,
-            Failure::Call(error) => {
-                matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Aborted)
-                    || error.reason() == Some(Reason::Overloaded)
-            }
-            _ => false,
-        };
-        if !is_temporary {
+        // A restore may have dropped the import's token, which an operator can add again.
+        let has_lost_token = self.current_at.is_some() && is_unknown_token(&failure);
+        if !is_temporary(&failure) && !has_lost_token {
             return Err(failure);
         }
+        let seconds = self.current_at.map_or(0, |at| at.elapsed().as_secs());
+        let lag = match seconds - seconds % LAG_STEP_SECONDS {
+            0 => String::new(),
+            seconds => format!("; {seconds} s behind"),
+        };
         self.copier
             .progress
-            .print(format!("{}; trying again", failure.message()));
+            .print(format!("{}; trying again{lag}", failure.message()));
         sleep(RETRY_DELAY).await;
         Ok(())
     }
+}
+
+fn is_temporary(failure: &Failure) -> bool {
+    match failure {
+        Failure::Unavailable(_) => true,
+        Failure::Call(error) => {
+            matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Aborted)
+                || error.reason() == Some(Reason::Overloaded)
+        }
+        _ => false,
+    }
+}
+
+fn is_unknown_token(failure: &Failure) -> bool {
+    matches!(failure, Failure::Call(error) if error.reason() == Some(Reason::TokenInvalid))
 }
 
 async fn unless_interrupted<T>(

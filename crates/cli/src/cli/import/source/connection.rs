@@ -1,13 +1,11 @@
-//! The addresses, TLS settings and secrets of a source.
+//! The addresses of a source, and the calls to its servers.
 
 use std::{
-    env,
     error::Error,
     io, iter,
-    path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -15,20 +13,14 @@ use std::{
 use clap::Args;
 use http::Uri;
 use roster_api::{
-    input::{
-        address::{Address, Scheme},
-        text_file,
-    },
-    tls,
+    input::address::{Address, Scheme},
+    tls::describe_refusal,
     transport::{ByteStream, Connector, connect_tcp},
 };
 use roster_client::host_port;
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{PrivateKeyDer, pem::PemObject as _},
-};
 use tokio::time::timeout;
 
+use super::tls::{Tls, TlsArgs, TlsVariables};
 use crate::cli::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,15 +32,8 @@ pub(in crate::cli::import) struct ServerArgs {
     /// Address of the source, or of several of its servers with commas in between
     #[arg(value_name = "URL")]
     urls: String,
-    /// Certificate of the source's CA; implies TLS [default: the system's root certificates]
-    #[arg(long, value_name = "FILE")]
-    source_ca: Option<PathBuf>,
-    /// Client certificate for the source; implies TLS
-    #[arg(long, value_name = "FILE", requires = "source_key")]
-    source_cert: Option<PathBuf>,
-    /// Private key of the client certificate
-    #[arg(long, value_name = "FILE", requires = "source_cert")]
-    source_key: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsArgs,
 }
 
 pub(in crate::cli::import) struct Protocol {
@@ -56,6 +41,9 @@ pub(in crate::cli::import) struct Protocol {
     pub(super) default_port: u16,
     /// The protocol's name in the TLS handshake, which is empty if it has none.
     pub(super) alpn: &'static [u8],
+    pub(super) tls_variables: TlsVariables,
+    /// Returns true if the environment makes the system's own commands use TLS for an address without a scheme.
+    pub(super) prefers_tls: fn() -> bool,
 }
 
 /// Connects to the servers of a source, and fails over between them.
@@ -64,23 +52,40 @@ pub(in crate::cli::import) struct Connections {
     pub(super) urls: Vec<Uri>,
     pub(super) connector: Connector,
     current: AtomicUsize,
+    has_worked: AtomicBool,
 }
 
 impl Connections {
     pub(in crate::cli::import) fn new(args: &ServerArgs, protocol: &Protocol) -> Result<Self, Failure> {
-        let urls = args.parse_urls(protocol.default_port);
+        let urls = args.parse_urls(protocol);
         let urls = urls.map_err(|reason| Failure::Usage(format!("invalid URL of {}: {reason}", protocol.name)))?;
-        let mut config = args.tls_config()?;
-        config
-            .alpn_protocols
-            .extend((!protocol.alpn.is_empty()).then(|| protocol.alpn.into()));
-        let config = Arc::new(config);
+        // Without TLS, the variables don't count, and may name files that are gone.
+        let tls = urls
+            .iter()
+            .any(is_https)
+            .then(|| args.tls.load(protocol.tls_variables, protocol.alpn));
+        let tls = tls.transpose()?.map(Arc::new);
         Ok(Self {
             name: protocol.name,
             urls,
-            connector: Connector::new(move |url| connect(Arc::clone(&config), url)),
+            connector: Connector::new(move |url| connect(tls.clone(), url)),
             current: AtomicUsize::new(0),
+            has_worked: AtomicBool::new(false),
         })
+    }
+
+    /// Notes that the addresses and the credentials have been right once.
+    pub(in crate::cli::import) fn note_success(&self) {
+        self.has_worked.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes a refusal temporary if the source has worked. A server that restarts may not know its tokens yet, and a
+    /// password may be rotated at the source before its file is.
+    pub(super) fn excuse(&self, failure: Failure) -> Failure {
+        match failure {
+            Failure::Other(reason) if self.has_worked.load(Ordering::Relaxed) => Failure::Unavailable(reason),
+            failure => failure,
+        }
     }
 
     pub(super) fn sorted_urls(&self) -> String {
@@ -108,7 +113,8 @@ impl Connections {
         for _ in 0..=self.urls.len() {
             let explain = |reason| format!("cannot {verb} {} at {}: {reason}", self.name, self.urls[server]);
             let result = timeout(CALL_TIMEOUT, attempt(server)).await;
-            match result.unwrap_or_else(|_| Err(Failure::Unavailable("no response".into()))) {
+            let result = result.unwrap_or_else(|_| Err(Failure::Unavailable("no response".into())));
+            match result.map_err(|failure| self.excuse(failure)) {
                 Err(Failure::Unavailable(reason)) => reasons[server] = explain(reason),
                 Err(failure) => return Err(Failure::Other(explain(failure.to_string()))),
                 Ok(response) => return Ok(response),
@@ -145,12 +151,16 @@ impl ServerArgs {
     }
 
     /// Parses the addresses. As in `--endpoints`, one without a scheme or host takes that of its predecessor.
-    fn parse_urls(&self, default_port: u16) -> Result<Vec<Uri>, String> {
+    fn parse_urls(&self, protocol: &Protocol) -> Result<Vec<Uri>, String> {
         if self.urls.contains('@') {
             return Err("it must not contain credentials; --help lists the options for them".into());
         }
-        let needs_tls = self.source_ca.is_some() || self.source_cert.is_some();
-        let mut scheme = if needs_tls { "https" } else { "http" };
+        let needs_tls = self.tls.is_set();
+        let mut scheme = if needs_tls || (protocol.prefers_tls)() {
+            "https"
+        } else {
+            "http"
+        };
         let mut host = None;
         let mut urls = Vec::new();
         for text in self.urls.split(',') {
@@ -163,91 +173,38 @@ impl ServerArgs {
             };
             host = address.host.or(host);
             let host = host.ok_or_else(|| format!("{text:?}: the host is missing"))?;
-            let authority = host_port(host, address.port.unwrap_or(default_port).into());
+            let authority = host_port(host, address.port.unwrap_or(protocol.default_port).into());
             let url = format!("{scheme}://{authority}").parse();
             urls.push(url.map_err(|error| format!("{text:?}: {error}"))?);
         }
         Ok(urls)
     }
-
-    fn tls_config(&self) -> Result<ClientConfig, Failure> {
-        let mut roots = RootCertStore::empty();
-        if let Some(path) = &self.source_ca {
-            roots = read_pem("--source-ca", path, tls::parse_roots)?;
-        } else {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        let builder = ClientConfig::builder_with_provider(tls::provider())
-            .with_safe_default_protocol_versions()
-            .expect("the provider supports the default versions")
-            .with_root_certificates(roots);
-        let (Some(certificate), Some(key)) = (&self.source_cert, &self.source_key) else {
-            return Ok(builder.with_no_client_auth());
-        };
-        let chain = read_pem("--source-cert", certificate, tls::parse_certificates)?;
-        let config = builder.with_client_auth_cert(chain, read_pem("--source-key", key, parse_key)?);
-        config.map_err(|error| Failure::Usage(format!("cannot use --source-cert with --source-key: {error}")))
-    }
 }
 
-async fn connect(config: Arc<ClientConfig>, url: Uri) -> io::Result<Box<dyn ByteStream>> {
+fn is_https(url: &Uri) -> bool {
+    url.scheme_str() == Some("https")
+}
+
+async fn connect(tls: Option<Arc<Tls>>, url: Uri) -> io::Result<Box<dyn ByteStream>> {
     let stream = timeout(CONNECT_TIMEOUT, connect_tcp(&url)).await??;
-    if url.scheme_str() != Some("https") {
-        return Ok(Box::new(stream));
-    }
-    Ok(Box::new(
-        timeout(CONNECT_TIMEOUT, tls::handshake(config, &url, stream)).await??,
-    ))
-}
-
-fn parse_key(pem: &[u8]) -> io::Result<PrivateKeyDer<'static>> {
-    // The parser's error could contain parts of the key.
-    PrivateKeyDer::from_pem_slice(pem).map_err(|_| io::Error::other("no private key in PEM format found"))
-}
-
-fn read_pem<T>(flag: &str, path: &Path, parse: fn(&[u8]) -> io::Result<T>) -> Result<T, Failure> {
-    let result = text_file::read_bytes(path).and_then(|pem| parse(&pem));
-    result.map_err(|error| Failure::Usage(format!("{flag} {}: {error}", path.display())))
-}
-
-/// Reads a password or token from `file`, or else from an environment variable.
-pub(in crate::cli::import) fn read_secret(file: Option<&Path>, variable: &str) -> Result<Option<String>, Failure> {
-    let Some(file) = file else {
-        return Ok(env::var(variable).ok().filter(|secret| !secret.is_empty()));
-    };
-    match text_file::read(file) {
-        Ok(text) => Ok(Some(text.trim_end_matches(['\r', '\n']).into())),
-        // Omit the path, which may be the secret itself.
-        Err(error) => Err(Failure::Usage(format!(
-            "cannot read the file with the source's secret: {error}; to pass the secret itself, set {variable}"
-        ))),
-    }
-}
-
-/// Returns the name and password for `--source-user`.
-pub(in crate::cli::import) fn read_login(
-    user: Option<&str>,
-    file: Option<&Path>,
-    variable: &str,
-) -> Result<Option<(String, String)>, Failure> {
-    let Some(user) = user else { return Ok(None) };
-    match (read_secret(file, variable)?, user.split_once(':')) {
-        (Some(password), _) => Ok(Some((user.into(), password))),
-        (None, Some((name, password))) => Ok(Some((name.into(), password.into()))),
-        (None, None) => Err(Failure::Usage(format!(
-            "--source-user needs a password: pass --source-password-file, or set {variable}"
-        ))),
-    }
+    Ok(match tls.filter(|_| is_https(&url)) {
+        Some(tls) => Box::new(timeout(CONNECT_TIMEOUT, tls.handshake(&url, stream)).await??),
+        None => Box::new(stream),
+    })
 }
 
 /// Describes a failed connection by its innermost cause.
 pub(super) fn connection_failure(error: &(dyn Error + 'static)) -> Failure {
     let cause = iter::successors(Some(error), |&error| error.source()).last();
     let cause = cause.unwrap_or(error);
-    match cause.downcast_ref().map(io::Error::kind) {
-        Some(io::ErrorKind::ConnectionRefused | io::ErrorKind::TimedOut) => Failure::Unavailable(cause.to_string()),
-        _ => Failure::Unavailable(format!(
-            "{cause} (check the URL, and for TLS --source-ca and --source-cert)"
-        )),
+    let io_error = cause.downcast_ref::<io::Error>();
+    if let Some(io::ErrorKind::ConnectionRefused | io::ErrorKind::TimedOut) = io_error.map(io::Error::kind) {
+        return Failure::Unavailable(cause.to_string());
     }
+    // With TLS 1.3, the rejection of a client certificate only arrives after the handshake.
+    let refusal = io_error.and_then(|it| it.get_ref()?.downcast_ref());
+    let reason = refusal.map_or_else(|| cause.to_string(), describe_refusal);
+    Failure::Unavailable(format!(
+        "{reason} (check the URL, and for TLS --source-ca, --source-cert and --source-server-name)"
+    ))
 }

@@ -12,11 +12,11 @@ pub(super) const MARK: &str = "roster-copy";
 pub(super) const COPY_TTL: Duration = Duration::from_hours(1);
 pub(in crate::cli::import) const CONCURRENT_WRITES: usize = 8;
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli::import) struct ImportId(pub(in crate::cli::import) u32);
 
 impl ImportId {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(in crate::cli::import) fn parse(text: &str) -> Option<Self> {
         u32::from_str_radix(text, 16).ok().map(Self)
     }
 }
@@ -32,6 +32,11 @@ impl fmt::Display for ImportId {
 pub(in crate::cli::import) trait CopyHost: Send + Sync {
     /// Returns the name and the content of each entry that shows the instance to the source's clients.
     fn render(&self, id: ImportId, instance: &Instance, node_mounts: &Mounts) -> Vec<(String, String)>;
+
+    /// Describes what the copies of an instance lack, because the source can't store it.
+    fn omissions(&self, _instance: &Instance) -> Option<String> {
+        None
+    }
 
     /// Fails if the source lets the import write nothing. The first copy would only show that once a service has moved.
     async fn check_permission(&self, _id: ImportId) -> Result<(), Failure> {

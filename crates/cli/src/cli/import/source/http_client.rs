@@ -1,37 +1,45 @@
 //! Sends requests to a source that speaks HTTP.
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::{
-    HeaderMap, Method, Request, Response, StatusCode,
-    header::{CONTENT_TYPE, HOST},
+    HeaderValue, Method, Request, Response, StatusCode,
+    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST},
 };
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 
-use super::connection::{Connections, connection_failure};
+use super::{
+    connection::{Connections, connection_failure},
+    secret::{Login, Secret},
+};
 use crate::cli::failure::Failure;
 
 const RESPONSE_MAX_BYTES: usize = 1 << 30;
 /// The length up to which an error quotes the response.
 const QUOTE_MAX_BYTES: usize = 300;
 
+const JSON: &str = "application/json";
+
 type Sender = SendRequest<Full<Bytes>>;
 
 pub(super) struct HttpClient {
     pub(super) connections: Connections,
-    pub(super) headers: HeaderMap,
+    pub(super) login: Option<Login>,
+    pub(super) consul_token: Option<Secret>,
     /// The idle connections to each server. There are no more than there have been concurrent requests.
     idle: Vec<Mutex<Vec<Sender>>>,
 }
 
 impl HttpClient {
-    pub(super) fn new(connections: Connections, headers: HeaderMap) -> Self {
+    pub(super) fn new(connections: Connections, login: Option<Login>, consul_token: Option<Secret>) -> Self {
         Self {
             idle: connections.urls.iter().map(|_| Mutex::default()).collect(),
             connections,
-            headers,
+            login,
+            consul_token,
         }
     }
 
@@ -56,12 +64,17 @@ impl HttpClient {
         json: &str,
     ) -> Result<Response<Bytes>, Failure> {
         let host = self.connections.urls[server].authority().map_or("", |it| it.as_str());
-        let request = Request::builder().method(method).uri(path).header(HOST, host);
-        let request = request
-            .header(CONTENT_TYPE, "application/json")
-            .body(Full::from(json.to_owned()));
-        let mut request = request.map_err(|error| Failure::Other(error.to_string()))?;
-        request.headers_mut().extend(self.headers.clone());
+        let mut request = Request::builder().method(method).uri(path).header(HOST, host);
+        if let Some(Login { user, password }) = &self.login {
+            let pair = BASE64_STANDARD.encode(format!("{user}:{}", password.current()));
+            request = request.header(AUTHORIZATION, format!("Basic {pair}"));
+        }
+        if let Some(token) = &self.consul_token {
+            request = request.header("x-consul-token", token_header(token).map_err(Failure::Other)?);
+        }
+        let request = request.header(ACCEPT, JSON).header(CONTENT_TYPE, JSON);
+        let request = request.body(Full::from(json.to_owned()));
+        let request = request.map_err(|error| Failure::Other(error.to_string()))?;
         let mut sender = self.sender(server).await?;
         let response = sender.send_request(request).await;
         let (head, body) = response.map_err(|error| connection_failure(&error))?.into_parts();
@@ -110,4 +123,10 @@ impl HttpClient {
         tokio::spawn(connection);
         Ok(sender)
     }
+}
+
+pub(super) fn token_header(token: &Secret) -> Result<HeaderValue, String> {
+    let value = HeaderValue::from_str(token.current().trim()).ok();
+    let value = value.filter(|it| !it.is_empty());
+    value.ok_or_else(|| "invalid Consul token: expected one line of text".into())
 }

@@ -1,6 +1,7 @@
 //! The systems from which an import reads. A source only writes as a `CopyHost`, and doesn't call Roster.
 //!
 //! A source returns `Failure::Unavailable` if a later attempt may succeed. Any other error ends the import.
+//! Once the import has read everything, the source's refusals count as temporary.
 
 pub(super) mod connection;
 pub(super) mod consul;
@@ -8,6 +9,8 @@ pub(super) mod copy_host;
 pub(super) mod etcd;
 pub(super) mod eureka;
 mod http_client;
+pub(super) mod secret;
+mod tls;
 pub(super) mod zookeeper;
 
 use std::{
@@ -18,7 +21,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
-use self::copy_host::{CopyHost, ImportId};
+use self::{
+    connection::Connections,
+    copy_host::{CopyHost, ImportId},
+};
 use crate::{
     cli::failure::Failure,
     model::StoredKey,
@@ -30,6 +36,8 @@ use crate::{
 
 #[tonic::async_trait]
 pub(super) trait Source: CopyHost {
+    fn connections(&self) -> &Connections;
+
     /// Checks the connection and the credentials.
     async fn identify(&self) -> Result<Identity, Failure>;
 
@@ -91,6 +99,8 @@ pub(super) struct Identity {
     pub(super) name: String,
     pub(super) urls: String,
     pub(super) etcd_cluster_id: Option<u64>,
+    /// True if the import has a token or a password for the source.
+    pub(super) has_secret: bool,
 }
 
 /// The value of a key, and what belongs to it.

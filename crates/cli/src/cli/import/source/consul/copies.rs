@@ -16,6 +16,10 @@ use crate::{
     mount::Mounts,
 };
 
+const META_ENTRIES_MAX: usize = 64;
+const META_KEY_MAX_BYTES: usize = 128;
+const META_VALUE_MAX_BYTES: usize = 512;
+
 /// Returns the name and the import of a copy, given as an element of a response to `/v1/health/service/NAME`.
 pub(super) fn recognize(entry: &Value) -> Option<(String, ImportId)> {
     let id = ImportId::parse(entry["Node"]["Meta"][MARK].as_str()?)?;
@@ -27,6 +31,25 @@ pub(super) fn recognize(entry: &Value) -> Option<(String, ImportId)> {
         ),
         id,
     ))
+}
+
+/// Removes the entries for which Consul would reject a whole service, and returns their keys.
+fn remove_rejected_metadata(service: &mut Value) -> Vec<String> {
+    let Some(metadata) = service.get_mut("Meta").and_then(Value::as_object_mut) else {
+        return Vec::new();
+    };
+    let (mut removed, mut kept) = (Vec::new(), 0);
+    metadata.retain(|key, value| {
+        let is_valid = (1..=META_KEY_MAX_BYTES).contains(&key.len())
+            && key.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+            && !key.starts_with("consul-")
+            && value.as_str().is_some_and(|it| it.len() <= META_VALUE_MAX_BYTES)
+            && kept < META_ENTRIES_MAX;
+        kept += usize::from(is_valid);
+        removed.extend((!is_valid).then(|| key.clone()));
+        is_valid
+    });
+    removed
 }
 
 impl Consul {
@@ -53,6 +76,7 @@ impl CopyHost for Consul {
         if instance.spec.annotations.get("consul").is_none() {
             service["ID"] = format!("{}:{}", instance.key().service, instance.key().id).into();
         }
+        remove_rejected_metadata(&mut service);
         node["Meta"][MARK] = id.to_string().into();
         let host = node["Node"]
             .as_str()
@@ -73,6 +97,11 @@ impl CopyHost for Consul {
         });
         // This service lists Consul's own servers.
         Vec::from_iter((service["Service"] != "consul").then(|| (format!("{name}/{service_id}"), body.to_string())))
+    }
+
+    fn omissions(&self, instance: &Instance) -> Option<String> {
+        let removed = remove_rejected_metadata(&mut instance_to_consul(instance)["Service"]);
+        (!removed.is_empty()).then(|| format!("the metadata {removed:?}, which Consul rejects"))
     }
 
     async fn check_permission(&self, id: ImportId) -> Result<(), Failure> {
@@ -105,5 +134,24 @@ impl CopyHost for Consul {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_metadata_that_consul_rejects_is_removed() {
+        let valid = json!({ "a_B-1": "x".repeat(512), "k".repeat(128): "" });
+        let invalid =
+            json!({ "": "", "a.b": "", "a/b": "", "consul-a": "", "long": "x".repeat(513), "k".repeat(129): "" });
+        let entries = [&valid, &invalid].map(|it| it.as_object().unwrap().clone());
+        let mut service = json!({ "Meta": Value::from_iter(entries.into_iter().flatten()) });
+        assert_eq!(remove_rejected_metadata(&mut service).len(), 6);
+        assert_eq!(service["Meta"], valid);
+
+        let mut service = json!({ "Meta": Value::from_iter((100..165).map(|it| (it.to_string(), ""))) });
+        assert_eq!(remove_rejected_metadata(&mut service), ["164"]);
     }
 }

@@ -8,6 +8,7 @@ mod obstacles;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -17,7 +18,6 @@ use futures_util::{
     future::select_all,
     stream::{self, BoxStream},
 };
-use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -28,11 +28,13 @@ use super::{
     Changes, Identity, Lease, Snapshot, Source,
     connection::{Connections, Protocol},
     copy_host::COPY_TTL,
-    http_client::HttpClient,
+    http_client::{HttpClient, token_header},
+    secret::{Login, Secret, variable},
+    tls::TlsVariables,
 };
 use crate::{agent::instance_from_consul, cli::failure::Failure, model::annotations::IMPORTED};
 
-const TOKEN_HEADER: &str = "x-consul-token";
+const TOKEN_VARIABLE: &str = "CONSUL_HTTP_TOKEN";
 const SERVICES_PATH: &str = "/v1/catalog/services?consistent";
 const NODES_PATH: &str = "/v1/catalog/nodes?consistent";
 const CHECKS_PATH: &str = "/v1/health/state/any?consistent";
@@ -62,23 +64,28 @@ impl Consul {
         name: "Consul",
         default_port: 8500,
         alpn: b"http/1.1",
+        tls_variables: TlsVariables {
+            ca: &["CONSUL_CACERT", "CONSUL_CAPATH"],
+            certificate: &["CONSUL_CLIENT_CERT"],
+            key: &["CONSUL_CLIENT_KEY"],
+            server_name: &["CONSUL_TLS_SERVER_NAME"],
+        },
+        prefers_tls: || variable("CONSUL_HTTP_SSL").is_some_and(|it| ["1", "t", "true"].contains(&&*it.to_lowercase())),
     };
 
     pub(in crate::cli::import) fn new(
         connections: Connections,
-        token: Option<&str>,
+        token_file: Option<&Path>,
         prefix: &[u8],
         namespace: Option<String>,
     ) -> Result<Self, Failure> {
-        let mut headers = HeaderMap::new();
-        if let Some(token) = token {
-            let token = HeaderValue::from_str(token.trim()).ok().filter(|it| !it.is_empty());
-            let token =
-                token.ok_or_else(|| Failure::Usage("invalid Consul token: expected one line of text".into()))?;
-            headers.insert(TOKEN_HEADER, token);
-        }
+        let from_variable = variable("CONSUL_HTTP_TOKEN_FILE").filter(|_| variable(TOKEN_VARIABLE).is_none());
+        let token = Secret::find(token_file.or(from_variable.as_deref().map(Path::new)), TOKEN_VARIABLE)?;
+        token.as_ref().map(token_header).transpose().map_err(Failure::Usage)?;
+        // This is for a proxy in front of Consul. Like Consul's commands, accept a name without a password.
+        let login = variable("CONSUL_HTTP_AUTH").map(|text| Login::parse(&text));
         Ok(Self {
-            http: HttpClient::new(connections, headers),
+            http: HttpClient::new(connections, login, token),
             keys_path: format!("/v1/kv/{}?consistent", percent_encode(prefix, NON_ALPHANUMERIC)),
             namespace,
             indexes: Mutex::default(),
@@ -90,9 +97,10 @@ impl Consul {
     /// Returns a response and its index. Fails if ACLs hide a part of it, which would look deleted.
     async fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<(T, i64), Failure> {
         let response = self.http.get(path).await?;
+        let refusal = |reason| self.connections().excuse(Failure::Other(reason));
         let header = |name| response.headers().get(name)?.to_str().ok();
         if header("x-consul-results-filtered-by-acls") == Some("true") {
-            return Err(Failure::Other(format!(
+            return Err(refusal(format!(
                 "Consul's ACLs restrict {path}: pass --source-token-file with a token that may read the keys, and \
                  all sessions, services and nodes"
             )));
@@ -102,7 +110,7 @@ impl Consul {
             Some(_) if response.body().is_empty() => Ok(None),
             _ => serde_json::from_slice::<Option<T>>(response.body()),
         };
-        let body = body.map_err(|error| Failure::Other(format!("the response to {path} is not Consul's: {error}")))?;
+        let body = body.map_err(|error| refusal(format!("the response to {path} is not Consul's: {error}")))?;
         Ok((body.unwrap_or_default(), index.unwrap_or(0)))
     }
 
@@ -180,11 +188,15 @@ fn add_service(snapshot: &mut Snapshot, namespace: &str, entry: &Value) {
 
 #[tonic::async_trait]
 impl Source for Consul {
+    fn connections(&self) -> &Connections {
+        &self.http.connections
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         // The list is sorted by distance, so it starts with the server's own datacenter.
         let (datacenters, _): (Vec<String>, _) = self.get("/v1/catalog/datacenters").await?;
         // To a caller without a token, a Consul with ACLs looks empty. This call fails instead.
-        if !self.http.headers.contains_key(TOKEN_HEADER) {
+        if self.http.consul_token.is_none() {
             self.http.get("/v1/agent/self").await.map_err(|failure| match failure {
                 Failure::Other(reason) => Failure::Other(format!("{reason}; pass --source-token-file")),
                 failure => failure,
@@ -194,6 +206,7 @@ impl Source for Consul {
             name: format!("Consul {:?}", datacenters.first().map_or("", String::as_str)),
             urls: self.http.connections.sorted_urls(),
             etcd_cluster_id: None,
+            has_secret: self.http.consul_token.is_some(),
         })
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{AGENT_CHECK, CHECKS_PATH, Consul, NODES_PATH, TOKEN_HEADER};
+use super::{AGENT_CHECK, CHECKS_PATH, Consul, NODES_PATH};
 use crate::cli::{failure::Failure, import::source::copy_host::MARK};
 
 const NAMES_MAX: usize = 20;
@@ -26,7 +26,7 @@ impl Consul {
         if self.namespace.is_none() {
             return Ok(found);
         }
-        if self.http.headers.contains_key(TOKEN_HEADER) {
+        if self.http.consul_token.is_some() {
             found.push("Consul hides the prepared queries and intentions that the token may not read".into());
         }
         for (path, field, subject) in [

@@ -25,6 +25,8 @@ use self::copies::import_of_lease;
 use super::{
     Change, Changes, Content, Identity, Lease, Snapshot, Source,
     connection::{Connections, Protocol, connection_failure},
+    secret::{Login, variable},
+    tls::TlsVariables,
 };
 use crate::{
     cli::failure::Failure,
@@ -53,14 +55,18 @@ const PAGE_KEYS_MAX: i64 = 4_096;
 /// outstanding, which they send every 100 ms.
 const IDLE_TIME: Duration = Duration::from_secs(1);
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
-const AUTH_OUTDATED: &str = "etcdserver: revision of auth store is old";
+/// The errors of new and of old versions for a JWT from before a change of users or roles.
+const AUTH_OUTDATED: [&str; 2] = [
+    "etcdserver: revision of auth store is old",
+    "auth: revision in header is old",
+];
 const USER_MISSING: &str = "etcdserver: user name is empty";
 
 pub(in crate::cli::import) struct Etcd {
     connections: Connections,
     /// The channel to each server.
     channels: Vec<Channel>,
-    login: Option<AuthenticateRequest>,
+    login: Option<Login>,
     token: Mutex<Option<AsciiMetadataValue>>,
     keys: KeyRange,
 }
@@ -70,13 +76,20 @@ impl Etcd {
         name: "etcd",
         default_port: 2379,
         alpn: ALPN_HTTP2,
+        tls_variables: TlsVariables {
+            ca: &["ETCDCTL_CACERT"],
+            certificate: &["ETCDCTL_CERT"],
+            key: &["ETCDCTL_KEY"],
+            server_name: &[],
+        },
+        prefers_tls: || {
+            variable("ETCDCTL_CACERT")
+                .or_else(|| variable("ETCDCTL_CERT"))
+                .is_some()
+        },
     };
 
-    pub(in crate::cli::import) fn new(
-        connections: Connections,
-        login: Option<(String, String)>,
-        prefix: &[u8],
-    ) -> Self {
+    pub(in crate::cli::import) fn new(connections: Connections, login: Option<Login>, prefix: &[u8]) -> Self {
         let channels = connections.urls.iter().map(|url| {
             let endpoint = Endpoint::from(url.clone()).http2_keep_alive_interval(PING_INTERVAL);
             connections
@@ -86,7 +99,7 @@ impl Etcd {
         Self {
             channels: channels.collect(),
             connections,
-            login: login.map(|(name, password)| AuthenticateRequest { name, password }),
+            login,
             token: Mutex::default(),
             keys: KeyRange::with_prefix(prefix),
         }
@@ -134,7 +147,11 @@ impl Etcd {
         let (Some(login), None) = (&self.login, &cached) else {
             return Ok(cached);
         };
-        let token = match AuthClient::new(channel.clone()).authenticate(login.clone()).await {
+        let request = AuthenticateRequest {
+            name: login.user.clone(),
+            password: login.password.current(),
+        };
+        let token = match AuthClient::new(channel.clone()).authenticate(request).await {
             Ok(response) => response.into_inner().token.parse().ok(),
             Err(status) if status.message() == AUTH_NOT_ENABLED => None,
             Err(status) => return Err(to_failure(&status)),
@@ -167,6 +184,10 @@ impl Etcd {
 
 #[tonic::async_trait]
 impl Source for Etcd {
+    fn connections(&self) -> &Connections {
+        &self.connections
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         let response = self.range(key_only_request(&self.keys.start)).await?;
         let id = response.header.unwrap_or_default().cluster_id;
@@ -174,6 +195,7 @@ impl Source for Etcd {
             name: format!("etcd {id:x}"),
             urls: self.connections.sorted_urls(),
             etcd_cluster_id: Some(id),
+            has_secret: self.login.is_some(),
         })
     }
 
@@ -338,7 +360,9 @@ fn to_change(kind: EventType, kv: KeyValue) -> Change {
 }
 
 fn needs_new_token(status: &Status) -> bool {
-    status.code() == Code::Unauthenticated || [AUTH_OUTDATED, USER_MISSING].contains(&status.message())
+    status.code() == Code::Unauthenticated
+        || AUTH_OUTDATED.contains(&status.message())
+        || status.message() == USER_MISSING
 }
 
 fn to_failure(status: &Status) -> Failure {

@@ -7,13 +7,11 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use crc32c::crc32c_append;
 use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use http::{HeaderMap, HeaderValue, header};
 use memchr::memmem;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -22,6 +20,8 @@ use super::{
     Changes, Identity, Snapshot, Source,
     connection::{Connections, Protocol},
     http_client::HttpClient,
+    secret::Login,
+    tls::TlsVariables,
 };
 use crate::{agent::eureka::instance_from_eureka, cli::failure::Failure, model::Namespace};
 
@@ -42,22 +42,18 @@ impl Eureka {
         name: "Eureka",
         default_port: 8761,
         alpn: b"http/1.1",
+        tls_variables: TlsVariables::NONE,
+        prefers_tls: || false,
     };
 
     pub(in crate::cli::import) fn new(
         connections: Connections,
         path: Option<&str>,
-        login: Option<(String, String)>,
+        login: Option<Login>,
         namespace: Namespace,
     ) -> Self {
-        let mut headers = HeaderMap::new();
-        headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
-        if let Some((user, password)) = login {
-            let value = format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")));
-            headers.insert(header::AUTHORIZATION, value.try_into().expect("base64 is ASCII"));
-        }
         Self {
-            http: HttpClient::new(connections, headers),
+            http: HttpClient::new(connections, login, None),
             apps_path: format!("/{}/apps", path.unwrap_or(PATH_DEFAULT)),
             namespace,
             parsed: AtomicU32::default(),
@@ -69,22 +65,27 @@ impl Eureka {
         self.parsed.store(fingerprint(response.body()), Ordering::Relaxed);
         match serde_json::from_slice::<Value>(response.body()) {
             Ok(mut body) if body["applications"].is_object() => Ok(body["applications"]["application"].take()),
-            _ => Err(Failure::Other(format!(
+            _ => Err(self.connections().excuse(Failure::Other(format!(
                 "the response to {} is not Eureka's: pass its clients' URL, such as http://HOST:8761/eureka",
                 self.apps_path
-            ))),
+            )))),
         }
     }
 }
 
 #[tonic::async_trait]
 impl Source for Eureka {
+    fn connections(&self) -> &Connections {
+        &self.http.connections
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         self.applications().await?;
         Ok(Identity {
             name: format!("Eureka {}", self.apps_path),
             urls: self.http.connections.sorted_urls(),
             etcd_cluster_id: None,
+            has_secret: self.http.login.is_some(),
         })
     }
 

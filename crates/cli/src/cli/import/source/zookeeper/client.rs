@@ -9,16 +9,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::wire::{self, Opcode, Response, Stat, Write};
+use super::wire::{self, Acl, Opcode, Response, Stat, Write};
 use crate::cli::{
     failure::Failure,
-    import::{
-        source::{
-            connection::connection_failure,
-            copy_host::{ImportId, MARK},
-        },
-        verdict::digest,
-    },
+    import::source::{connection::connection_failure, copy_host::ImportId, secret::Login},
 };
 
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
@@ -37,23 +31,14 @@ pub(super) struct Node {
     pub(super) children: Vec<String>,
     pub(super) data: Option<Bytes>,
     pub(super) stat: Stat,
-    pub(super) is_open: bool,
-    pub(super) users: Vec<String>,
+    pub(super) acl: Acl,
 }
 
 impl Node {
     /// Returns the import whose copy this node is.
     pub(super) fn copy_of(&self) -> Option<ImportId> {
-        self.users.iter().find_map(|user| {
-            let id = ImportId::parse(user.strip_prefix(MARK)?.split('-').nth(1)?)?;
-            (*user == copy_mark(id, self.data.as_deref().unwrap_or_default())).then_some(id)
-        })
+        self.acl.copy_of(self.data.as_deref().unwrap_or_default())
     }
-}
-
-/// Returns the user that the ACL of a copy names. It depends on the data, so a program's `setData` makes a node its own.
-pub(super) fn copy_mark(id: ImportId, data: &[u8]) -> String {
-    format!("{MARK}-{id}-{:016x}", digest(&[data]))
 }
 
 pub(super) struct Client {
@@ -65,15 +50,20 @@ pub(super) struct Client {
 
 impl Client {
     /// Starts a session, and waits until its server has caught up with the leader.
-    pub(super) async fn start(stream: Box<dyn ByteStream>, login: Option<&(String, String)>) -> Result<Self, Failure> {
+    pub(super) async fn start(stream: Box<dyn ByteStream>, login: Option<&Login>) -> Result<Self, Failure> {
         let mut client = Self {
             stream: BufReader::new(stream),
             xid: 0,
             zxid: 0,
         };
         client.exchange(&[wire::connect_request()]).await?;
-        if let Some((user, password)) = login {
-            check_headers(&mut client.exchange(&[wire::auth_request(user, password)]).await?, "/")?;
+        if let Some(Login { user, password }) = login {
+            check_headers(
+                &mut client
+                    .exchange(&[wire::auth_request(user, &password.current())])
+                    .await?,
+                "/",
+            )?;
         }
         client.sync().await?;
         Ok(client)
@@ -193,14 +183,12 @@ fn check_headers(responses: &mut [Response], path: &str) -> Result<bool, Failure
 }
 
 fn decode_node(path: String, [children, data, acl]: &mut [Response; READS.len()]) -> io::Result<Node> {
-    let (is_open, users) = acl.acl()?;
     Ok(Node {
         path,
         children: children.strings()?,
         data: data.buffer()?,
         stat: data.stat()?,
-        is_open,
-        users,
+        acl: acl.acl()?,
     })
 }
 

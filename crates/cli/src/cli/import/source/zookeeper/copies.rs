@@ -1,10 +1,11 @@
 //! A copy in ZooKeeper is the node that a mount gives the instance. It is persistent, so that it outlives the import's
-//! session. An extra entry in its ACL marks it, because readers parse all of its data.
+//! session. An extra entry in its ACL marks it, because readers parse all of its data. Otherwise, each node
+//! that the import creates has the ACL of its parent.
 
 use super::{
     Zookeeper,
-    client::{Client, copy_mark},
-    wire::Write,
+    client::Client,
+    wire::{Acl, Write},
 };
 use crate::{
     cli::{
@@ -54,46 +55,57 @@ impl CopyHost for Zookeeper {
 
 async fn put(client: &mut Client, id: ImportId, path: &str, data: &[u8]) -> Result<bool, Failure> {
     let Some(node) = client.read(vec![path.into()]).await?.pop() else {
-        return create(client, id, path, data).await;
+        let acl = &create_parents(client, path).await?.marked(id, data);
+        return client.write(path, Write::Create { data, acl }).await;
     };
-    let (old, is_own) = (node.data.as_deref().unwrap_or_default(), node.copy_of() == Some(id));
-    if !is_own || old == data {
-        return Ok(is_own);
+    if node.copy_of() != Some(id) {
+        return Ok(false);
     }
-    // The node must be recognized before and after the second write.
-    let users = &[copy_mark(id, old), copy_mark(id, data)];
-    Ok(client
-        .write(
-            path,
-            Write::SetAcl {
-                users,
-                version: node.stat.aversion,
-            },
-        )
-        .await?
-        && client
-            .write(
-                path,
-                Write::SetData {
-                    data,
-                    version: node.stat.version,
-                },
-            )
-            .await?)
-}
-
-async fn create(client: &mut Client, id: ImportId, path: &str, data: &[u8]) -> Result<bool, Failure> {
-    let users = &[copy_mark(id, data)];
-    if client.write(path, Write::Create { data, users }).await? {
+    let inherited = create_parents(client, path).await?;
+    let (old, version) = (node.data.as_deref().unwrap_or_default(), node.stat.version);
+    if old == data && node.acl.for_child().as_ref() == Some(&inherited) {
         return Ok(true);
     }
-    for (end, _) in path.match_indices('/').skip(1) {
-        // An ACL may deny the creation of a parent that exists.
-        if client.read(vec![path[..end].into()]).await?.is_empty() {
-            client
-                .write(&path[..end], Write::Create { data: b"", users: &[] })
-                .await?;
+    // The node must be recognized before and after the second write.
+    let set_acl = Write::SetAcl {
+        acl: &inherited.marked(id, old).marked(id, data),
+        version: node.stat.aversion,
+    };
+    let update =
+        async { Ok(client.write(path, set_acl).await? && client.write(path, Write::SetData { data, version }).await?) };
+    match update.await {
+        // The parent's ACL lets the import create and delete nodes, but not change them.
+        Err(Failure::Other(_)) => {
+            let acl = &inherited.marked(id, data);
+            Ok(client.write(path, Write::Delete { version }).await?
+                && client.write(path, Write::Create { data, acl }).await?)
         }
+        result => result,
     }
-    client.write(path, Write::Create { data, users }).await
+}
+
+/// Creates the missing ancestors of a node, and returns the ACL that the node inherits.
+async fn create_parents(client: &mut Client, path: &str) -> Result<Acl, Failure> {
+    let mut missing = Vec::new();
+    for (end, _) in path.rmatch_indices('/') {
+        let ancestor = &path[..end.max(1)];
+        let Some(node) = client.read(vec![ancestor.into()]).await?.pop() else {
+            missing.push(ancestor);
+            continue;
+        };
+        let acl = node.acl.for_child().ok_or_else(|| {
+            Failure::Other(format!(
+                "ZooKeeper hides the ACL of {ancestor:?}, which a copy must inherit: --source-user needs the \
+                 permission ADMIN on that node"
+            ))
+        })?;
+        for parent in missing.into_iter().rev() {
+            // Another write has just created it, possibly with another ACL.
+            if !client.write(parent, Write::Create { data: b"", acl: &acl }).await? {
+                return Box::pin(create_parents(client, path)).await;
+            }
+        }
+        return Ok(acl);
+    }
+    Err(Failure::Unavailable("ZooKeeper has no root node".into()))
 }

@@ -1,5 +1,6 @@
 //! Reads a ZooKeeper's tree, one node after another. ZooKeeper has no history, so the import polls.
 
+mod acl;
 mod client;
 mod copies;
 mod tree;
@@ -22,6 +23,8 @@ use self::{
 use super::{
     Changes, Identity, Snapshot, Source,
     connection::{Connections, Protocol, connection_failure},
+    secret::Login,
+    tls::TlsVariables,
 };
 use crate::{cli::failure::Failure, mount::Mounts};
 
@@ -35,7 +38,7 @@ const NODES_PER_ROUND_TRIP: usize = 64;
 
 pub(in crate::cli::import) struct Zookeeper {
     pub(in crate::cli::import) connections: Connections,
-    pub(in crate::cli::import) login: Option<(String, String)>,
+    pub(in crate::cli::import) login: Option<Login>,
     pub(in crate::cli::import) mounts: Mounts,
     /// The subtrees to copy, together with their ancestors.
     pub(in crate::cli::import) included: Vec<String>,
@@ -58,6 +61,8 @@ impl Zookeeper {
         name: "ZooKeeper",
         default_port: 2181,
         alpn: b"",
+        tls_variables: TlsVariables::NONE,
+        prefers_tls: || false,
     };
     /// The prefix of the keys in which Roster stores nodes.
     pub(in crate::cli::import) const KEY_PREFIX: &str = "/zookeeper/";
@@ -97,6 +102,10 @@ impl Zookeeper {
 
 #[tonic::async_trait]
 impl Source for Zookeeper {
+    fn connections(&self) -> &Connections {
+        &self.connections
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         let mut client = self.connect().await?;
         let roots = client.read(self.included.clone()).await?;
@@ -110,6 +119,7 @@ impl Source for Zookeeper {
             name: format!("ZooKeeper {:?} without {:?}", self.included, self.excluded),
             urls: self.connections.sorted_urls(),
             etcd_cluster_id: None,
+            has_secret: self.login.is_some(),
         })
     }
 
@@ -128,7 +138,8 @@ impl Source for Zookeeper {
         let mut unread = vec!["/".to_owned()];
         while !unread.is_empty() {
             let paths = unread.split_off(unread.len().saturating_sub(NODES_PER_ROUND_TRIP));
-            for mut node in client.read(paths).await? {
+            let nodes = client.read(paths).await;
+            for mut node in nodes.map_err(|failure| self.connections.excuse(failure))? {
                 node.children.sort();
                 let parent = node.path.trim_end_matches('/');
                 let children = node.children.iter().map(|name| format!("{parent}/{name}"));

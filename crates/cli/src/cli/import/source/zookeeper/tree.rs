@@ -81,7 +81,7 @@ impl Tree {
             self.ephemeral.add(format!("{:?}", node.path));
             return Ok(());
         }
-        if !node.is_open {
+        if !node.acl.is_open() {
             self.protected.add(format!("{:?}", node.path));
         }
         if let Some(spec) = spec {
@@ -132,7 +132,8 @@ impl Tree {
         let protected = self.protected.describe("nodes whose ACL Roster doesn't enforce");
         if let Some(protected) = protected.as_ref().filter(|_| !drop_acls) {
             return Err(Failure::Other(format!(
-                "{protected}; pass --drop-acls to make them open to all clients, or leave them out with --exclude"
+                "{protected}; pass --drop-acls to copy them without it, which opens them to all clients unless the agents are \
+                 closed, or leave them out with --exclude"
             )));
         }
         let mut snapshot = self.snapshot;

@@ -7,9 +7,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 const SESSION_TIMEOUT_MS: i32 = 30_000;
 const PASSWORD_BYTES: usize = 16;
 const AUTH_XID: i32 = -4;
-const READ_PERMISSION: i32 = 1;
 const PERSISTENT: i32 = 0;
-const ALL_PERMISSIONS: i32 = 31;
 
 #[derive(Clone, Copy)]
 pub(super) enum Opcode {
@@ -24,6 +22,16 @@ pub(super) enum Opcode {
     GetChildren = 12,
     Auth = 100,
 }
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct AclEntry {
+    pub(super) permissions: i32,
+    pub(super) scheme: String,
+    pub(super) id: String,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Acl(pub(super) Vec<AclEntry>);
 
 pub(super) struct Stat {
     pub(super) mzxid: i64,
@@ -71,19 +79,23 @@ pub(super) fn request(xid: i32, opcode: Opcode, path: Option<&str>) -> Vec<u8> {
     with_length(&body)
 }
 
-/// A change of one node. Its ACL is open to everybody, and also has an entry for each of the `users`.
+/// A change of one node.
 pub(super) enum Write<'a> {
-    Create { data: &'a [u8], users: &'a [String] },
+    Create { data: &'a [u8], acl: &'a Acl },
     SetData { data: &'a [u8], version: i32 },
-    SetAcl { users: &'a [String], version: i32 },
+    SetAcl { acl: &'a Acl, version: i32 },
     Delete { version: i32 },
 }
 
 pub(super) fn write_request(xid: i32, path: &str, write: &Write<'_>) -> Vec<u8> {
     let (opcode, fields, last) = match *write {
-        Write::Create { data, users } => (Opcode::Create, [with_length(data), acl(users)].concat(), PERSISTENT),
+        Write::Create { data, acl } => (
+            Opcode::Create,
+            [with_length(data), encode_acl(acl)].concat(),
+            PERSISTENT,
+        ),
         Write::SetData { data, version } => (Opcode::SetData, with_length(data), version),
-        Write::SetAcl { users, version } => (Opcode::SetAcl, acl(users), version),
+        Write::SetAcl { acl, version } => (Opcode::SetAcl, encode_acl(acl), version),
         Write::Delete { version } => (Opcode::Delete, Vec::new(), version),
     };
     let mut body = Vec::new();
@@ -95,14 +107,16 @@ pub(super) fn write_request(xid: i32, path: &str, write: &Write<'_>) -> Vec<u8> 
     with_length(&body)
 }
 
-fn acl(users: &[String]) -> Vec<u8> {
+fn encode_acl(Acl(entries): &Acl) -> Vec<u8> {
     let mut bytes = Vec::new();
-    bytes.put_u32(u32::try_from(users.len() + 1).expect("there are few users"));
-    let digests = users
-        .iter()
-        .map(|user| (READ_PERMISSION, "digest", format!("{user}:x")));
-    for (permissions, scheme, id) in digests.chain([(ALL_PERMISSIONS, "world", "anyone".into())]) {
-        bytes.put_i32(permissions);
+    bytes.put_u32(u32::try_from(entries.len()).expect("the entries have fitted into a response"));
+    for AclEntry {
+        permissions,
+        scheme,
+        id,
+    } in entries
+    {
+        bytes.put_i32(*permissions);
         bytes.extend(with_length(scheme.as_bytes()));
         bytes.extend(with_length(id.as_bytes()));
     }
@@ -148,18 +162,15 @@ impl Response {
         (0..self.0.try_get_i32()?).map(|_| self.string()).collect()
     }
 
-    /// Reads an ACL. Returns whether it lets anybody do anything, and the users of its digests.
-    pub(super) fn acl(&mut self) -> io::Result<(bool, Vec<String>)> {
-        let (mut granted, mut users) = (0, Vec::new());
-        for _ in 0..self.0.try_get_i32()? {
-            let permissions = self.0.try_get_i32()?;
-            match (self.string()?.as_str(), self.string()?.as_str()) {
-                ("world", "anyone") => granted |= permissions,
-                ("digest", id) => users.extend(id.split(':').next().map(String::from)),
-                _ => {}
-            }
-        }
-        Ok((granted & ALL_PERMISSIONS == ALL_PERMISSIONS, users))
+    pub(super) fn acl(&mut self) -> io::Result<Acl> {
+        let entries = (0..self.0.try_get_i32()?).map(|_| {
+            Ok(AclEntry {
+                permissions: self.0.try_get_i32()?,
+                scheme: self.string()?,
+                id: self.string()?,
+            })
+        });
+        entries.collect::<io::Result<_>>().map(Acl)
     }
 
     pub(super) fn stat(&mut self) -> io::Result<Stat> {

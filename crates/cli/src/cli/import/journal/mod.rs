@@ -4,22 +4,32 @@
 //! it is sent, and again when it is applied. Appends aren't synced: a record that a power cut loses makes an own write
 //! look like somebody else's, which the import reports and leaves alone.
 
+mod location;
+#[cfg(test)]
+mod tests;
+
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
-    env,
     fs::{self, File, TryLockError},
-    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    io::{self, BufReader, Read as _, Write as _},
+    mem,
     path::{self, Path, PathBuf},
+    time::UNIX_EPOCH,
 };
 
 use prost::{Enumeration, Message};
 use tempfile::NamedTempFile;
 
-use super::verdict::{Current, Entry, Version, digest};
+pub(super) use self::location::Location;
+use super::{
+    subject::Subject,
+    verdict::{Current, Entry, Version},
+};
 use crate::cli::failure::Failure;
 
-const MAGIC: &str = "roster import journal 1: ";
-const HEADER_MAX_BYTES: u64 = 1 << 20;
+/// The number of removals that a rewrite keeps.
+const REMOVALS_MAX: usize = 100_000;
 /// The file is rewritten when it has doubled, and grown by this much more.
 const GROWTH_BYTES: usize = 4 << 20;
 
@@ -32,7 +42,17 @@ pub(super) enum Kind {
     LeftBehind = 3,
 }
 
-/// Sets the position or the deadlines, or else sets or removes an entry.
+/// The trace of a copy that is gone. A restore of Roster may bring it back.
+#[derive(Clone, Copy, Message)]
+struct Removal {
+    /// The last [`Entry::revision`].
+    #[prost(int64, tag = "1")]
+    revision: i64,
+    #[prost(uint64, tag = "2")]
+    at_unix_ms: u64,
+}
+
+/// Sets the position, the deadlines or what is known of restores, or else sets or removes an entry.
 #[derive(Message)]
 struct Record {
     #[prost(enumeration = "Kind", tag = "1")]
@@ -45,47 +65,45 @@ struct Record {
     position: Option<i64>,
     #[prost(btree_map = "int64, uint64", tag = "5")]
     deadlines: BTreeMap<i64, u64>,
+    #[prost(message, optional, tag = "6")]
+    removal: Option<Removal>,
+    #[prost(fixed64, repeated, tag = "7")]
+    earlier_clusters: Vec<u64>,
+    #[prost(bool, optional, tag = "8")]
+    is_restored: Option<bool>,
 }
 
 #[derive(Default)]
 pub(super) struct Journal {
     path: PathBuf,
-    header: String,
+    subject: Subject,
     /// `None` in a dry run.
     file: Option<File>,
     lock: Option<File>,
     unwritten: Vec<u8>,
     bytes_until_rewrite: usize,
     entries: BTreeMap<Kind, BTreeMap<Vec<u8>, Entry>>,
+    removals: BTreeMap<(Kind, Vec<u8>), Removal>,
     position: i64,
     deadlines: BTreeMap<i64, u64>,
-}
-
-/// Returns the path of the journal for an import. It depends on the URLs, because names of clusters aren't unique.
-pub(super) fn default_path(subject: &str, urls: &str) -> Result<PathBuf, Failure> {
-    let configured = env::var_os("XDG_STATE_HOME")
-        .map(PathBuf::from)
-        .filter(|it| it.is_absolute());
-    let directory = configured.or_else(|| Some(env::home_dir()?.join(".local/state")));
-    let directory = directory.ok_or_else(|| Failure::Usage("there is no home directory: pass --journal".into()))?;
-    Ok(directory.join(format!(
-        "roster/import-{:016x}",
-        digest(&[subject.as_bytes(), urls.as_bytes()])
-    )))
+    /// The ids that Roster's cluster had before its restores.
+    earlier_clusters: Vec<u64>,
+    is_restored: bool,
 }
 
 impl Journal {
     /// Opens or creates the journal of the import that `subject` describes.
-    pub(super) fn open(path: PathBuf, subject: &str, is_read_only: bool) -> Result<Self, Failure> {
+    pub(super) fn open(location: Location, subject: Subject, is_read_only: bool) -> Result<Self, Failure> {
         let mut journal = Self {
-            path,
-            header: format!("{MAGIC}{subject}\n"),
+            path: location.path,
+            subject,
             ..Self::default()
         };
+        let predecessor = location.predecessor.as_deref();
         let result = if is_read_only {
-            journal.load()
+            journal.load(predecessor)
         } else {
-            journal.lock_and_load()
+            journal.lock_and_load(predecessor)
         };
         result.map_err(|error| journal.failure(&error))?;
         Ok(journal)
@@ -93,6 +111,37 @@ impl Journal {
 
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) fn earlier_clusters(&self) -> &[u64] {
+        &self.earlier_clusters
+    }
+
+    /// Returns true while the entries describe the cluster from before a restore.
+    pub(super) fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+
+    pub(super) fn finish_restore(&mut self) -> Result<(), Failure> {
+        self.append(Record {
+            is_restored: Some(false),
+            ..Record::default()
+        });
+        self.flush()
+    }
+
+    /// Returns the names of the copies that are gone, each with its last revision.
+    pub(super) fn removals(&self, kind: Kind) -> impl Iterator<Item = (&Vec<u8>, i64)> {
+        let of_kind = self.removals.iter().filter(move |((own, _), _)| *own == kind);
+        of_kind.map(|((_, name), removal)| (name, removal.revision))
+    }
+
+    /// Forgets all writes, as if the file had been lost.
+    pub(super) fn clear(&mut self) -> Result<(), Failure> {
+        (self.entries, self.removals, self.position) = Default::default();
+        self.unwritten.clear();
+        let result = if self.file.is_some() { self.rewrite() } else { Ok(()) };
+        result.map_err(|error| self.failure(&error))
     }
 
     /// Returns the revision of the source up to which all changes were copied, or 0.
@@ -150,9 +199,30 @@ impl Journal {
     }
 
     pub(super) fn set(&mut self, kind: Kind, name: &[u8], entry: Option<Entry>) {
-        if self.entry(kind, name) != entry.as_ref() {
-            self.append(entry_record(kind, name, entry));
+        let previous = self.entry(kind, name);
+        if previous == entry.as_ref() {
+            return;
         }
+        // If a restore brings back a key with a lease, it expires.
+        let could_return = |previous: &&Entry| {
+            matches!(kind, Kind::Key | Kind::Instance) && previous.copied.is_some_and(|it| it.lease == 0)
+        };
+        let removal = previous
+            .filter(|_| entry.is_none())
+            .filter(could_return)
+            .map(|previous| Removal {
+                revision: previous.revision,
+                at_unix_ms: UNIX_EPOCH
+                    .elapsed()
+                    .unwrap_or_default()
+                    .as_millis()
+                    .try_into()
+                    .unwrap_or(u64::MAX),
+            });
+        self.append(Record {
+            removal,
+            ..entry_record(kind, name, entry)
+        });
     }
 
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
@@ -174,7 +244,15 @@ impl Journal {
     }
 
     fn apply(&mut self, record: Record) {
-        let entries = self.entries.entry(record.kind()).or_default();
+        let kind = record.kind();
+        if let Some(removal) = record.removal {
+            self.removals.insert((kind, record.name.clone()), removal);
+        } else if !self.removals.is_empty() && record.entry.as_ref().is_some_and(|it| it.copied.is_some()) {
+            self.removals.remove(&(kind, record.name.clone()));
+        }
+        self.earlier_clusters.extend(record.earlier_clusters);
+        self.is_restored = record.is_restored.unwrap_or(self.is_restored);
+        let entries = self.entries.entry(kind).or_default();
         match record.entry {
             Some(entry) => entries.insert(record.name, entry),
             None => entries.remove(&record.name),
@@ -185,7 +263,7 @@ impl Journal {
         }
     }
 
-    fn lock_and_load(&mut self) -> io::Result<()> {
+    fn lock_and_load(&mut self, predecessor: Option<&Path>) -> io::Result<()> {
         self.path = fs::canonicalize(&self.path).or_else(|_| path::absolute(&self.path))?;
         // A rewrite would replace a device or a pipe.
         if self.path.exists() && !self.path.is_file() {
@@ -201,24 +279,20 @@ impl Journal {
             result => result?,
         }
         self.lock = Some(lock);
-        self.load()?;
+        self.load(predecessor)?;
         self.rewrite()
     }
 
-    fn load(&mut self) -> io::Result<()> {
-        let mut file = match File::open(&self.path) {
+    fn load(&mut self, predecessor: Option<&Path>) -> io::Result<()> {
+        let mut file = match File::open(predecessor.unwrap_or(&self.path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             result => BufReader::new(result?),
         };
-        let mut header = Vec::new();
-        file.by_ref().take(HEADER_MAX_BYTES).read_until(b'\n', &mut header)?;
-        if !header.is_empty() && header != self.header.as_bytes() {
-            return Err(io::Error::other(
-                match String::from_utf8_lossy(&header).strip_prefix(MAGIC) {
-                    Some(subject) => format!("it belongs to the import of {}", subject.trim_end()),
-                    None => "it is another kind of file".into(),
-                },
-            ));
+        let Some(subject) = location::read_header(&mut file)? else {
+            return Ok(());
+        };
+        if !subject.is_related_to(&self.subject) {
+            return Err(io::Error::other(format!("it belongs to the import of {subject}")));
         }
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
@@ -227,12 +301,29 @@ impl Journal {
         while let Ok(record) = Record::decode_length_delimited(&mut rest) {
             self.apply(record);
         }
+        if subject != self.subject {
+            self.earlier_clusters.push(subject.cluster_id);
+            self.is_restored = true;
+        }
+        if self.is_restored {
+            // A lease that the backup lacks would pass for one that its owner has revoked.
+            self.entries.remove(&Kind::Lease);
+            self.deadlines.clear();
+        }
         Ok(())
     }
 
     /// Replaces the file with one that has only the current records.
     fn rewrite(&mut self) -> io::Result<()> {
-        let mut bytes = self.header.clone().into_bytes();
+        let mut bytes = location::header(&self.subject).into_bytes();
+        self.forget_old_removals();
+        for ((kind, name), removal) in &self.removals {
+            let record = Record {
+                removal: Some(*removal),
+                ..entry_record(*kind, name, None)
+            };
+            record.encode_length_delimited(&mut bytes)?;
+        }
         for (kind, entries) in &self.entries {
             for (name, entry) in entries {
                 entry_record(*kind, name, Some(entry.clone())).encode_length_delimited(&mut bytes)?;
@@ -241,6 +332,8 @@ impl Journal {
         let last = Record {
             position: Some(self.position),
             deadlines: self.deadlines.clone(),
+            earlier_clusters: self.earlier_clusters.clone(),
+            is_restored: Some(self.is_restored),
             ..Record::default()
         };
         last.encode_length_delimited(&mut bytes)?;
@@ -250,6 +343,12 @@ impl Journal {
         self.file = Some(file.persist(&self.path)?);
         self.bytes_until_rewrite = bytes.len() + GROWTH_BYTES;
         Ok(())
+    }
+
+    fn forget_old_removals(&mut self) {
+        let mut removals = Vec::from_iter(mem::take(&mut self.removals));
+        removals.sort_by_key(|(_, removal)| Reverse(removal.at_unix_ms));
+        self.removals = removals.into_iter().take(REMOVALS_MAX).collect();
     }
 
     fn directory(&self) -> &Path {
