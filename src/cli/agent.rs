@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use roster_api::transport::HANDSHAKE_FAILED;
+use roster_api::{transport::HANDSHAKE_FAILED, v1};
 use roster_cli::cli::{failure::Failure, session::Session, signals::Signals};
 use roster_client::{Client, Endpoints, ErrorKind, Options};
 use rustix::process::Signal;
@@ -72,10 +72,9 @@ impl AgentArgs {
         result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
         telemetry::abort_on_panic();
         if self.dry_run {
-            let result = match Agent::dry_run(&config, &session.client) {
-                Ok(()) => check_cluster(&session.client).await,
-                Err(reason) => Err(Failure::Other(reason)),
-            };
+            let result = read_grants(&session.client)
+                .await
+                .and_then(|grants| Agent::dry_run(&config, &session.client, grants.as_deref()).map_err(Failure::Other));
             telemetry::flush();
             return result;
         }
@@ -108,9 +107,10 @@ impl AgentArgs {
 }
 
 /// Fails if the cluster refuses the agent, which would then never become ready. An agent outwaits a cluster that is down.
-async fn check_cluster(client: &Client) -> Result<(), Failure> {
-    let Err(error) = client.with_timeout(CHECK_TIMEOUT).caller().await else {
-        return Ok(());
+async fn read_grants(client: &Client) -> Result<Option<Vec<v1::Grant>>, Failure> {
+    let error = match client.with_timeout(CHECK_TIMEOUT).caller().await {
+        Ok(caller) => return Ok(Some(caller.grants)),
+        Err(error) => error,
     };
     let is_refused = match &error.kind {
         ErrorKind::Unreachable(cause) => cause.starts_with(HANDSHAKE_FAILED),
@@ -120,7 +120,7 @@ async fn check_cluster(client: &Client) -> Result<(), Failure> {
         return Err(error.into());
     }
     tracing::warn!(%error, "cannot check the agent's token, because the cluster doesn't answer");
-    Ok(())
+    Ok(None)
 }
 
 /// Returns the local address that this host uses to reach the cluster. Retries on failure, because there may be no

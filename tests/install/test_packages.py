@@ -1,11 +1,14 @@
 """Packages the binary under test, and runs the result. scripts/package itself installs each package in a container."""
 
 import os
+import re
 import uuid
 from pathlib import Path
 
 import pytest
 
+from manual.examples import example
+from programs.outside import program
 from prove.checks import poll
 
 from .commands import CHECKOUT, copy_checkout, run, succeeds
@@ -137,6 +140,61 @@ def test_deb_sample_closes_the_agent(machine, packages):
     url = "127.0.0.1:8500/v1/catalog/services"
     machine.wait_for(f'curl -f -H "X-Consul-Token: $(cat /etc/roster-agent.token)" {url}')
     assert machine.run(f"curl -s -o /dev/null -w '%{{http_code}}' {url}") == "403"
+
+
+def start_secured_node(machine):
+    """Returns the commands that give a shell the admin's access."""
+    machine.run(r"""
+        cd /root && roster cert certs n1 && cp -r certs/n1 /etc/roster-tls && chown -R roster /etc/roster-tls
+        cp certs/ca.crt . && install -m 0644 ca.crt /etc/roster-ca.crt
+        sed -i '1i tls = "/etc/roster-tls"' /etc/roster.toml && systemctl start roster
+    """)
+    machine.wait_for("roster health --ready --data-dir /var/lib/roster")
+    machine.run("roster auth token create ops --admin --data-dir /var/lib/roster >/root/ops.token")
+    return "cd /root; export ROSTER_ENDPOINTS=localhost:7400 ROSTER_CA=/root/ca.crt ROSTER_TOKEN_FILE=/root/ops.token\n"
+
+
+def test_deb_node_outlasts_sighup_and_timer_saves_backups(machine, packages):
+    machine.install(packages)
+    as_admin, pid = start_secured_node(machine), machine.pid("roster")
+    machine.run("systemctl kill --signal HUP roster")
+    machine.wait_for("journalctl --identifier roster | grep 'ignoring SIGHUP'")
+    machine.run(as_admin + example("docs/operate/backup.md", "backup-timer"))
+    machine.run("roster snapshot inspect /var/lib/roster-backup/latest; systemctl is-active roster-backup.timer")
+    metrics = machine.run("curl -f --cacert /root/ca.crt https://localhost:7400/metrics")
+    assert re.search(r"^roster_backup_age_seconds \d", metrics, re.MULTILINE)
+    assert machine.pid("roster") == pid
+
+
+def test_deb_agent_takes_the_place_of_consul(machine, packages):
+    machine.install(packages)
+    run("docker", "cp", program("consul"), f"{machine.name}:/usr/bin/consul")
+    as_admin = start_secured_node(machine)
+    machine.run(r"""
+        useradd --system consul && install -d -o consul -m 0700 /etc/consul.d /opt/consul && cd /etc/consul.d
+        consul tls ca create && consul tls cert create -client
+        echo 'data_dir = "/opt/consul" bind_addr = "127.0.0.1" server = true bootstrap = true' >consul.hcl
+        chown consul * && cd /etc/systemd/system
+        printf '%s\n' '[Service]' User=consul Restart=on-failure 'ExecStart=consul agent -config-dir /etc/consul.d' \
+            >consul.service
+        printf '%s\n' '[Unit]' Requires=consul.service After=consul.service '[Service]' 'ExecStart=sleep infinity' \
+            >web.service
+        systemctl daemon-reload && systemctl start web
+    """)
+    machine.wait_for("""curl -f -X PUT 127.0.0.1:8500/v1/agent/service/register -d '{"Name": "web", "Port": 80}'""")
+    pid = machine.pid("web")
+    steps = ("switch-consul-agents", "swap-files", "swap-check", "swap-units")
+    script = "".join(example("docs/operate/switch.md", name) for name in steps)
+    for old, new in {"NODE": "web-1", " IP ": " 127.0.0.1 ", "registry-1.internal": "localhost"}.items():
+        script = script.replace(old, new)
+    machine.run(as_admin + script)
+    machine.wait_for(as_admin + "roster list web | grep web-1")
+    assert (machine.pid("consul"), machine.pid("web")) == (0, pid)
+
+    machine.run("systemctl stop web roster-agent; systemctl start web")
+    machine.wait_for("curl -f --cacert /etc/consul.d/consul-agent-ca.pem https://localhost:8501/readyz")
+    assert machine.pid("consul") == 0
+    assert machine.run("curl -s -o /dev/null -w '%{http_code}' 127.0.0.1:8500/v1/kv/a") == "403"
 
 
 def test_deb_upgrade_keeps_scripts_and_port_53(machine, released_agent_files, packages):

@@ -30,6 +30,8 @@ class Import:
         self.state_dir = harness.new_dir("state")
         self.command = [harness.binary, "import", *arguments, "--endpoints", cluster.endpoints, "-o", "json"]
         self.env = child_env(XDG_STATE_HOME=str(self.state_dir))
+        if cluster.client_ca:
+            self.env |= {"ROSTER_CA": str(cluster.client_ca), "ROSTER_TOKEN": cluster.token}
 
     def _run(self, flags, code):
         command = [*self.command, *flags]
@@ -78,10 +80,10 @@ def prefix_range(prefix):
 class EtcdClient:
     """A client of one etcd server or Roster node."""
 
-    def __init__(self, address):
+    def __init__(self, address, channel=None):
         self.address = address
         self.pb, services = _stubs()
-        channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
+        channel = channel or grpc.insecure_channel(address, CHANNEL_OPTIONS)
         self.kv = services.KVStub(channel)
         self.leases = services.LeaseStub(channel)
         self.watches = services.WatchStub(channel)

@@ -35,11 +35,11 @@ async fn settings_changes_reach_all_nodes() {
     }
     for (node_index, node) in cluster.nodes.iter().enumerate() {
         let limit = (node_index + 2).to_string();
-        let changed = run_settings_command(node, &[&format!("instances={limit}"), "format-max=3"]);
+        let changed = run_settings_command(node, &[&format!("instances={limit}"), "format-max=4"]);
         assert!(changed.status.success(), "{changed:?}");
         for other in &cluster.nodes {
             assert_eq!(read_setting(other, "instances "), limit);
-            assert_eq!(read_setting(other, "format-max "), "3");
+            assert_eq!(read_setting(other, "format-max "), "4");
         }
     }
     assert_eq!(read_setting(&cluster.nodes[0], "active log format"), "4");

@@ -291,7 +291,16 @@ async fn grants_allow_exactly_their_services() {
         ),
         (
             &["--admin"],
-            &[AnyGrant, AnyWrite, ReadService, WriteService, ReadAll, ReadKey, Admin],
+            &[
+                AnyGrant,
+                AnyWrite,
+                ReadService,
+                WriteService,
+                ReadAll,
+                ReadKey,
+                Backups,
+                Admin,
+            ],
         ),
     ];
     for (number, (grants, allowed)) in tokens.into_iter().enumerate() {

@@ -20,7 +20,7 @@ use crate::{
     registry::AccessRules,
     service::{
         call::bearer_token,
-        call_kind::{Method, is_etcd_path},
+        call_kind::Method,
         limits::connection::{Connection, Origin},
     },
     wire::{ApiError, Reason, request::ReadOptions, text::truncate},
@@ -83,10 +83,7 @@ impl Caller {
             connection: Arc::clone(connection),
             identity,
             method: head.uri.clone(),
-            is_etcd_client: match credential {
-                Some(credential) => credential.is_from_etcd_client,
-                None => connection.certificate_name().is_some() && is_etcd_path(head.uri.path()),
-            },
+            is_etcd_client: credential.is_some_and(|it| it.is_from_etcd_client),
             has_credential: head.headers.contains_key(AUTHORIZATION),
             on_behalf_of: head.headers.get(&super::author::ON_BEHALF_OF).cloned(),
             record: Mutex::default(),

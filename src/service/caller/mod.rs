@@ -22,10 +22,13 @@ use http::{HeaderValue, Uri};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-use super::limits::{
-    Limits,
-    connection::{Connection, Origin},
-    shares::Share,
+use super::{
+    call_kind::is_etcd_path,
+    limits::{
+        Limits,
+        connection::{Connection, Origin},
+        shares::Share,
+    },
 };
 use crate::{
     model::{Grant, Role, Token},
@@ -45,8 +48,8 @@ struct Inner {
     connection: Arc<Connection>,
     identity: Identity,
     method: Uri,
-    /// True if the token was sent in etcd's `token` metadata key, or if a certificate stands for it in a call of etcd's
-    /// API. This matters because etcd clients identify errors by the message text.
+    /// True if the token was sent in etcd's `token` metadata key. This matters because etcd clients identify errors by
+    /// the message text.
     is_etcd_client: bool,
     /// True if the call has an `Authorization` header, even if that header contains no Roster token.
     has_credential: bool,
@@ -143,9 +146,14 @@ impl Caller {
 
     fn deny_without_audit(&self, mut error: ApiError) -> Denied {
         error.outcome = Some(WriteOutcome::NotApplied);
+        // A client with an unknown certificate gets Roster's error. After etcd's, it would retry to no end.
+        let is_certified_etcd_client = error.reason.code() == Code::PermissionDenied
+            && self.0.connection.certificate_name().is_some()
+            && !self.0.has_credential
+            && is_etcd_path(self.0.method.path());
         Denied {
             error: error.into(),
-            is_etcd_client: self.0.is_etcd_client,
+            is_etcd_client: self.0.is_etcd_client || is_certified_etcd_client,
         }
     }
 }

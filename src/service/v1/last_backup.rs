@@ -10,8 +10,6 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::files;
-
 #[derive(Default)]
 pub(crate) struct LastBackup {
     time: Mutex<Option<SystemTime>>,
@@ -36,7 +34,7 @@ impl LastBackup {
         *self.time.lock() = Some(now);
         let Some(file) = self.file.get() else { return Ok(()) };
         let text = format!("{}\n", now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-        files::write_atomically(file, &files::unique_extension(), text.as_bytes(), files::PRIVATE_MODE)
+        fs::write(file, text)
     }
 }
 

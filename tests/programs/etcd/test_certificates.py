@@ -62,8 +62,7 @@ def test_certificate_has_the_grants_of_its_token(cluster):
         watch = client.watch(key=b"app/a")
         cluster.cli("auth", "token", "revoke", "app")
         assert error_of(next, watch)[0] == "UNAUTHENTICATED"
-        assert error_of(client.call, "Put", key=b"app/a")[1] == "etcdserver: invalid auth token"
-        poll("the node logs the cause", lambda: "stands for the token" in cluster["n1"].output(), TIMEOUT_S)
+        assert 'stands for the token "app"' in error_of(client.call, "Put", key=b"app/a")[1]
 
 
 def test_errors_are_the_same_as_with_a_password(cluster):

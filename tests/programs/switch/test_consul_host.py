@@ -167,6 +167,7 @@ def test_damaged_or_removed_data_dir_does_not_stop_the_agent(harness, cluster, t
     old = tmp_path / "consul"
     flags = ["--consul-data-dir", str(old), "--address", "127.0.0.1"]
     dry_run = [harness.binary, "agent", *flags, "--data-dir", tmp_path / "unused", "--dry-run"]
+    dry_run += ["--endpoints", cluster.endpoints]
     assert "expected the data_dir" in subprocess.run(dry_run, capture_output=True, text=True, check=False).stderr
     for name in "serf", "services":
         (old / name).mkdir(parents=True)

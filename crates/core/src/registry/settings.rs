@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(harness.revision(), Revision(0));
         assert_eq!(set_format(&mut harness, 3), Ok(Outcome::FormatSet { format: 3 }));
         assert_eq!(set_format(&mut harness, 2), Ok(Outcome::FormatSet { format: 3 }));
-        assert_eq!(harness.registry.state().format().version, env!("CARGO_PKG_VERSION"));
+        assert_eq!(harness.registry.state().format().version, "0.3.0");
         assert_eq!(harness.revision(), Revision(1));
     }
 

@@ -3,7 +3,7 @@
 mod settings;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
@@ -271,12 +271,7 @@ impl Settings {
             listeners.push((protocol, address));
         }
         listeners.extend(self.consul_https.map(|address| (Protocol::Consul, address)));
-        let mut earlier = BTreeSet::new();
-        if let Some((_, address)) = listeners.iter().find(|(_, it)| it.port() != 0 && !earlier.insert(*it)) {
-            return Err(format!(
-                "{address} is given twice: each protocol needs a port of its own"
-            ));
-        }
+        check_distinct(&listeners)?;
         if listeners.is_empty() && !self.has_services() {
             return Err(
                 "nothing to serve: pass --all, or one of --consul, --dns, --redis, --zookeeper and --eureka".into(),
@@ -284,6 +279,17 @@ impl Settings {
         }
         Ok(listeners)
     }
+}
+
+fn check_distinct(listeners: &[(Protocol, SocketAddr)]) -> Result<(), String> {
+    let covers = |a: SocketAddr, b: SocketAddr| a == b || (a.ip().is_unspecified() && a.is_ipv4() == b.is_ipv4());
+    for (index, &(_, a)) in listeners.iter().enumerate().filter(|(_, (_, it))| it.port() != 0) {
+        let mut earlier = listeners[..index].iter().map(|(_, address)| *address);
+        if let Some(b) = earlier.find(|&b| a.port() == b.port() && (covers(a, b) || covers(b, a))) {
+            return Err(format!("{b} and {a} overlap: each protocol needs a port of its own"));
+        }
+    }
+    Ok(())
 }
 
 fn parse_name(name: Option<String>) -> Result<String, String> {

@@ -90,11 +90,24 @@ pub(super) struct LocalState {
 }
 
 impl LocalState {
-    /// Fails if [`Self::open`] would, unless another agent is using the directory. Changes nothing.
-    pub(super) fn check(config: &Config, files: ServiceFiles, inheritance: Inheritance) -> Result<(), StartError> {
+    /// Fails if [`Self::open`] would, unless another agent is using the directory. Changes nothing, and returns the keys
+    /// of the instances that the agent would register.
+    pub(super) fn check(
+        config: &Config,
+        files: ServiceFiles,
+        inheritance: Inheritance,
+    ) -> Result<Vec<InstanceKey>, StartError> {
         let saved = config.data_dir.as_deref().map(Store::inspect).transpose();
         let saved = saved.map_err(|error| data_dir_error(config, error))?;
-        initial_hosts(config, saved, files, inheritance).map(drop)
+        let mut keys = Vec::new();
+        for (name, host) in initial_hosts(config, saved, files, inheritance)? {
+            keys.extend(
+                host.services
+                    .values()
+                    .map(|it| it.definition.key(&config.namespace, &name)),
+            );
+        }
+        Ok(keys)
     }
 
     /// Loads the saved services, and starts their probes.

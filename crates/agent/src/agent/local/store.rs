@@ -55,10 +55,14 @@ impl Store {
         Ok((Self { requested, writer }, value))
     }
 
-    /// Returns the saved value, and fails if the directory can't be written or created. Takes no lock.
+    /// Returns the saved value, and fails if the directory can't be written or created. It only warns of a lock,
+    /// whose holder may be about to be replaced.
     pub(super) fn inspect<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
         let path = path::absolute(path)?;
         let value = read(&path)?;
+        if File::open(&path).is_ok_and(|it| matches!(it.try_lock_shared(), Err(fs::TryLockError::WouldBlock))) {
+            tracing::warn!(target: "roster::agent", ?path, "another agent is using --data-dir, and must stop first");
+        }
         let existing = path.ancestors().find(|it| it.exists()).unwrap_or(&path);
         let result = rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK);
         result.map_err(|error| io::Error::other(format!("cannot write to {}: {error}", existing.display())))?;

@@ -1,11 +1,13 @@
 //! Starts the agent, and runs its tasks.
 
+mod grants;
 mod inputs;
 mod listener;
 mod threads;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc};
 
+use roster_api::v1;
 use roster_client::{Client, Options};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -90,15 +92,17 @@ impl Agent {
     }
 
     /// Checks all that a start does, except for the ports, and writes nothing. Unlike a start, it also fails if the agent
-    /// would be more open than Consul.
+    /// would be more open than Consul. `grants` are those of the agent's token, if they are known.
     #[doc(hidden)]
-    pub fn dry_run(config: &Config, client: &Client) -> Result<(), String> {
+    pub fn dry_run(config: &Config, client: &Client, grants: Option<&[v1::Grant]>) -> Result<(), String> {
         let inputs = Inputs::load(config, client).map_err(|error| error.to_string())?;
         let (from_files, from_data_dir) = (inputs.files.services.len(), inputs.inheritance.services.len());
-        LocalState::check(config, inputs.files, inputs.inheritance).map_err(|error| error.to_string())?;
+        let instances =
+            LocalState::check(config, inputs.files, inputs.inheritance).map_err(|error| error.to_string())?;
         if !inputs.security_gaps.is_empty() {
             return Err(inputs.security_gaps.join("; "));
         }
+        grants.map_or(Ok(()), |grants| grants::check(config, grants, &instances))?;
         tracing::info!(target: "roster::agent", from_files, from_data_dir, "the settings and services are valid");
         Ok(())
     }

@@ -107,7 +107,8 @@ impl CopyBack {
             copier
                 .source
                 .renew_copies(self.id, copies.map(|(name, _)| name.clone()).collect())
-                .await?;
+                .await
+                .map_err(|failure| copier.source.connections().excuse(failure))?;
             self.renewed_at = Some(started_at);
         }
         Ok(())
@@ -132,9 +133,12 @@ impl CopyBack {
     }
 
     pub(super) async fn remove_all(&mut self, copier: &mut Copier<'_>) -> Result<(), Failure> {
-        self.write(copier, self.remote.keys().cloned().collect(), &Wanted::new())
-            .await?;
-        copier.source.clean_up(self.id).await
+        let names = self.remote.keys().cloned().collect();
+        let result = match self.write(copier, names, &Wanted::new()).await {
+            Ok(()) => copier.source.clean_up(self.id).await,
+            failure => failure,
+        };
+        result.map_err(|failure| copier.source.connections().excuse(failure))
     }
 
     async fn wanted(&mut self, copier: &mut Copier<'_>) -> Result<Wanted, Failure> {

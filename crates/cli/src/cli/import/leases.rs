@@ -242,6 +242,11 @@ impl Leases {
         });
     }
 
+    /// Notes that the import has deleted a key with this lease, so its owner hasn't moved.
+    pub(super) fn note_deletion(&self, id: i64) {
+        self.state.lock().deadlines.insert(id, NEVER);
+    }
+
     /// Returns true if a lease has ended at the source, and not provably before its deadline.
     pub(super) async fn may_have_expired(&self, id: i64) -> Result<bool, Failure> {
         for _ in 0..LAST_SECOND_TICKS {

@@ -159,7 +159,7 @@ fn describe(kind: Kind, verdict: Verdict, name: &str, reason: &str) -> String {
 
 fn noun(kind: Kind) -> &'static str {
     match kind {
-        Kind::Key => "key",
+        Kind::Key | Kind::BeforeRestore => "key",
         Kind::Instance | Kind::LeftBehind => "instance",
         Kind::Lease => "lease",
     }

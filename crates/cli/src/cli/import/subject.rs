@@ -1,4 +1,4 @@
-//! What an import copies, and where to. That names its journal and the marks on its copies.
+//! The source and the target of an import, which name its journal and the marks on its copies.
 
 use std::fmt;
 

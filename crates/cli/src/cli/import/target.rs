@@ -149,7 +149,7 @@ impl Target {
         self.check_cluster(header.cluster_id).map(|()| header.revision)
     }
 
-    /// What the import knows of one cluster is wrong for the next, so it must not act on a response of that.
+    /// The journal describes one cluster, so the import must not act on a response of another.
     fn check_cluster(&self, cluster_id: u64) -> Result<(), Error> {
         let error = || Error::new("Roster", ErrorKind::Grpc(Code::DataLoss, OTHER_CLUSTER.into()));
         (cluster_id == self.cluster_id).then_some(()).ok_or_else(error)

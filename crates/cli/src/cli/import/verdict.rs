@@ -81,6 +81,10 @@ impl Entry {
         self.copied == Some(version) && self.pending.is_empty()
     }
 
+    pub(super) fn is_being_deleted(&self) -> bool {
+        self.pending.first() == Some(&Version::DELETED)
+    }
+
     /// Returns the new entry if `current` is the result of a pending write.
     pub(super) fn resolve(&self, current: &Current) -> Option<Self> {
         let version = self.pending.iter().find(|version| current.may_be(version))?;

@@ -185,7 +185,7 @@ impl Caller {
         let is_left_to_node = is_for_keys
             && !context.config.policy.checks_passwords
             && secret.is_some_and(token::is_from_roster)
-            && !kv::lists_keys(head, &params);
+            && !kv::lists_keys(head, &params, &body);
         let is_public = token::is_public(&context.config, head, secret);
         if !is_left_to_node && !is_public {
             *access = token::log_in(context, secret).await?;

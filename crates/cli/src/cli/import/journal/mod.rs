@@ -40,6 +40,8 @@ pub(super) enum Kind {
     Lease = 2,
     /// The source's entry of an instance whose program has moved to Roster.
     LeftBehind = 3,
+    /// The revision of the import's last write to a key before the latest restore.
+    BeforeRestore = 4,
 }
 
 /// The trace of a copy that is gone. A restore of Roster may bring it back.
@@ -50,6 +52,21 @@ struct Removal {
     revision: i64,
     #[prost(uint64, tag = "2")]
     at_unix_ms: u64,
+    #[prost(bool, tag = "3")]
+    has_lease: bool,
+}
+
+impl Removal {
+    /// Returns `None` if nothing was copied, and for a key that its lease has taken along. Its owner may have moved.
+    fn of(entry: &Entry) -> Option<Self> {
+        let has_lease = entry.copied?.lease != 0;
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        (!has_lease || entry.is_being_deleted()).then(|| Self {
+            revision: entry.revision,
+            at_unix_ms: now.as_millis().try_into().unwrap_or(u64::MAX),
+            has_lease,
+        })
+    }
 }
 
 /// Sets the position, the deadlines or what is known of restores, or else sets or removes an entry.
@@ -71,6 +88,8 @@ struct Record {
     earlier_clusters: Vec<u64>,
     #[prost(bool, optional, tag = "8")]
     is_restored: Option<bool>,
+    #[prost(int64, optional, tag = "9")]
+    restored_at: Option<i64>,
 }
 
 #[derive(Default)]
@@ -89,6 +108,7 @@ pub(super) struct Journal {
     /// The ids that Roster's cluster had before its restores.
     earlier_clusters: Vec<u64>,
     is_restored: bool,
+    restored_at: i64,
 }
 
 impl Journal {
@@ -122,8 +142,14 @@ impl Journal {
         self.is_restored
     }
 
-    pub(super) fn finish_restore(&mut self) -> Result<(), Failure> {
+    /// Returns the revision of the cluster when the import noticed its latest restore, or 0.
+    pub(super) fn restored_at(&self) -> i64 {
+        self.restored_at
+    }
+
+    pub(super) fn finish_restore(&mut self, revision: i64) -> Result<(), Failure> {
         self.append(Record {
+            restored_at: Some(revision),
             is_restored: Some(false),
             ..Record::default()
         });
@@ -203,22 +229,8 @@ impl Journal {
         if previous == entry.as_ref() {
             return;
         }
-        // If a restore brings back a key with a lease, it expires.
-        let could_return = |previous: &&Entry| {
-            matches!(kind, Kind::Key | Kind::Instance) && previous.copied.is_some_and(|it| it.lease == 0)
-        };
-        let removal = previous
-            .filter(|_| entry.is_none())
-            .filter(could_return)
-            .map(|previous| Removal {
-                revision: previous.revision,
-                at_unix_ms: UNIX_EPOCH
-                    .elapsed()
-                    .unwrap_or_default()
-                    .as_millis()
-                    .try_into()
-                    .unwrap_or(u64::MAX),
-            });
+        let is_removal = entry.is_none() && matches!(kind, Kind::Key | Kind::Instance);
+        let removal = previous.filter(|_| is_removal).and_then(Removal::of);
         self.append(Record {
             removal,
             ..entry_record(kind, name, entry)
@@ -251,6 +263,7 @@ impl Journal {
             self.removals.remove(&(kind, record.name.clone()));
         }
         self.earlier_clusters.extend(record.earlier_clusters);
+        self.restored_at = record.restored_at.unwrap_or(self.restored_at);
         self.is_restored = record.is_restored.unwrap_or(self.is_restored);
         let entries = self.entries.entry(kind).or_default();
         match record.entry {
@@ -334,6 +347,7 @@ impl Journal {
             deadlines: self.deadlines.clone(),
             earlier_clusters: self.earlier_clusters.clone(),
             is_restored: Some(self.is_restored),
+            restored_at: Some(self.restored_at),
             ..Record::default()
         };
         last.encode_length_delimited(&mut bytes)?;
@@ -347,7 +361,8 @@ impl Journal {
 
     fn forget_old_removals(&mut self) {
         let mut removals = Vec::from_iter(mem::take(&mut self.removals));
-        removals.sort_by_key(|(_, removal)| Reverse(removal.at_unix_ms));
+        // A key with a lease matters least, because it would expire.
+        removals.sort_by_key(|(_, removal)| (removal.has_lease, Reverse(removal.at_unix_ms)));
         self.removals = removals.into_iter().take(REMOVALS_MAX).collect();
     }
 

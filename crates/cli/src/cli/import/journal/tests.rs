@@ -1,3 +1,5 @@
+//! Tests the journal with real files.
+
 use super::*;
 
 const CLUSTER: u64 = 0xa_0000_0001;
@@ -68,27 +70,33 @@ fn only_a_restored_cluster_continues_a_journal() {
         assert!(restored.deadlines().is_empty() && restored.entries(Kind::Lease).next().is_none());
         assert!(restored.is_restored());
         if !is_restored {
-            restored.finish_restore().unwrap();
+            restored.finish_restore(1).unwrap();
         }
     }
     assert!(!open(directory.path(), RESTORED, "a").unwrap().is_restored());
 }
 
 #[test]
-fn removals_are_kept_for_copies_that_could_return_for_good() {
+fn removals_are_kept_unless_a_key_has_expired_or_is_copied_again() {
     let directory = tempfile::tempdir().unwrap();
     let mut journal = open(directory.path(), CLUSTER, "a").unwrap();
-    for (name, lease) in [("gone", 0), ("leased", 1), ("again", 0)] {
+    for (name, lease) in [("gone", 0), ("expired", 1), ("again", 0)] {
         journal.set(Kind::Key, name.as_bytes(), Some(copy(5, lease)));
         journal.set(Kind::Key, name.as_bytes(), None);
     }
+    journal.set(Kind::Key, b"revoked", Some(copy(7, 1)));
+    journal.announce(Kind::Key, b"revoked", Version::DELETED);
+    journal.set(Kind::Key, b"revoked", None);
     journal.set(Kind::Key, b"again", Some(copy(6, 0)));
     journal.announce(Kind::Key, b"gone", Version::default());
     journal.flush().unwrap();
     for _ in 0..2 {
         drop(journal);
         journal = open(directory.path(), CLUSTER, "a").unwrap();
-        assert_eq!(Vec::from_iter(journal.removals(Kind::Key)), [(&b"gone".to_vec(), 5)]);
+        assert_eq!(
+            Vec::from_iter(journal.removals(Kind::Key)),
+            [(&b"gone".to_vec(), 5), (&b"revoked".to_vec(), 7)]
+        );
         assert_eq!(names(&journal), ["again", "gone"]);
     }
 }

@@ -75,7 +75,7 @@ struct Ids {
     earlier_marks: Vec<ImportId>,
 }
 
-/// What an import needs to know of Roster's cluster.
+/// The parts of an import that depend on Roster's cluster.
 struct Setup {
     target: Target,
     journal: Journal,

@@ -81,7 +81,7 @@ impl Connections {
 
     /// Makes a refusal temporary if the source has worked. A server that restarts may not know its tokens yet, and a
     /// password may be rotated at the source before its file is.
-    pub(super) fn excuse(&self, failure: Failure) -> Failure {
+    pub(in crate::cli::import) fn excuse(&self, failure: Failure) -> Failure {
         match failure {
             Failure::Other(reason) if self.has_worked.load(Ordering::Relaxed) => Failure::Unavailable(reason),
             failure => failure,
@@ -100,10 +100,11 @@ impl Connections {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        self.call_to("read", attempt).await
+        let result = self.call_to("read", attempt).await;
+        result.map_err(|failure| self.excuse(failure))
     }
 
-    /// Like [`Self::call`], with the verb for its errors.
+    /// Like [`Self::call`], with the verb for its errors. A refusal stays one, because it may only concern this write.
     pub(super) async fn call_to<T, F>(&self, verb: &str, attempt: impl Fn(usize) -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
@@ -114,7 +115,7 @@ impl Connections {
             let explain = |reason| format!("cannot {verb} {} at {}: {reason}", self.name, self.urls[server]);
             let result = timeout(CALL_TIMEOUT, attempt(server)).await;
             let result = result.unwrap_or_else(|_| Err(Failure::Unavailable("no response".into())));
-            match result.map_err(|failure| self.excuse(failure)) {
+            match result {
                 Err(Failure::Unavailable(reason)) => reasons[server] = explain(reason),
                 Err(failure) => return Err(Failure::Other(explain(failure.to_string()))),
                 Ok(response) => return Ok(response),

@@ -42,6 +42,12 @@ pub(in crate::agent) fn load(config: &Config) -> Result<(ServiceFiles, Security)
             }
         };
         let text = text_file::read(&path).map_err(|error| invalid(&path, error.to_string()))?;
+        // HCL 1 includes JSON.
+        let parse = if text.trim_start().starts_with('{') {
+            json::parse
+        } else {
+            parse
+        };
         parse(&text, &mut definitions).map_err(|reason| invalid(&path, reason))?;
         let settings = definitions.take_ignored();
         if !settings.is_empty() {

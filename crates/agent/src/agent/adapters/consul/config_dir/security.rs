@@ -126,7 +126,7 @@ impl Security {
 #[cfg(test)]
 mod tests {
     use super::super::{definitions::Definitions, hcl, json};
-    use crate::{agent::Settings, model::Namespace, wire::config_file};
+    use crate::{agent::config::Settings, model::Namespace, wire::config_file};
 
     const DENY: &str = "acl { enabled = true, default_policy = \"deny\" }";
     const ONLY_HTTPS: &str = "ports { http = -1 }\nports { https = 8501 }";

@@ -36,8 +36,13 @@ pub(super) fn has_route(path: &str) -> bool {
     path.starts_with("/v1/kv/") || path.starts_with("/v1/session/") || path == "/v1/txn" || path == "/v1/kv"
 }
 
-pub(super) fn lists_keys(head: &Parts, params: &Params) -> bool {
-    head.method == Method::GET && head.uri.path().starts_with("/v1/kv") && (params.has("recurse") || params.has("keys"))
+/// Returns true if a request may list keys.
+pub(super) fn lists_keys(head: &Parts, params: &Params, body: &[u8]) -> bool {
+    const VERB: &[u8] = b"get-tree";
+    match head.uri.path() {
+        "/v1/txn" => body.windows(VERB.len()).any(|it| it == VERB),
+        _ => head.method == Method::GET && (params.has("recurse") || params.has("keys")),
+    }
 }
 
 /// Serves a request of a program on `node`.

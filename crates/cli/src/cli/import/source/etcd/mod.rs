@@ -109,7 +109,8 @@ impl Etcd {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        self.call_to("read", message, send).await
+        let result = self.call_to("read", message, send).await;
+        result.map_err(|failure| self.connections.excuse(failure))
     }
 
     async fn call_to<Q: Clone, R, F>(

@@ -1,4 +1,4 @@
-//! What the ACL of a node allows, and the entry in it that marks a copy.
+//! Reads and derives the ACLs of nodes, including the entry that marks a copy.
 
 use super::wire::{Acl, AclEntry};
 use crate::cli::import::{

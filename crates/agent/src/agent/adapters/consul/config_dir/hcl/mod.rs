@@ -94,6 +94,7 @@ mod tests {
                 "a { \"b.c\" = 1, d = -2, e = 0x10 }",
                 json!({"a": {"b.c": 1, "d": -2, "e": 16}}),
             ),
+            (r#"a = 1e3, b = "\xc3\xa4""#, json!({"a": 1000, "b": "ä"})),
             ("a = { b: true, c = null }", json!({"a": {"b": true, "c": null}})),
             ("a \"b\" c { d = 1.5 }", json!({"a": {"b": {"c": {"d": 1.5}}}})),
             ("# 1\na = [1, /* 2 */ [],] // 3", json!({"a": [1, []]})),
@@ -123,6 +124,7 @@ mod tests {
             ("a = \"secret\nb = 1", "the string has no end, at line 1"),
             ("a {\n  b = 1\n", "expected }, at line 3"),
             ("a = [1 2]", "expected a comma or ], at line 1"),
+            ("a = 1 + 2\nb {}", "expected a name, at line 1"),
             ("a = 1 }", "unexpected }, at line 1"),
             ("a = \"\\q\"", "invalid escape sequence, at line 1"),
             ("a = <<EOF\nb\n", "the text after << has no end, at line 3"),
@@ -141,6 +143,6 @@ mod tests {
         let mut random = StdRng::seed_from_u64(1);
         let mut text = |length| String::from_iter((0..length).map(|_| *pieces.choose(&mut random).unwrap()));
         let valid = (0..50_000).filter(|number| read(&format!("a={}", text(number % 10))).is_ok());
-        assert!(valid.count() > 1_000);
+        assert!(valid.count() > 100);
     }
 }

@@ -125,7 +125,8 @@ impl<'a> Parser<'a> {
         if self.skip("\"")? {
             return self.string().map(Some);
         }
-        Ok(Some(self.word()).filter(|word| !word.is_empty()).map(String::from))
+        let has_name = self.rest.starts_with(|it: char| it.is_alphabetic() || it == '_');
+        Ok(has_name.then(|| self.word().into()))
     }
 
     fn word(&mut self) -> &'a str {
@@ -169,19 +170,19 @@ impl<'a> Parser<'a> {
 
     /// Parses what follows the opening quote. Consul has no variables, and passes `${NAME}` on as it is.
     fn string(&mut self) -> Parsed<String> {
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         loop {
             if self.take_prefix("$${") {
-                text.push_str("${");
+                bytes.extend(b"${");
             } else if self.take_prefix("%%{") {
-                text.push_str("%{");
+                bytes.extend(b"%{");
             } else if self.rest.starts_with("${") {
-                text.push_str(self.interpolation()?);
+                bytes.extend(self.interpolation()?.bytes());
             } else {
                 match self.next_char() {
-                    Some('"') => return Ok(text),
-                    Some('\\') => text.push(self.escape().ok_or("invalid escape sequence")?),
-                    Some(letter) => text.push(letter),
+                    Some('"') => return Ok(String::from_utf8_lossy(&bytes).into()),
+                    Some('\\') => bytes.extend(self.escape().ok_or("invalid escape sequence")?),
+                    Some(letter) => bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes()),
                     None => return Err("the string has no end"),
                 }
             }
@@ -205,19 +206,23 @@ impl<'a> Parser<'a> {
         Ok(self.take(end.ok_or("${ has no end")? + 1))
     }
 
-    fn escape(&mut self) -> Option<char> {
+    fn escape(&mut self) -> Option<Vec<u8>> {
         let (digits, radix) = match self.rest.chars().next()? {
             '0'..='7' => (3, 8),
             _ => match self.next_char()? {
                 'x' => (2, 16),
                 'u' => (4, 16),
                 'U' => (8, 16),
-                letter => return "\x07\x08\x0c\n\r\t\x0b\\\"/".chars().nth("abfnrtv\\\"/".find(letter)?),
+                letter => return Some(vec![b"\x07\x08\x0c\n\r\t\x0b\\\"/"["abfnrtv\\\"/".find(letter)?]]),
             },
         };
         let code = u32::from_str_radix(self.rest.get(..digits)?, radix).ok()?;
         self.take(digits);
-        char::from_u32(code)
+        // The short forms stand for a byte, and the long ones for a character.
+        if digits < 4 {
+            return Some(vec![code.try_into().ok()?]);
+        }
+        Some(char::from_u32(code)?.to_string().into())
     }
 
     /// Parses what follows `<<`. After `<<-`, the lines lose their common indentation.
@@ -243,6 +248,7 @@ impl<'a> Parser<'a> {
 
 fn scalar(word: &str) -> Option<Json> {
     let hexadecimal = || i64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
-    let integer = word.parse::<i64>().ok().or_else(hexadecimal);
+    let whole_float = || word.parse::<f64>().ok()?.to_string().parse().ok();
+    let integer = word.parse::<i64>().ok().or_else(hexadecimal).or_else(whole_float);
     integer.map(Json::from).or_else(|| word.parse().ok())
 }
