@@ -17,6 +17,7 @@ from prove.stubs import pb
 
 # Far longer than anything takes, even on a busy machine.
 TIMEOUT_S = 60
+MIXED_VERSION_LOGS = {"kind=UPGRADE_INCOMPLETE": "a node runs the last release"}
 
 
 def wait(description, probe):
@@ -56,6 +57,14 @@ def last_release(cluster):
         yield
     finally:
         cluster.binary = binary
+
+
+def upgrade_without_new_format(cluster):
+    """Restarts a cluster of release 0.3.0 with the tested binary. Nodes of that release can still be members."""
+    cluster.cli("cluster", "settings", "format-max=3")
+    for server in cluster:
+        server.kill()
+    cluster.heal()
 
 
 def wipe(*servers):

@@ -2,7 +2,18 @@
 
 import pytest
 
-from operating import TIMEOUT_S, assert_unchanged, cli, instances, last_release, readiness, wait, wait_for_alarm, write
+from operating import (
+    MIXED_VERSION_LOGS,
+    TIMEOUT_S,
+    assert_unchanged,
+    cli,
+    instances,
+    last_release,
+    readiness,
+    wait,
+    wait_for_alarm,
+    write,
+)
 from prove.alarms import QUARANTINE_LOGS
 from prove.images import roll_back, take_image
 from prove.logs import NO_QUORUM_LOGS, REMOVAL_LOGS
@@ -201,8 +212,9 @@ def test_removed_nodes_with_a_later_configuration_quarantine_no_sole_voter(new_c
 
 
 @full
+@pytest.mark.expected_logs(MIXED_VERSION_LOGS)
 def test_former_sole_voter_on_the_last_release_blocks_no_election(new_cluster):
-    cluster = new_cluster(size=1)
+    cluster = new_cluster(size=1, upgraded=True)
     (first,), intact = grow(cluster, 3, rolled_back=1)
     # The snapshot of a machine also takes its binary back.
     with last_release(cluster):
