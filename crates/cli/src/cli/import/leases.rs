@@ -161,8 +161,14 @@ impl Leases {
             journal.set(Kind::Key, &key, None);
         }
         journal.flush()?;
+        let ids = Vec::from_iter(missing.keys().copied());
         let grants = stream::iter(missing).map(|(id, lease)| self.grant(id, lease));
-        grants.buffer_unordered(CONCURRENT_CALLS).try_collect().await
+        grants.buffer_unordered(CONCURRENT_CALLS).try_collect::<()>().await?;
+        // Without them, a run after a crash couldn't tell a revocation at the source from an expiry.
+        let state = self.state.lock();
+        let deadlines = ids.iter().filter_map(|id| Some((*id, *state.deadlines.get(id)?)));
+        journal.add_deadlines(deadlines.collect());
+        Ok(())
     }
 
     /// Returns true, and remembers it, if the copy of a lease has ended before it could expire.

@@ -90,6 +90,9 @@ struct Record {
     is_restored: Option<bool>,
     #[prost(int64, optional, tag = "9")]
     restored_at: Option<i64>,
+    /// Unlike `deadlines`, these are added to the known ones.
+    #[prost(btree_map = "int64, uint64", tag = "10")]
+    new_deadlines: BTreeMap<i64, u64>,
 }
 
 #[derive(Default)]
@@ -199,6 +202,15 @@ impl Journal {
         }
     }
 
+    pub(super) fn add_deadlines(&mut self, new_deadlines: BTreeMap<i64, u64>) {
+        if !new_deadlines.is_empty() {
+            self.append(Record {
+                new_deadlines,
+                ..Record::default()
+            });
+        }
+    }
+
     pub(super) fn entries(&self, kind: Kind) -> impl Iterator<Item = (&Vec<u8>, &Entry)> {
         self.entries.get(&kind).into_iter().flatten()
     }
@@ -274,6 +286,7 @@ impl Journal {
         if !record.deadlines.is_empty() {
             self.deadlines = record.deadlines;
         }
+        self.deadlines.extend(record.new_deadlines);
     }
 
     fn lock_and_load(&mut self, predecessor: Option<&Path>) -> io::Result<()> {

@@ -100,3 +100,15 @@ fn removals_are_kept_unless_a_key_has_expired_or_is_copied_again() {
         assert_eq!(names(&journal), ["again", "gone"]);
     }
 }
+
+#[test]
+fn added_deadlines_outlast_a_crash() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut journal = open(directory.path(), CLUSTER, "a").unwrap();
+    journal.set_deadlines([(1, 2)].into());
+    journal.add_deadlines([(3, 4)].into());
+    journal.flush().unwrap();
+    drop(journal);
+    let journal = open(directory.path(), CLUSTER, "a").unwrap();
+    assert_eq!(*journal.deadlines(), [(1, 2), (3, 4)].into());
+}
