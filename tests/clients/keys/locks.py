@@ -235,8 +235,10 @@ def command_can_use_the_terminal(harness):
 @check("lock-terminal-stays-usable")
 def terminal_survives_stops_and_kills(harness):
     cluster = harness.healthy_cluster()
-    stops_late = 'trap "sleep 0.05; kill -STOP $$; echo resumed; exit" TSTP; echo ready; while :; do sleep 0.1; done'
-    run_on_terminal(cluster, f"roster lock late -- sh -c '{stops_late}'; read", (b"", b"ready"), (CTRL_Z, b"resumed"))
+    # A handler might never run, because SIGCONT discards a pending SIGTSTP.
+    stops_late = 'trap "" TSTP; echo ready; read line; sleep 0.05; kill -STOP $$; echo resumed'
+    steps = (b"", b"ready"), (CTRL_Z + b"\n", b"resumed")
+    run_on_terminal(cluster, f"roster lock late -- sh -c '{stops_late}'; read", *steps)
     dies_in_raw_mode = "stty raw -echo; kill -TERM $$"
     run_on_terminal(cluster, f"roster lock raw -- sh -c '{dies_in_raw_mode}'; stty -a; read", (b"", b" echo "))
     in_background = "roster lock fg -- sh -c 'echo ready; read a; echo got $a' &"
