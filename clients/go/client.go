@@ -94,8 +94,15 @@ func (c *Client) Close() (err error) {
 		return nil
 	}
 	results := make(chan error)
+	failure := panicCause()
 	for child := range open {
-		go func(child io.Closer) { results <- child.Close() }(child)
+		go func(child io.Closer) {
+			if registration, ok := child.(*Registration); ok {
+				results <- registration.close(failure)
+			} else {
+				results <- child.Close()
+			}
+		}(child)
 	}
 	for range open {
 		if result := <-results; err == nil {

@@ -174,8 +174,11 @@ func (r *Registration) Update(ctx context.Context, update Update) error {
 	return nil
 }
 
-// Close deregisters the instance. Without a cluster, it returns an error within 5 s, and the lease expires.
-func (r *Registration) Close() error {
+// Close deregisters the instance. Without a cluster, it returns an error within 5 s, and the lease expires. If
+// it was deferred and a panic runs it, the history shows a failure, as after [Registration.Fail].
+func (r *Registration) Close() error { return r.close(panicCause()) }
+
+func (r *Registration) close(failure string) error {
 	r.closeOnce.Do(func() {
 		defer r.client.untrack(r)
 		r.cancel()
@@ -184,7 +187,7 @@ func (r *Registration) Close() error {
 		r.state = StateClosed
 		sent := r.sent
 		r.mu.Unlock()
-		if err := r.deregister(sent); err != nil && r.hasRegistered() {
+		if err := r.deregister(sent, failure); err != nil && r.hasRegistered() {
 			r.closeErr = fmt.Errorf("cannot deregister %s; its lease will expire: %w", r, err)
 		}
 		r.cleanup.Wait()

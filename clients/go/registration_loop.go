@@ -113,7 +113,7 @@ func (r *Registration) moveTo(address string) {
 		go func(old *record) {
 			defer r.cleanup.Done()
 			// If this fails, the old record expires.
-			_ = r.deregister(old)
+			_ = r.deregister(old, "")
 		}(r.sent)
 		r.sent = nil
 	}
@@ -250,19 +250,28 @@ func (r *Registration) shouldRetry(err error) bool {
 }
 
 // deregister removes a record, which may be nil. It gives up at once if no node accepts connections.
-func (r *Registration) deregister(sent *record) error {
+func (r *Registration) deregister(sent *record, failure string) error {
 	if sent == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	refusals := 0
-	err := r.client.nodes.call(ctx, rpc("Registry/Deregister", sent.write()), &envelope{}, func(err error) bool {
+	shouldRetry := func(err error) bool {
 		if refusals++; details(err).kind != unreachable {
 			refusals = 0
 		}
 		return isTemporary(err) && refusals < r.client.nodes.count()
-	})
+	}
+	body := sent.write()
+	if failure != "" {
+		body["failure"] = failure
+	}
+	err := r.client.nodes.call(ctx, rpc("Registry/Deregister", body), &envelope{}, shouldRetry)
+	// Nodes before release 0.4.0 reject the unknown field.
+	if failure != "" && Reason(err) == "INVALID_FIELD" {
+		err = r.client.nodes.call(ctx, rpc("Registry/Deregister", sent.write()), &envelope{}, shouldRetry)
+	}
 	if Reason(err) == "FENCED" {
 		return nil
 	}

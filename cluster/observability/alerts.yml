@@ -79,6 +79,16 @@ groups:
           description: "`roster services --lost -A` lists them. Start each, or run `roster dismiss -n NAMESPACE SERVICE`."
           runbook: "docs/operations.md#lost-services"
 
+      # The delay allows for a service that is starting, or drained for a deployment.
+      - alert: RosterServiceUnavailable
+        expr: max by (job) (roster_unavailable_services * roster_ready) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} of the services in {{ $labels.job }} have no instance that callers can reach"
+          description: "`roster services -A` marks them. Their instances are down, starting, drained or have weight 0."
+          runbook: "docs/operations.md#lost-services"
+
       # Only the node that a backup was confirmed to knows its time, so a recent value still counts while that node is down.
       # A node without any reports +Inf.
       - alert: RosterBackupOld

@@ -75,6 +75,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         // move.
         .boxed(".roster.internal.v1.InstanceItem.instance")
         .boxed(".roster.internal.v1.UpdatedItem.instance")
+        .boxed(".roster.internal.v1.SnapshotItem.item.timeline")
         .btree_map(".roster")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .extern_path(".roster.v1", "crate::wire::v1")

@@ -1,9 +1,11 @@
-//! The REST handlers for the history of services.
+//! The REST handlers for the history of services, and for the timeline.
+
+use std::time::SystemTime;
 
 use axum::response::Response;
 
-use super::{call::Call, error::Result, params};
-use crate::wire::v1;
+use super::{call::Call, error::Result, keys::parse_key, params};
+use crate::wire::{past_time::parse_past_time, v1};
 
 pub(super) async fn explain_service(call: Call) -> Result<Response> {
     let (v1::InstanceKey { namespace, service, .. }, read) = (call.key(), call.read_options()?);
@@ -39,4 +41,19 @@ pub(super) async fn dismiss(call: Call) -> Result<Response> {
         request_id,
     })
     .await
+}
+
+pub(super) async fn list_timeline(call: Call) -> Result<Response> {
+    let parse_since = |text: &str| parse_past_time(text, SystemTime::now());
+    let request = v1::ListTimelineRequest {
+        since: call.query.parse_one(params::SINCE, parse_since)?,
+        author: call.query.text(params::AUTHOR),
+        namespace: call.query.text(params::TIMELINE_NAMESPACE),
+        service: call.query.text(params::TIMELINE_SERVICE),
+        prefix: call.query.parse_one(params::KEY_PREFIX, parse_key)?,
+        read: call.read_options()?,
+        page_size: call.page_size()?,
+        page_token: call.query.text(params::PAGE_TOKEN),
+    };
+    call.respond(&request).await
 }

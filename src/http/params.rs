@@ -68,6 +68,12 @@ params! {
     EXPECT = "expect", Integer,
         "Fail unless the instance was last modified at this revision. 0 means that it must not exist.";
     INCARNATION = "incarnation", Integer, "Fail if the record's incarnation is greater than this.";
+    FAILURE = "failure", Text, "Record the removal as a failure with this cause, such as `exit status 1`.";
+    OVERDUE = "overdue", Flag, "Record the failure as an expiry. Requires `failure`.";
+    SINCE = "since", Text, "Only changes since this time: an age such as 12h, or a time such as 2027-01-04T02:00Z.";
+    AUTHOR = "author", Text, "Only changes by the token with this name.";
+    TIMELINE_NAMESPACE = "namespace", Text, "Only changes of the services in this namespace.";
+    TIMELINE_SERVICE = "service", Text, "Only changes of the services with this name.";
     NEW_LEASE_ID = "id", Integer, "The id of the new lease: 2^62 or greater. By default, the server chooses one.";
     LATE = "late", Flag, "Only leases with less than 60 % of their TTL left.";
     CHANGED_SERVICE = "service", Text, "The service whose changes to return. Required.";

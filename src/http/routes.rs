@@ -62,7 +62,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 34] = [
+pub(super) static ROUTES: [Route; 35] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -82,7 +82,7 @@ pub(super) static ROUTES: [Route; 34] = [
         action!("Registry/Update", writes::update, [&[NAMESPACE, EXPECT]]))
         .with_body("UpdateRequest"),
     route(Method::DELETE, "/v1/services/{service}/{id}", "deregister", "Remove an instance",
-        action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE]])),
+        action!("Registry/Deregister", writes::deregister, [&[NAMESPACE, EXPECT, INCARNATION, LEASE, FAILURE, OVERDUE]])),
     route(Method::PUT, "/v1/services/{service}/{id}/drain", "drain", "Drain an instance, whatever status it reports",
         action!("Registry/Drain", drains::drain, [&[NAMESPACE]])),
     route(Method::DELETE, "/v1/services/{service}/{id}/drain", "undrain", "End a drain",
@@ -100,11 +100,14 @@ pub(super) static ROUTES: [Route; 34] = [
         action!("Registry/ListNamespaces", reads::list_namespaces, [READ, PAGE])),
     route(Method::GET, "/v1/changes", "listChanges", "List the recent changes of a service or an instance",
         action!("Registry/ExplainInstance", reads::changes, [&[NAMESPACE, CHANGED_SERVICE, CHANGED_ID, LIMIT]])),
+    route(Method::GET, "/v1/timeline", "listTimeline", "List the changes of services, keys and the cluster",
+        action!("History/ListTimeline", history::list_timeline,
+            [&[SINCE, AUTHOR, TIMELINE_NAMESPACE, TIMELINE_SERVICE, KEY_PREFIX], READ, PAGE])),
     route(Method::GET, "/v1/history/{service}", "explainService", "List a service's removals of the last 72 hours",
         action!("History/ExplainService", history::explain_service, [&[NAMESPACE], READ])),
     route(Method::GET, "/v1/watchers/{service}", "listWatchers", "List the watchers of a service",
         action!("History/ListWatchers", history::list_watchers, [&[NAMESPACE]])),
-    route(Method::GET, "/v1/lost", "listLostServices", "List the services whose last instance has expired",
+    route(Method::GET, "/v1/lost", "listLostServices", "List the services whose last instance has expired or failed",
         action!("History/ListLostServices", history::list_lost, [NAMESPACES, READ, PAGE])),
     route(Method::DELETE, "/v1/lost/{service}", "dismissLostService", "Stop reporting a service as lost",
         action!("History/DismissLostService", history::dismiss, [&[NAMESPACE]])),

@@ -15,7 +15,7 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary RPCs that have no REST endpoint.
-const ONLY_AT_GRPC_PATH: [&str; 16] = [
+const ONLY_AT_GRPC_PATH: [&str; 17] = [
     "Cluster/ConfirmSnapshot",
     "Auth/CreateToken", // for operators, who have `roster auth`
     "Auth/ListTokens",
@@ -31,6 +31,7 @@ const ONLY_AT_GRPC_PATH: [&str; 16] = [
     "Cluster/GetStateHash",    // for tests
     "Cluster/ListMembers",     // `/v1/cluster` includes the members
     "History/ListKeyVersions", // for `roster kv` and the web UI
+    "History/ListKeysAt",      // for `roster kv` and the web UI
     "Registry/BatchRegister",  // for programs, which don't need REST endpoints
 ];
 

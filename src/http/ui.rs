@@ -31,6 +31,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "api.js",
     "app.js",
     "bytes.js",
+    "changes.js",
     "cluster.js",
     "datacenters.js",
     "diff.js",
@@ -48,6 +49,8 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "service.js",
     "services.js",
     "story.js",
+    "timeline.js",
+    "undo.js",
     "value.js",
     "watchers.js"
 ];

@@ -135,6 +135,8 @@ pub(super) async fn deregister(call: Call) -> Result<Response> {
         incarnation: call.query.integer(params::INCARNATION)?.unwrap_or_default(),
         lease_id: call.query.parse_one(params::LEASE, parse_lease_id)?.unwrap_or_default(),
         request_id: call.request_id()?,
+        failure: call.query.text(params::FAILURE),
+        overdue: call.query.flag(params::OVERDUE)?,
     };
     call.respond(&request).await
 }

@@ -45,6 +45,7 @@ fn log_events(state: &State, is_new: impl Fn(&ServiceEvent) -> bool) -> Revision
             service = %event.key.service,
             id = %event.key.id,
             revision = event.revision.0,
+            failure = Some(event.failure.as_str()).filter(|it| !it.is_empty()),
             token = event.author.token.as_ref().map(TokenName::as_str),
             on_behalf_of = event.author.on_behalf_of.as_ref().map(TokenName::as_str),
             "{text}"
@@ -62,7 +63,11 @@ fn log_events(state: &State, is_new: impl Fn(&ServiceEvent) -> bool) -> Revision
 
 fn message(event: &ServiceEvent) -> Option<&'static str> {
     match event.kind {
-        ServiceEventKind::Removed { .. } => event.is_loss().then_some("service lost: its last instance has expired"),
+        ServiceEventKind::Removed { .. } if !event.is_loss() => None,
+        ServiceEventKind::Removed { .. } if event.failure.is_empty() => {
+            Some("service lost: its last instance has expired")
+        }
+        ServiceEventKind::Removed { .. } => Some("service lost: its last instance has failed"),
         ServiceEventKind::Returned => Some("lost service returned"),
         ServiceEventKind::Dismissed => Some("lost service dismissed"),
     }

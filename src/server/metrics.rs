@@ -294,8 +294,12 @@ fn add_registry(page: &mut Page, node: &Node) {
 fn add_history(page: &mut Page, node: &Node) {
     let state = node.state();
     let (history, versions) = (state.service_history(), state.key_versions());
+    let failures = history.iter().filter(|event| event.is_recent_failure(state.clock()));
     add_gauges(page, [
-        ("lost_services", "Services whose last instance has expired", history.losses(None, None).count() as u64),
+        ("lost_services", "Services whose last instance expired or failed", history.losses(None, None).count() as u64),
+        ("unavailable_services", "Services with instances, none of which serves", state.unavailable_service_count()),
+        ("recent_instance_failures", "Instances that failed or expired in the last hour", failures.count() as u64),
+        ("timeline_entries", "The number of entries in the timeline", state.timeline().count() as u64),
         ("service_events", "The number of events in the histories of all services", history.count() as u64),
         ("key_version_bytes", "The size of the kept versions of keys in bytes", versions.size_bytes() as u64),
     ]);

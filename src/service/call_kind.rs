@@ -53,6 +53,8 @@ const METHODS: &[Method] = &[
     method("/roster.v1.History/DismissLostService", Change, Unary),
     method("/roster.v1.History/ListWatchers", Read, Unary),
     method("/roster.v1.History/ListKeyVersions", Read, Unary),
+    method("/roster.v1.History/ListKeysAt", Read, Unary),
+    method("/roster.v1.History/ListTimeline", Read, Unary),
     method("/roster.v1.Auth/CreateToken", Change, Unary),
     method("/roster.v1.Auth/ListTokens", Change, Unary).reading_registry(),
     method("/roster.v1.Auth/RevokeToken", Change, Unary),

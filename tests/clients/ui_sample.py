@@ -160,6 +160,18 @@ def _provoke_conflict(page, server: Server, headers: dict) -> None:
     expect(page.locator(".warning")).to_contain_text("by deployer")
 
 
+def _push_and_crash(server: Server, headers: dict) -> None:
+    for number in range(1, 7):
+        request(server, "PUT", f"/v1/services/reports/reports-{number}?ttl=60s", _instance(12, number, "2.0.0")).ok()
+        if number > 2:
+            request(server, "DELETE", f"/v1/services/reports/reports-{number - 2}", None, headers).ok()
+    for name in ("database", "pool", "timeout", "tls", "workers"):
+        body = {"key": b64encode(f"config/reports/{name}".encode()).decode(), "value": "MA=="}
+        request(server, "POST", "/v3/kv/put", body, headers).ok()
+    for number in (5, 6):
+        request(server, "DELETE", f"/v1/services/reports/reports-{number}?failure=exit+status+1", None, headers).ok()
+
+
 def write_screenshots() -> None:
     """Replaces the screenshots in docs/images. Install fonts-inter and fonts-jetbrains-mono first."""
     harness = new_harness("clients")
@@ -196,6 +208,10 @@ def write_screenshots() -> None:
             save(name)
         _provoke_conflict(page, server, deployer)
         save("conflict")
+        page.get_by_role("button", name="Cancel").click()
+        _push_and_crash(server, deployer)
+        visit(page, server, "/changes?service=reports&prefix=config/reports/", "exit status 1")
+        save("changes")
     harness.close()
     shutil.rmtree(harness.root)
 

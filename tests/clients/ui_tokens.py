@@ -120,7 +120,7 @@ def refusal_links_to_what_is_allowed(harness):
             ("/keys", "config/*", "colour"),
             ("/keys/secret/password", "prod/web", "a"),
         ):
-            visit(page, server, route, refusal)
+            visit(page, server, route, "may read a part of this cluster" if route == "/services" else refusal)
             expect(page.locator(".warning")).to_have_count(0)
             page.get_by_role("link", name=link).click()
             expect(rows(page)).to_have_text([row])

@@ -59,3 +59,28 @@ def lose(node, *services, namespace=""):
     instances = [new_instance(service, "a", namespace) for service in services]
     batch_register(node, instances, lease=grant_lease(node, 3).lease.lease_id)
     wait_until_lost(node, services[-1], namespace)
+
+
+def timeline(node, **fields):
+    """Returns all rows, oldest first."""
+    request, rows = pb.ListTimelineRequest(**fields), []
+    while True:
+        page = node.history.ListTimeline(request)
+        rows += page.rows
+        if not page.next_page_token:
+            return rows[::-1]
+        request.page_token = page.next_page_token
+
+
+def changes(node, **fields):
+    """Returns the kind, the subject and the author of each row, oldest first."""
+    rows = timeline(node, **fields)
+    return [(pb.TimelineRow.Kind.Name(it.kind), it.name or it.prefix.decode(), author_of(it)) for it in rows]
+
+
+def failure_of(node, service):
+    """Returns the cause that the newest event of a service has, which must be a removal without instances left."""
+    response = explain(node, service)
+    assert response.events[0].was_last
+    assert response.lost == bool(response.events[0].failure)
+    return response.events[0].failure

@@ -113,15 +113,20 @@ def test_zookeeper_program_crashes_returns_and_leaves(teams, agent, node):
     assert api.story(node, "red-tree") == [("EXPIRED", ""), ("RETURNED", RED), ("DEREGISTERED", RED), ("REVOKED", RED)]
 
 
-def test_removal_of_old_heartbeats_is_a_deregistration(teams, agent, node):
+def test_removal_of_old_heartbeats_is_an_expiry(teams, agent, node):
     redis, now = agent.redis(teams.red), time.time()
     redis.zadd("services:red-sorted", {ADDRESS: now - 10})
     assert redis.zremrangebyscore("services:red-sorted", 0, now - 5) == 1
-    assert api.story(node, "red-sorted") == [("DEREGISTERED", RED)]
+    assert api.story(node, "red-sorted") == [("EXPIRED", RED)]
+    assert api.failure_of(node, "red-sorted") == "its heartbeat was overdue"
+    redis.zadd("services:red-sorted", {ADDRESS: now})
+    redis.zrem("services:red-sorted", ADDRESS)
+    assert api.failure_of(node, "red-sorted") == ""
 
 
-def test_agent_deregisters_a_critical_service_in_its_own_name(teams, agent, node):
+def test_agent_expires_a_critical_service_in_its_own_name(teams, agent, node):
     service = {"Name": "red-critical", "Check": {"TTL": "1s", "DeregisterCriticalServiceAfter": "1m"}}
     agent.consul(teams.red, "PUT", "agent/service/register", service).json()
     events = poll("the service is removed", lambda: api.story(node, "red-critical"), 60 + api.TIMEOUT_S, 1)
-    assert events == [("DEREGISTERED", "agent")]
+    assert events == [("EXPIRED", "agent")]
+    assert api.failure_of(node, "red-critical") == "a check was critical for too long"

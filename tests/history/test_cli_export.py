@@ -63,7 +63,7 @@ def test_bad_file_writes_nothing(cli):
         (file(*good, entry("")), "1 to 4096 bytes"),
         (file(*good, entry("z", bytes(VALUE_MAX_BYTES + 1))), "more than"),
         (file(*good, {"key": "z", "value": "plain text"}), "not base64"),
-        (file(*good, {"key": "z"}), "missing field `value`"),
+        (file(*good, {"key": "z"}), "expected either value or text"),
         (file(*good, {**entry("z"), "ttl": 5}), "unknown field `ttl`"),
         (file(*good, entry("leased")), "has a lease"),
         (file(*good, entry("/roster/default/web/a")), "mount"),

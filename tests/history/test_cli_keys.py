@@ -23,7 +23,7 @@ def test_compacted_change_is_found_and_undone(cli):
     before = cli.json("kv", "history", key)["changes"]
     cli.compact()
     assert ann.json("kv", "history", key)["changes"] == before
-    assert [row.split()[4] for row in ann.lines("kv", "history", key, "-o", "wide")] == ["AUTHOR", "-", "ann", "ann"]
+    assert [row.split()[4] for row in ann.lines("kv", "history", key, "-o", "wide")] == ["AUTHOR", "-", "ann", "-"]
     assert ann.get(key, "--rev", between) == b"a\r\nb\n"
     _, label, _, *lines = ann.lines("kv", "diff", key)
     assert label.endswith("by ann)")

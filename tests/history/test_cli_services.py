@@ -27,23 +27,23 @@ def notes_on_a_terminal(cluster, *arguments):
     with open(reader, "rb") as screen, open(writer, "wb", buffering=0) as terminal:
         subprocess.run(["roster", *arguments], env=environment(cluster), stderr=terminal, timeout=TIMEOUT_S, check=True)
         terminal.write(b"\n")
-        return screen.readline().decode().strip()
+        return screen.read1().decode().strip()
 
 
 def test_lost_service_is_listed_until_it_is_dismissed(harness):
     cli = Cli(harness.new_cluster("lost", size=1).start())
     lose(cli, "prod/web/a")
     row = cli.lines("services", "--lost", "-A")[1].split()
-    assert row[:2] + row[4:] == ["prod", "web", "a", "10.0.0.1:80"]
+    assert row[:2] + row[4:] == ["prod", "web", "a", "10.0.0.1:80", "expired"]
     assert cli.json("services", "--lost")["services"] == []
-    assert cli.notes("services", "-A") == ""
+    assert cli.notes("services", "-A") == "roster: no service has instances\n"
     assert "prod/web; add --lost" in notes_on_a_terminal(cli.cluster, "services", "-A")
     assert cli.lines("explain", "web", "-n", "prod")[0].startswith("prod/web is lost")
     assert "--namespace" in cli.error("dismiss", "prod/web", code=2)
     assert "missing instance id" in cli.error("explain", "web/", code=2)
     assert cli.lines("dismiss", "web") == ["default/web was not lost"]
     assert cli.lines("dismiss", "web", "-n", "prod") == ["dismissed prod/web"]
-    assert notes_on_a_terminal(cli.cluster, "services", "-A") == ""
+    assert "lost" not in notes_on_a_terminal(cli.cluster, "services", "-A")
     assert "was dismissed" in cli.lines("explain", "web", "-n", "prod")[0]
 
 
@@ -58,7 +58,7 @@ def test_story_has_authors_and_outlasts_the_nodes(harness, tmp_path):
     start(harness, cli.cluster, "env", f"ROSTER_TOKEN={ann.token}", "roster", "watch", "web")
     poll("the watch is open", lambda: ann.json("explain", "web")["watchers"], TIMEOUT_S)
     lines = ann.lines("explain", "web")
-    assert lines[0] == "default/web has 1 instance (1 serving)."
+    assert lines[0] == "default/web has 1 instance (1 serving). Failures and expiries in its history: 1."
     assert [row.split(maxsplit=5)[2:] for row in lines[lines.index("History:") + 2 :][:3]] == [
         ["a", "10.0.0.1:80", "ann", "deregistered; it was the last instance"],
         ["b", "10.0.0.1:80", "-", "expired; the service was lost"],

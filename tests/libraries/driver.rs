@@ -39,6 +39,11 @@ impl Driver {
                 self.registrations.insert(name.into(), registration);
                 return Ok(json!({ "id": id }));
             }
+            "panic" => panic!("the test has asked for it"),
+            "fail" => {
+                let registration = self.registrations.remove(name).ok_or("no such registration")?;
+                registration.fail("no database").await?;
+            }
             "update" => update(self.registration(name)?, request),
             "state" => return Ok(describe(self.registration(name)?.state())),
             "drain" => self.registration(name)?.drain().await?,

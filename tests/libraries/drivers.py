@@ -20,6 +20,7 @@ fields, which default to the library's defaults.
     pick      count, then? ("hold" or "refuse")                   {"addresses": ["HOST:PORT", …]}
     release                                                       {}, after ending all picks that are held
     close                                                         {}, after deregistering, or ending the discovery
+    fail, panic                                                   only in Rust: {} after `fail`; no response
 
 STATE is "registering", "registered", "lost" or "failed". REASON is that of a failed registration, such as "FENCED". The
 policies are "round_robin", "weighted" and "least_load". A pick ends before the next one, unless it is held as a call in

@@ -406,6 +406,22 @@ def _test_list_key_versions(node):
         assert_equal((response.versioned, list(response.versions)), (versioned, []), f"versions of {key!r}")
 
 
+@rpc_test("History/ListKeysAt")
+def _test_list_keys_at(node):
+    response = check_header(node.history.ListKeysAt(pb.ListKeysAtRequest(prefix=b"config/rpc", revision=1)))
+    assert_equal((response.revision, list(response.keys)), (1, []), "keys at the first revision")
+
+
+@rpc_test("History/ListTimeline")
+def _test_list_timeline(node):
+    service = unique_name("timeline")
+    register(node, new_instance(service, "a"), permanent=True)
+    node.registry.Deregister(pb.DeregisterRequest(key=instance_key(service, "a"), failure="exit status 1"))
+    rows = check_header(node.history.ListTimeline(pb.ListTimelineRequest(service=service))).rows
+    assert_equal([(it.kind, it.detail) for it in rows], [(pb.TimelineRow.LOST, "exit status 1")], "rows")
+    node.history.DismissLostService(pb.DismissLostServiceRequest(service=service))
+
+
 @rpc_test("Cluster/ListMembers")
 def _test_list_members(node):
     members = check_header(node.cluster.ListMembers(pb.ListMembersRequest())).members
@@ -466,7 +482,7 @@ def _test_confirm_snapshot(node):
 def _test_get_settings(node):
     response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))
     assert_equal(
-        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 3), "settings"
+        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 4), "settings"
     )
 
 

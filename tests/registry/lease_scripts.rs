@@ -238,6 +238,7 @@ impl ScriptRunner {
                     expected_mod_revision: None,
                     incarnation,
                     lease_id: None,
+                    failure: None,
                 })
             }
             "grant" => {

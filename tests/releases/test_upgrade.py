@@ -68,7 +68,10 @@ def write_with_token(harness, cluster, token):
         node = server.node.with_token(token)
         put_config(harness, server, token, "mixed", server.name)
         register(node, new_instance("authored", "a"), permanent=True)
-        request = pb.DeregisterRequest(key=instance_key("authored", "a"))
+        # Before format 4, a failure is a plain deregistration, and a drain has no author.
+        node.registry.Drain(pb.DrainRequest(key=instance_key("authored", "a")))
+        node.registry.Undrain(pb.UndrainRequest(key=instance_key("authored", "a")))
+        request = pb.DeregisterRequest(key=instance_key("authored", "a"), failure="exit status 1")
         node.registry.Deregister(request, metadata=(("roster-on-behalf-of", "team"),))
         assert not list_all(node, select_services("authored"))[1]
     cluster.assert_same_state()
@@ -96,6 +99,21 @@ def assert_switch_starts_history(harness, cluster, token):
         assert history.versions(node, b"config/old") == [(b"before", ""), (b"after", "deploy")]
         assert history.story(node, "authored") == 3 * [("DEREGISTERED", "team via deploy")]
         assert not history.story(node, "unrenewed")
+
+
+def assert_switch_starts_timeline(harness, cluster, token):
+    def has_switched():
+        return all(node.cluster.GetSettings(pb.GetSettingsRequest()).format == 4 for node in cluster.nodes)
+
+    expect_error(lambda: history.timeline(cluster["n1"].node), "FAILED_PRECONDITION", "FORMAT_NOT_ACTIVE")
+    cluster.cli("cluster", "settings", "format-max=auto")
+    poll("format 4", has_switched, 180, 1)
+    write_with_token(harness, cluster, token)
+    for node in cluster.nodes:
+        assert history.failure_of(node, "authored") == "exit status 1"
+        assert history.versions(node, b"config/old") == [(b"before", "deploy")]
+        assert ("DRAINED", "authored", "deploy") in history.changes(node)
+        assert node.history.ListTimeline(pb.ListTimelineRequest()).HasField("complete_since")
 
 
 def assert_history_is_complete(cluster, removals):
@@ -141,4 +159,5 @@ def test_rolling_upgrade_and_rollback_lose_nothing(harness, release, log_format)
         else:
             # Each node removed the instance after each of the three upgrades, and after the rollback.
             assert_history_is_complete(cluster, removals=3 * 4)
+            assert_switch_starts_timeline(harness, cluster, token)
         workload.measure().assert_harmless()

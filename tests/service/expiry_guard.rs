@@ -48,7 +48,11 @@ async fn guard_keeps_instances_until_it_is_turned_off() {
     wait_for_list(2, 1).await;
     let services = roster(&["services"]).assert_success();
     assert!(
-        services.lines()[0].ends_with("KEPT") && services.lines()[1].ends_with(" 1"),
+        services
+            .lines()
+            .iter()
+            .map(|line| line.split_whitespace().nth(5))
+            .eq([Some("KEPT"), Some("1")]),
         "{}",
         services.out
     );

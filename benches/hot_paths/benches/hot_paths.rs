@@ -13,7 +13,7 @@ use prost::Message as _;
 use roster::{
     metrics::{RequestMetrics, Stage},
     model::{LeaseId, LeaseTime, LogIndex, Selector},
-    registry::{ApplyResult, Format, Registry, State},
+    registry::{ApplyResult, Format, Registry, State, TimelineTable},
     watch::{Hub, HubLimits, Start, Watch},
     wire::{
         FORMAT,
@@ -24,6 +24,7 @@ use roster::{
         log::{Proposal, entry_from_proto},
         raw, request,
         time::duration_to_proto,
+        timeline::row_to_proto,
         v1::{self, register_request::Hold},
     },
 };
@@ -158,6 +159,53 @@ fn apply_each(mut registry: Registry, requests: impl IntoIterator<Item = WriteRe
 #[bench::versioned(args = ("config"), setup = setup_put)]
 fn put((registry, requests): (Registry, Vec<WriteRequest>)) -> Registry {
     apply_each(registry, requests)
+}
+
+/// Returns a registry whose timeline has this many tenths of the entries of services and keys that fit.
+fn setup_timeline(tenths: usize) -> Registry {
+    let put = |index: usize| {
+        let put = internal::PutKey {
+            key: format!("config/{}", index % 1_000).into(),
+            value: Some(index.to_string().into()),
+            lease_id: Some(0),
+            ..Default::default()
+        };
+        let write = Some(internal::key_write::Write::Put(put));
+        internal::KeyWrite { write }
+    };
+    let fail = |index: usize| {
+        let request = v1::RegisterRequest::decode(&encoded_register_request(index, false)[..]);
+        WriteRequest::Deregister(v1::DeregisterRequest {
+            key: request.ok().and_then(|it| it.instance?.key),
+            failure: format!("exit status {index}"),
+            ..Default::default()
+        })
+    };
+    let changes = |index: usize| {
+        let push = WriteRequest::Txn(internal::Txn {
+            success: vec![put(2 * index), put(2 * index + 1)],
+            ..Default::default()
+        });
+        (4 * index..4 * index + 4).map(fail).chain([push])
+    };
+    apply_each(populated_registry(2_000 * tenths), (0..500 * tenths).flat_map(changes))
+}
+
+// Reads and encodes a page of 100 rows, and a page for a filter that selects nothing.
+#[library_benchmark]
+#[bench::a_tenth(args = (1), setup = setup_timeline)]
+#[bench::full(args = (10), setup = setup_timeline)]
+fn timeline_page(registry: Registry) -> Registry {
+    for is_selected in [true, false] {
+        let page = registry
+            .state()
+            .timeline()
+            .page(&TimelineTable::ALL, u64::MAX, 100, |_| is_selected);
+        black_box(Vec::from_iter(
+            page.rows.iter().map(|row| row_to_proto(row).encode_to_vec()),
+        ));
+    }
+    registry
 }
 
 fn setup_renew(instances: usize) -> (Registry, Vec<Vec<LeaseId>>) {
@@ -304,6 +352,7 @@ library_benchmark_group!(
     benchmarks = [
         register,
         put,
+        timeline_page,
         renew_100,
         list_100,
         deliver_to_1000_watchers,

@@ -1901,7 +1901,7 @@ pub struct ServiceEvent {
     /// The time of the event.
     #[prost(message, optional, tag = "3")]
     pub time: ::core::option::Option<::prost_types::Timestamp>,
-    /// The author. Unset for an expiry, and for a caller without a token.
+    /// The author. Unset for the expiry of a lease, and for a caller without a token.
     #[prost(message, optional, tag = "4")]
     pub author: ::core::option::Option<Author>,
     /// The id of the instance.
@@ -1919,6 +1919,9 @@ pub struct ServiceEvent {
     /// True if this removal left the service without instances.
     #[prost(bool, tag = "9")]
     pub was_last: bool,
+    /// The `failure` of the DeregisterRequest that removed the instance, such as "exit status 1".
+    #[prost(string, tag = "10")]
+    pub failure: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `ServiceEvent`.
 pub mod service_event {
@@ -1938,15 +1941,15 @@ pub mod service_event {
     pub enum Kind {
         /// Never sent.
         Unspecified = 0,
-        /// The instance was deregistered.
+        /// The instance was deregistered. With a `failure`, it had crashed.
         Deregistered = 1,
-        /// The lease of the instance expired.
+        /// The lease of the instance expired. With a `failure`, a caller found the instance overdue.
         Expired = 2,
         /// The lease of the instance was revoked.
         Revoked = 3,
         /// The instance registered while the service was lost.
         Returned = 4,
-        /// An operator dismissed the lost service. The instance is the one that expired last.
+        /// An operator dismissed the lost service. The instance is the one that went last.
         Dismissed = 5,
     }
     impl Kind {
@@ -2020,7 +2023,7 @@ pub struct ExplainServiceResponse {
     /// Up to 100 events of the last 72 h, newest first.
     #[prost(message, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<ServiceEvent>,
-    /// True if the service is lost. The first event is then the expiry of its last instance.
+    /// True if the service is lost. The first event is then the expiry or the failure of its last instance.
     #[prost(bool, tag = "3")]
     pub lost: bool,
 }
@@ -2063,7 +2066,7 @@ impl ::prost::Name for ListLostServicesRequest {
         "/roster.v1.ListLostServicesRequest".into()
     }
 }
-/// A service whose last instance has expired.
+/// A service whose last instance has expired or failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LostService {
     /// The namespace.
@@ -2072,7 +2075,7 @@ pub struct LostService {
     /// The name of the service.
     #[prost(string, tag = "2")]
     pub service: ::prost::alloc::string::String,
-    /// The expiry of the last instance.
+    /// The expiry or the failure of the last instance.
     #[prost(message, optional, tag = "3")]
     pub expiry: ::core::option::Option<ServiceEvent>,
 }
@@ -2291,6 +2294,15 @@ pub struct KeyVersion {
     /// The lease that this write attached to the key, or 0. Until the key loses it, no further puts are recorded.
     #[prost(int64, tag = "7")]
     pub lease_id: i64,
+    /// Consul's flags. Unset for a deletion, and for a version from before log format 4.
+    #[prost(uint64, optional, tag = "8")]
+    pub flags: ::core::option::Option<u64>,
+    /// The number of later puts that changed nothing. Since log format 4, they have no version of their own.
+    #[prost(int64, tag = "9")]
+    pub rewrites: i64,
+    /// The revision of the last of these puts, or 0.
+    #[prost(int64, tag = "10")]
+    pub rewritten_revision: i64,
 }
 impl ::prost::Name for KeyVersion {
     const NAME: &'static str = "KeyVersion";
@@ -2332,6 +2344,97 @@ impl ::prost::Name for ListKeyVersionsResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.ListKeyVersionsResponse".into()
+    }
+}
+/// A request for a page of the versioned keys with a prefix, as they were at an earlier point.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeysAtRequest {
+    /// The prefix. It must start with one of Settings.versioned_keys.
+    #[prost(bytes = "vec", tag = "1")]
+    pub prefix: ::prost::alloc::vec::Vec<u8>,
+    /// If true, lists only the keys whose value or flags differ now, including those that were created since.
+    #[prost(bool, tag = "4")]
+    pub changed: bool,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "5")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// The `next_key` of the previous page. Each page is a read of its own.
+    #[prost(bytes = "vec", tag = "6")]
+    pub start_key: ::prost::alloc::vec::Vec<u8>,
+    /// The point. Required.
+    #[prost(oneof = "list_keys_at_request::At", tags = "2, 3")]
+    pub at: ::core::option::Option<list_keys_at_request::At>,
+}
+/// Nested message and enum types in `ListKeysAtRequest`.
+pub mod list_keys_at_request {
+    /// The point. Required.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum At {
+        /// A revision, which must not be in the future.
+        #[prost(int64, tag = "2")]
+        Revision(i64),
+        /// A time. To get further pages, use the `revision` of the first response instead.
+        #[prost(message, tag = "3")]
+        Time(::prost_types::Timestamp),
+    }
+}
+impl ::prost::Name for ListKeysAtRequest {
+    const NAME: &'static str = "ListKeysAtRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListKeysAtRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListKeysAtRequest".into()
+    }
+}
+/// A key at an earlier point.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyAt {
+    /// The key.
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    /// The version at that point. Unset if the key didn't exist.
+    #[prost(message, optional, tag = "2")]
+    pub version: ::core::option::Option<KeyVersion>,
+    /// The current value, with the key's `mod_revision` as its revision. Only set for `changed`, and if the key exists.
+    #[prost(message, optional, tag = "3")]
+    pub current: ::core::option::Option<KeyVersion>,
+}
+impl ::prost::Name for KeyAt {
+    const NAME: &'static str = "KeyAt";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.KeyAt".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.KeyAt".into()
+    }
+}
+/// The response to a ListKeysAtRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeysAtResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The revision of the point.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The keys, in order. They don't include keys that had a lease at that point, or were created with one since.
+    #[prost(message, repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<KeyAt>,
+    /// The start of the next page. Empty on the last page.
+    #[prost(bytes = "vec", tag = "4")]
+    pub next_key: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ListKeysAtResponse {
+    const NAME: &'static str = "ListKeysAtResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListKeysAtResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListKeysAtResponse".into()
     }
 }
 /// A lease keeps instances registered. The instances are removed when the lease expires or is revoked.
@@ -2977,6 +3080,16 @@ pub struct ServiceSummary {
     /// The number of instances that an expiry guard is keeping. They also count towards their status.
     #[prost(int32, tag = "8")]
     pub kept: i32,
+    /// The number of instances that callers can reach: those that are UP and have a weight above 0. The service is
+    /// unavailable if it is 0. Nodes before release 0.4.0 leave it unset.
+    #[prost(int32, optional, tag = "9")]
+    pub serving: ::core::option::Option<i32>,
+    /// The number of instances that failed or expired in the hour before this message, up to 100.
+    #[prost(int32, tag = "10")]
+    pub failures: i32,
+    /// The time of the last of these failures.
+    #[prost(message, optional, tag = "11")]
+    pub last_failure_at: ::core::option::Option<::prost_types::Timestamp>,
 }
 impl ::prost::Name for ServiceSummary {
     const NAME: &'static str = "ServiceSummary";
@@ -3078,6 +3191,267 @@ impl ::prost::Name for ListNamespacesResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.ListNamespacesResponse".into()
+    }
+}
+/// A request for a page of the timeline. With neither `namespace`, `service` nor `prefix`, it selects all rows.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTimelineRequest {
+    /// If set, leaves out the rows whose last change was earlier.
+    #[prost(message, optional, tag = "1")]
+    pub since: ::core::option::Option<::prost_types::Timestamp>,
+    /// If not empty, selects the rows that have this name as their author's `token` or `on_behalf_of`.
+    #[prost(string, tag = "2")]
+    pub author: ::prost::alloc::string::String,
+    /// If not empty, selects the rows of the services in this namespace.
+    #[prost(string, tag = "3")]
+    pub namespace: ::prost::alloc::string::String,
+    /// If not empty, selects the rows of the services with this name, in `namespace` or in all namespaces.
+    #[prost(string, tag = "4")]
+    pub service: ::prost::alloc::string::String,
+    /// If set, selects the changes of the keys with this prefix, in addition to the selected services.
+    #[prost(bytes = "vec", optional, tag = "5")]
+    pub prefix: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "6")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// The maximum number of rows on the page, as in ListRequest.
+    #[prost(int32, tag = "7")]
+    pub page_size: i32,
+    /// The `next_page_token` of the previous page. Each page is a read of its own.
+    #[prost(string, tag = "8")]
+    pub page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListTimelineRequest {
+    const NAME: &'static str = "ListTimelineRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListTimelineRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListTimelineRequest".into()
+    }
+}
+/// A change, or a series of equal changes by one author. The rows of a service fold changes that are at most 5 min
+/// apart, for up to an hour. A row of keys is one transaction, or puts of different keys that are at most 5 s apart.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TimelineRow {
+    /// The kind of the changes.
+    #[prost(enumeration = "timeline_row::Kind", tag = "1")]
+    pub kind: i32,
+    /// The time of the first change.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The time of the last change.
+    #[prost(message, optional, tag = "3")]
+    pub last_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The revision of the first change. A change of members creates none, and has the one before it.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    /// The revision of the last change.
+    #[prost(int64, tag = "5")]
+    pub last_revision: i64,
+    /// The author. Unset for a caller without a token, and for the cluster itself.
+    #[prost(message, optional, tag = "6")]
+    pub author: ::core::option::Option<Author>,
+    /// The number of changes.
+    #[prost(int64, tag = "7")]
+    pub count: i64,
+    /// The namespace of the service.
+    #[prost(string, tag = "8")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The name of the service, the token or the member.
+    #[prost(string, tag = "9")]
+    pub name: ::prost::alloc::string::String,
+    /// Up to 10 ids of the instances, in the order of their first changes.
+    #[prost(string, repeated, tag = "10")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For DEREGISTERED and DEPLOYED, the number of instances that the service had after the last change.
+    #[prost(int32, tag = "11")]
+    pub remaining: i32,
+    /// Text for people, which depends on the kind.
+    #[prost(string, tag = "12")]
+    pub detail: ::prost::alloc::string::String,
+    /// Up to 10 of the keys, in the order of their changes.
+    #[prost(message, repeated, tag = "13")]
+    pub keys: ::prost::alloc::vec::Vec<TimelineKey>,
+    /// The longest common prefix of all keys of the row. ListKeysAt at `revision` - 1 shows how to undo the row.
+    #[prost(bytes = "vec", tag = "14")]
+    pub prefix: ::prost::alloc::vec::Vec<u8>,
+}
+/// Nested message and enum types in `TimelineRow`.
+pub mod timeline_row {
+    /// The kinds of rows.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        /// Never sent.
+        Unspecified = 0,
+        /// The last instance of a service failed or expired. `detail` is the cause.
+        Lost = 1,
+        /// An instance of a lost service registered.
+        Returned = 2,
+        /// An operator dismissed a lost service.
+        Dismissed = 3,
+        /// An instance failed, and others remained. `detail` is the cause.
+        Failed = 4,
+        /// An instance expired, and others remained. `detail` is the cause.
+        Expired = 5,
+        /// An instance was deregistered, or its lease was revoked.
+        Deregistered = 6,
+        /// Several instances were deregistered, and others registered in between: a rolling deployment.
+        Deployed = 7,
+        /// An instance was drained.
+        Drained = 8,
+        /// The drain of an instance was ended.
+        Undrained = 9,
+        /// An Update changed the weight of an instance, or had no incarnation. `detail` lists the fields.
+        Updated = 10,
+        /// Versioned keys were created, changed or deleted.
+        KeysChanged = 11,
+        /// A token was created.
+        TokenCreated = 12,
+        /// A token was revoked.
+        TokenRevoked = 13,
+        /// A token expired.
+        TokenExpired = 14,
+        /// Settings, or the access of callers without a token, were changed. `detail` lists them.
+        SettingsChanged = 15,
+        /// A node joined as a learner.
+        MemberJoined = 16,
+        /// A learner became a voter.
+        MemberPromoted = 17,
+        /// A member was removed.
+        MemberRemoved = 18,
+        /// A member has a new peer address, which is in `detail`.
+        MemberMoved = 19,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Lost => "LOST",
+                Self::Returned => "RETURNED",
+                Self::Dismissed => "DISMISSED",
+                Self::Failed => "FAILED",
+                Self::Expired => "EXPIRED",
+                Self::Deregistered => "DEREGISTERED",
+                Self::Deployed => "DEPLOYED",
+                Self::Drained => "DRAINED",
+                Self::Undrained => "UNDRAINED",
+                Self::Updated => "UPDATED",
+                Self::KeysChanged => "KEYS_CHANGED",
+                Self::TokenCreated => "TOKEN_CREATED",
+                Self::TokenRevoked => "TOKEN_REVOKED",
+                Self::TokenExpired => "TOKEN_EXPIRED",
+                Self::SettingsChanged => "SETTINGS_CHANGED",
+                Self::MemberJoined => "MEMBER_JOINED",
+                Self::MemberPromoted => "MEMBER_PROMOTED",
+                Self::MemberRemoved => "MEMBER_REMOVED",
+                Self::MemberMoved => "MEMBER_MOVED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "LOST" => Some(Self::Lost),
+                "RETURNED" => Some(Self::Returned),
+                "DISMISSED" => Some(Self::Dismissed),
+                "FAILED" => Some(Self::Failed),
+                "EXPIRED" => Some(Self::Expired),
+                "DEREGISTERED" => Some(Self::Deregistered),
+                "DEPLOYED" => Some(Self::Deployed),
+                "DRAINED" => Some(Self::Drained),
+                "UNDRAINED" => Some(Self::Undrained),
+                "UPDATED" => Some(Self::Updated),
+                "KEYS_CHANGED" => Some(Self::KeysChanged),
+                "TOKEN_CREATED" => Some(Self::TokenCreated),
+                "TOKEN_REVOKED" => Some(Self::TokenRevoked),
+                "TOKEN_EXPIRED" => Some(Self::TokenExpired),
+                "SETTINGS_CHANGED" => Some(Self::SettingsChanged),
+                "MEMBER_JOINED" => Some(Self::MemberJoined),
+                "MEMBER_PROMOTED" => Some(Self::MemberPromoted),
+                "MEMBER_REMOVED" => Some(Self::MemberRemoved),
+                "MEMBER_MOVED" => Some(Self::MemberMoved),
+                _ => None,
+            }
+        }
+    }
+}
+impl ::prost::Name for TimelineRow {
+    const NAME: &'static str = "TimelineRow";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.TimelineRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.TimelineRow".into()
+    }
+}
+/// The change of one key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimelineKey {
+    /// The key.
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    /// True if the key didn't exist before.
+    #[prost(bool, tag = "2")]
+    pub created: bool,
+    /// True if the key was deleted.
+    #[prost(bool, tag = "3")]
+    pub deleted: bool,
+}
+impl ::prost::Name for TimelineKey {
+    const NAME: &'static str = "TimelineKey";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.TimelineKey".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.TimelineKey".into()
+    }
+}
+/// The response to a ListTimelineRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListTimelineResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The rows, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: ::prost::alloc::vec::Vec<TimelineRow>,
+    /// The token for the next page. Empty on the last page. A page that isn't the last may have few rows or none.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
+    /// The time up to which selected changes may be missing. Unset if none are, since the cluster was created.
+    #[prost(message, optional, tag = "4")]
+    pub complete_since: ::core::option::Option<::prost_types::Timestamp>,
+    /// True if the caller's grants don't cover all that the request selects. The page has only the rows that they cover.
+    #[prost(bool, tag = "5")]
+    pub restricted: bool,
+}
+impl ::prost::Name for ListTimelineResponse {
+    const NAME: &'static str = "ListTimelineResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListTimelineResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListTimelineResponse".into()
     }
 }
 /// A request to watch instances.
@@ -3888,6 +4262,15 @@ pub struct DeregisterRequest {
     /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "5")]
     pub request_id: ::prost::alloc::string::String,
+    /// Set this if nobody asked the instance to stop. It is the cause, such as "exit status 1", in at most 253 bytes. If
+    /// the instance was the last one, its service is lost. Before log format 4, the cluster removes the instance without
+    /// recording the failure.
+    #[prost(string, tag = "6")]
+    pub failure: ::prost::alloc::string::String,
+    /// If true, the history records the failure as an expiry. For a caller that checks the health or the heartbeats of
+    /// instances itself. Requires `failure`.
+    #[prost(bool, tag = "7")]
+    pub overdue: bool,
 }
 impl ::prost::Name for DeregisterRequest {
     const NAME: &'static str = "DeregisterRequest";
@@ -5293,8 +5676,8 @@ pub mod history_client {
                 .insert(GrpcMethod::new("roster.v1.History", "ExplainService"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the services whose last instance has expired. A service is lost until an instance registers, an operator
-        /// dismisses it, or 72 h have passed. Results are paginated.
+        /// Lists the services whose last instance has expired or failed. A service is lost until an instance registers, an
+        /// operator dismisses it, or 72 h have passed. Results are paginated.
         pub async fn list_lost_services(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLostServicesRequest>,
@@ -5392,6 +5775,58 @@ pub mod history_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.History", "ListKeyVersions"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the versioned keys with a prefix as they were at an earlier point. Fails with INVALID_FIELD if a version that
+        /// this needs is no longer kept.
+        pub async fn list_keys_at(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeysAtRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeysAtResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/ListKeysAt",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "ListKeysAt"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the recent changes of services and versioned keys that the caller may read. An admin also gets those of
+        /// tokens, members and settings. Results are paginated.
+        pub async fn list_timeline(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListTimelineRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTimelineResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/ListTimeline",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "ListTimeline"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -124,6 +124,8 @@ pub const VERSIONED_PREFIX_DEFAULT: &str = "config/";
 pub const VERSIONED_PREFIXES_MAX: usize = 32;
 /// The maximum length of such a prefix.
 pub const VERSIONED_PREFIX_MAX_BYTES: usize = 256;
+/// The maximum number of instances or keys that a row of the timeline names.
+pub const TIMELINE_NAMES_MAX: usize = 10;
 /// The default time for which an expiry guard keeps a lease alive past its deadline.
 pub const KEEP_FOR_DEFAULT_MS: u64 = 15 * 60 * 1_000;
 

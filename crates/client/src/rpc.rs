@@ -61,6 +61,28 @@ macro_rules! unary_methods {
     };
 }
 
+impl Client {
+    /// Removes an instance. Succeeds even if the instance doesn't exist. A node before release 0.4.0 gets the request
+    /// without its `failure`.
+    pub async fn deregister(&self, mut request: v1::DeregisterRequest) -> Result<v1::DeregisterResponse, Error> {
+        loop {
+            let plain = (!request.failure.is_empty()).then(|| v1::DeregisterRequest {
+                failure: String::new(),
+                overdue: false,
+                ..request.clone()
+            });
+            match (self.deregister_as_it_is(request).await, plain) {
+                (Err(error), Some(plain)) if error.reason() == Some(Reason::FormatNotActive) => request = plain,
+                (result, _) => return result,
+            }
+        }
+    }
+
+    async fn deregister_as_it_is(&self, request: v1::DeregisterRequest) -> Result<v1::DeregisterResponse, Error> {
+        write_rpc!(self, RegistryClient::deregister, request)
+    }
+}
+
 unary_methods! {
     /// Registers an instance.
     ///
@@ -71,8 +93,6 @@ unary_methods! {
     fn batch_register(BatchRegisterRequest) -> BatchRegisterResponse = write_rpc(RegistryClient::batch_register);
     /// Updates selected fields of an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
     fn update(UpdateRequest) -> UpdateResponse = write_rpc(RegistryClient::update);
-    /// Removes an instance. Succeeds even if the instance doesn't exist.
-    fn deregister(DeregisterRequest) -> DeregisterResponse = write_rpc(RegistryClient::deregister);
     /// Forces an instance's status to DRAINING until [`Client::undrain`] is called, regardless of the status that its
     /// owner sets.
     fn drain(DrainRequest) -> DrainResponse = write_rpc(RegistryClient::drain);
@@ -94,7 +114,7 @@ unary_methods! {
     fn explain_instance(ExplainInstanceRequest) -> ExplainInstanceResponse = read_rpc(RegistryClient::explain_instance);
     /// Reads the recent removals of a service's instances.
     fn explain_service(ExplainServiceRequest) -> ExplainServiceResponse = read_rpc(HistoryClient::explain_service);
-    /// Reads one page of the services whose last instance has expired.
+    /// Reads one page of the services whose last instance has expired or failed.
     fn list_lost_services(ListLostServicesRequest) -> ListLostServicesResponse =
         read_rpc(HistoryClient::list_lost_services);
     /// Stops reporting a service as lost.
@@ -105,6 +125,10 @@ unary_methods! {
     /// Reads one page of the versions of a key.
     fn list_key_versions(ListKeyVersionsRequest) -> ListKeyVersionsResponse =
         read_rpc(HistoryClient::list_key_versions);
+    /// Reads one page of the versioned keys with a prefix, as they were at an earlier point.
+    fn list_keys_at(ListKeysAtRequest) -> ListKeysAtResponse = read_rpc(HistoryClient::list_keys_at);
+    /// Reads one page of the timeline of changes.
+    fn list_timeline(ListTimelineRequest) -> ListTimelineResponse = read_rpc(HistoryClient::list_timeline);
     /// Reads one page of leases.
     fn list_leases(ListLeasesRequest) -> ListLeasesResponse = read_rpc(LeasesClient::list_leases);
     /// Reads a lease and one page of its instance keys. Fails with `LEASE_NOT_FOUND` if the lease doesn't exist.

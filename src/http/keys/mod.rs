@@ -24,6 +24,7 @@ use axum::response::Response;
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use prost::Message;
 
+pub(super) use self::text::parse_key;
 use super::{
     call::{Call, response_message},
     error::{Error, Result},

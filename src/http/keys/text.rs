@@ -40,7 +40,7 @@ pub(super) fn format_key(key: &[u8]) -> String {
 }
 
 /// Parses the result of [`format_key`]. A backslash that doesn't start a complete `\xHH` stands for itself.
-pub(super) fn parse_key(text: &str) -> Result<Vec<u8>, String> {
+pub(in crate::http) fn parse_key(text: &str) -> Result<Vec<u8>, String> {
     if text.contains(char::is_control) {
         return Err("must not contain control characters; write them as \\xHH".into());
     }

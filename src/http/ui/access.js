@@ -68,7 +68,8 @@ export function refusalView(cluster, screen) {
       ? signInView("Your token is no longer valid", "It has expired, was revoked, or belongs to another cluster.")
       : signInView("This cluster requires a token", "Ask an administrator for one.");
   }
-  return refusal && !screen.isForEveryToken ? notAllowedView() : null;
+  if (!refusal || screen.isForEveryToken) return null;
+  return /^\/?(services)?$/.test(screen.path) && !screen.datacenter ? startView() : notAllowedView();
 }
 
 // Signing in and out. Both load the page again, so that nothing remains of what the previous token could see.
@@ -117,28 +118,49 @@ function signOut() {
 // A screen that is beyond the token's grants
 
 function notAllowedView() {
-  const title = heading({ title: "Not allowed" });
-  if (!caller.data) return [title, loading()];
+  return grantsView("Not allowed", (token) => `The token ${token} may not read this page`);
+}
+
+/** Replaces the front page for a token that may not read all services. If it has one page to start on, opens that. */
+function startView() {
+  const patterns = (target) => [...new Set(caller.data?.grants.map((grant) => grant[target]).filter(Boolean))];
+  const [services, keys] = [patterns("services"), patterns("keys")];
+  const hrefs = services.length > 0 ? services.map(servicesHref) : keys.map(keysPatternHref);
+  if (hrefs.length !== 1 || !hrefs[0] || services.includes("*")) {
+    return grantsView("Services", (token) => `The token ${token} may read a part of this cluster`);
+  }
+  location.replace(hrefs[0]);
+  return loading();
+}
+
+function grantsView(title, describe) {
+  if (!caller.data) return [heading({ title }), loading()];
   const { token, grants } = caller.data;
   return [
-    title,
-    h("div.card", emptyState("lock", `The token ${token} may not read this page`, "This is what it has access to:",
+    heading({ title }),
+    h("div.card", emptyState("lock", describe(token), "This is what it has access to:",
       h("ul.grants", grants.map((grant) => grant.backups ? h("li", h("span.muted", "Save backups")) : h("li",
         h("span.muted", `${capitalize(grant.role)} ${grant.keys ? "keys" : "services"}`),
-        grant.keys ? keysLink(grant.keys) : servicesLink(grant.services)))),
+        grant.keys ? link(grant.keys, keysPatternHref(grant.keys)) : servicesLink(grant.services)))),
       h("a.button", { href: "#/sign-in" }, "Use another token"))),
   ];
 }
 
-function keysLink(pattern) {
-  return link(pattern, pattern.endsWith("*") ? keysHref(pattern.slice(0, -1)) : keyHref(pattern));
+function keysPatternHref(pattern) {
+  return pattern.endsWith("*") ? keysHref(pattern.slice(0, -1)) : keyHref(pattern);
+}
+
+/** Returns null for a prefix of services. */
+function servicesHref(pattern) {
+  const [namespace, service] = pattern.split("/");
+  if (pattern === "*") return "#/services";
+  if (service === "*") return withDatacenter(`#/services/${namespace}`);
+  return service.endsWith("*") ? null : serviceHref({ namespace, service });
 }
 
 function servicesLink(pattern = "*") {
+  if (servicesHref(pattern)) return link(pattern, servicesHref(pattern));
   const [namespace, service] = pattern.split("/");
-  if (pattern === "*") return link(pattern, "#/services");
-  if (service === "*") return link(pattern, withDatacenter(`#/services/${namespace}`));
-  if (!service.endsWith("*")) return link(pattern, serviceHref({ namespace, service }));
   // The API lists the services of whole namespaces only, so the user has to complete the name.
   const prefix = service.slice(0, -1);
   const onsubmit = (event) => {

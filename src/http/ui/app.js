@@ -7,6 +7,7 @@
 import { alarmNotice } from "./alarms.js";
 import { Sources } from "./api.js";
 import { account, followCaller, needsToken, openSignIn, refusalView } from "./access.js";
+import { openChanges } from "./changes.js";
 import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
 import { followDatacenters, inDatacenter } from "./datacenters.js";
 import { currentRoute, escapeBidiControls, h, param, renderer, setParam } from "./dom.js";
@@ -20,6 +21,7 @@ import { openLock, openLocks } from "./locks.js";
 import { emptyState, heading, icon } from "./parts.js";
 import { openRemoteService, openService } from "./service.js";
 import { openRemoteServices, openServices } from "./services.js";
+import { openUndo } from "./undo.js";
 
 /**
  * The patterns admit only the characters of valid names, so a crafted link can't alter a command that we show. Keys may
@@ -30,6 +32,8 @@ const ROUTES = [
   [/^\/services\/([\w.-]+)$/, inDatacenter(openServices, openRemoteServices)],
   [/^\/services\/([\w.-]+)\/([\w.-]+)$/, inDatacenter(openService, openRemoteService)],
   [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, inDatacenter(openInstance, openRemoteInstance)],
+  [/^\/changes$/, openChanges],
+  [/^\/changes\/undo\/(\d{1,18})\/(\d{1,18})$/, openUndo],
   [/^\/keys$/, openKeys],
   [/^\/keys\/(.+)$/, withDecodedName(openKey)],
   [/^\/new-key$/, openNewKey],
@@ -41,7 +45,9 @@ const ROUTES = [
   [/^\/sign-in$/, openSignIn],
   [/^/, openNotFound],
 ];
-const SECTIONS = { services: "Services", keys: "Keys", locks: "Locks", leases: "Leases", cluster: "Cluster" };
+const SECTIONS = {
+  services: "Services", changes: "Changes", keys: "Keys", locks: "Locks", leases: "Leases", cluster: "Cluster",
+};
 const KEYS = {
   "/": focusSearch,
   ArrowDown: () => moveFocus(1),
@@ -154,7 +160,7 @@ const isSearching = () => document.activeElement === searchInput();
 
 function handleKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || event.target.matches("select")) return;
-  if (document.querySelector(".editor")) return;
+  if (document.querySelector(".editor") || event.target.matches(".fields input")) return;
   if (KEYS[event.key]?.()) event.preventDefault();
 }
 

@@ -28,6 +28,13 @@ export function keyBytes(key) {
   return textBytes(key).replace(/\\x([\da-fA-F]{2})/g, (_, digits) => hexByte(digits));
 }
 
+/** Undoes `keyBytes`. */
+export function keyText(bytes) {
+  const escape = (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  const escaped = bytes.replace(/[\0-\x1f\x7f]|\\(?=x[\da-fA-F]{2})/g, escape);
+  return toValue(escaped).text ?? escaped.replace(/[^ -~]/g, escape);
+}
+
 /** Tells text from binary data by the rule of keys/text.rs. */
 export function toValue(bytes) {
   const size = bytes.length;

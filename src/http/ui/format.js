@@ -80,6 +80,10 @@ export function compareText(a, b) {
   return a < b ? -1 : Number(a > b);
 }
 
+export const isServing = ({ status, weight }) => status === "UP" && weight > 0;
+/** Returns true for a ServiceEvent whose instance has failed or expired. */
+export const isFailure = ({ kind, failure }) => kind === "EXPIRED" || Boolean(failure);
+
 export const REMOVALS = { EXPIRED: "Lease expired", REVOKED: "Lease revoked", DEREGISTERED: "Deregistered" };
 
 /** Describes an event of /v1/changes, with one phrase for each difference: "Status UP → DRAINING". */

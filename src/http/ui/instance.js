@@ -10,6 +10,7 @@ import {
 } from "./parts.js";
 import { followRemoteService, serviceTrail } from "./service.js";
 import { describeEvent, followStory, storyCard } from "./story.js";
+import { actionsCard, followActions } from "./timeline.js";
 
 const INTERVAL_MS = 1000;
 const CHANGES_SHOWN = 50;
@@ -21,7 +22,9 @@ export function openInstance(sources, namespace, service, id) {
   const actions = instanceActions(sources, key);
   const story = followStory(sources, key);
   const events = () => story.data?.events.filter((event) => event.id === id && event.kind !== "DISMISSED") ?? [];
-  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, events(), actions) };
+  const operations = followActions(sources, key);
+  const past = () => ({ events: events(), rows: operations.data?.filter(({ ids }) => ids.includes(id)) });
+  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, past(), actions) };
 }
 
 export function openRemoteInstance(sources, remote, namespace, service, id) {
@@ -47,7 +50,7 @@ async function loadDetails(key, previous) {
 
 const titleOf = (key) => ({ trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id });
 
-function view(key, details, lease, events, actions) {
+function view(key, details, lease, { events, rows }, actions) {
   if (!details) return [heading(titleOf(key)), loading()];
   const { instance, changes } = details;
   const { buttons, message } = actions(instance);
@@ -57,7 +60,8 @@ function view(key, details, lease, events, actions) {
     h("div.columns",
       h("div.stack",
         instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, removal(changes.events, events)),
-        events.length > 0 && storyCard(key, { events })),
+        events.length > 0 && storyCard(key, { events }),
+        actionsCard(key, rows)),
       h("div.stack", instance && leaseCard(instance, lease), card("History", timeline(changes)))),
   ];
 }

@@ -63,9 +63,10 @@ export class KeyEditor {
     this.#open({ base, value: null, title: "Delete this key?", verb: "Delete" });
   }
 
-  rollBack(base, target) {
+  /** `flags` is only set if the rollback changes Consul's flags. */
+  rollBack(base, target, flags) {
     const title = `Roll back to revision ${number(target.modRevision)}?`;
-    this.#open({ base, value: target.value, hadLease: hasLease(target), title, verb: "Roll back" });
+    this.#open({ base, flags, value: target.value, hadLease: hasLease(target), title, verb: "Roll back" });
   }
 
   /** `history` is the result of `loadHistory`, if the screen has one. */
@@ -134,10 +135,10 @@ export class KeyEditor {
   }
 
   async #save() {
-    const { key, base, value, verb, conflict } = this.#draft;
+    const { key, base, value, flags, verb, conflict } = this.#draft;
     this.#update({ isBusy: true, failure: null });
     try {
-      const { revision, current } = await compareAndSwap(key, base, value);
+      const { revision, current } = await compareAndSwap(key, base, value, flags);
       this.#update({ isBusy: false });
       if (revision) return this.#close({ key, revision });
       this.#update({ base: current, conflict: conflict ?? { base } });
@@ -215,12 +216,25 @@ function checkKey(key) {
   if (!mayWriteKey(key)) throw new Error(`Your token may not write the key ${key}.`);
 }
 
-function isUnchanged({ base, value }) {
-  return base?.value.text === value?.text && base?.value.binary === value?.binary;
+function isUnchanged({ base, value, flags }) {
+  return !flags && base?.value.text === value?.text && base?.value.binary === value?.binary;
 }
 
-function consequences({ base, value, hadLease }, history) {
+/** Returns a warning if a key that ends in .json would get a value that isn't JSON. */
+function jsonWarning(key, value) {
+  if (!value || !/\.json$/i.test(key)) return null;
+  try {
+    JSON.parse(value.text ?? valueBytes(value));
+    return null;
+  } catch (error) {
+    return `The key ends in .json, but the value isn't valid JSON: ${error.message}.`;
+  }
+}
+
+function consequences({ key, base, value, hadLease, flags }, history) {
   return [
+    jsonWarning(key, value),
+    flags && `Consul's flags change to ${flags}.`,
     !base && "This creates the key.",
     !value && "This deletes the key.",
     value?.size === 0 && "The new value is empty.",

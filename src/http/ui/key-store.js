@@ -62,10 +62,11 @@ function loadLocalPage(key, params) {
  * Replaces the version `base` with `value`, and returns `{ revision }`. If the key has changed since, returns its
  * `{ current }` version instead. Null stands for a missing key.
  */
-export async function compareAndSwap(name, base, value) {
+export async function compareAndSwap(name, base, value, flags) {
   const key = btoa(keyBytes(name));
-  // With its lease, the key also keeps the Consul session that has locked it. Consul's flags survive every put.
-  const put = value && { key, value: btoa(valueBytes(value)), ignore_lease: hasLease(base) };
+  // With its lease, the key also keeps the Consul session that has locked it. Consul's flags survive a put without any.
+  const attributes = flags && { attributes: { flags } };
+  const put = value && { key, value: btoa(valueBytes(value)), ignore_lease: hasLease(base), ...attributes };
   const { succeeded, header, responses } = await post("/v3/kv/txn", {
     compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: base?.modRevision ?? "0" }],
     success: [put ? { request_put: put } : { request_delete_range: { key } }],

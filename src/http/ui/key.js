@@ -79,7 +79,7 @@ function view(key, details, editor) {
   const base = from ? from.versions[0] : predecessor;
   const isNewest = selected?.modRevision === history.versions[0]?.modRevision;
   const earlier = from ? base : history.versions.find((it) => hasOtherValue(it, current));
-  const actions = mayWriteKey(key) ? buttons(editor, current, isNewest ? earlier : selected) : signInHint();
+  const actions = mayWriteKey(key) ? buttons(editor, current, isNewest ? earlier : selected, history) : signInHint();
   if (history.versions.length === 0) {
     const text = "It never existed, or its deletion is no longer in the history.";
     return [heading({ ...title, actions }), h("div.card", emptyState("key", "This key doesn't exist", text))];
@@ -97,11 +97,15 @@ function view(key, details, editor) {
   ];
 }
 
-function buttons(editor, current, target) {
+function buttons(editor, current, target, { kept }) {
+  // New attributes would take a locked key from its session.
+  const currentFlags = current ? kept.versions[0]?.flags : "0";
+  const flags = !hasLease(current) && target?.flags !== currentFlags && target?.flags;
   const button = (text, onclick) => h("button.button", { onclick }, text);
   return h("div.actions",
     button(current ? "Edit" : "Create", () => editor.edit(current)),
-    target && button(`Roll back to revision ${number(target.modRevision)}…`, () => editor.rollBack(current, target)),
+    target &&
+      button(`Roll back to revision ${number(target.modRevision)}…`, () => editor.rollBack(current, target, flags)),
     current && button("Delete…", () => editor.delete(current)));
 }
 

@@ -147,6 +147,11 @@ export function exactTime(timestamp) {
   return h("time", { datetime: timestamp, title: timestamp }, dateTime(timestamp));
 }
 
+/** Describes the end of a lost service's last instance: "failed 5 min ago: exit status 1". */
+export function lossPhrase({ kind, time: timestamp, failure }) {
+  return [kind === "EXPIRED" ? "expired " : "failed ", time(timestamp), failure && `: ${failure}`];
+}
+
 // Searching and filtering
 
 export function searchBox(label) {

@@ -4,13 +4,14 @@ import { dismissal } from "./actions.js";
 import { apiPath, get } from "./api.js";
 import { datacenterPicker } from "./datacenters.js";
 import { h, param } from "./dom.js";
-import { capitalize, compareText, count, endpoints, number, qualifiedName } from "./format.js";
+import { capitalize, compareText, count, endpoints, isServing, number, qualifiedName } from "./format.js";
 import {
-  STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, noMatches, orDash,
-  registerCommand, rowLink, rowTags, search, searchBox, table, tags, time, timeline, toneOf, withDatacenter,
+  STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, lossPhrase, noMatches,
+  orDash, registerCommand, rowLink, rowTags, search, searchBox, table, tags, timeline, toneOf, withDatacenter,
 } from "./parts.js";
-import { healthStatus } from "./services.js";
+import { countFailures, healthStatus } from "./services.js";
 import { followStory, storyCard } from "./story.js";
+import { actionsCard, followActions } from "./timeline.js";
 import { followWatchers, watchersCard } from "./watchers.js";
 
 const CHANGES_INTERVAL_MS = 1000;
@@ -43,7 +44,9 @@ export function openService(sources, namespace, service) {
   const story = followStory(sources, key);
   const watchers = followWatchers(sources, key);
   const dismiss = dismissal(sources, story);
-  const details = () => ({ changes: changes.data, story: story.data, watchers: watchers.data, dismiss });
+  const actions = followActions(sources, key);
+  const details = () =>
+    ({ changes: changes.data, story: story.data, watchers: watchers.data, actions: actions.data, dismiss });
   return { title: qualifiedName(key), view: () => view(key, instances.data, details()) };
 }
 
@@ -72,16 +75,17 @@ export function serviceTrail({ namespace }) {
   return trail;
 }
 
-function view(key, instances, { changes, story, watchers, dismiss }) {
+function view(key, instances, { changes, story, watchers, actions, dismiss }) {
   if (!instances) return [serviceHeading(key), loading()];
-  const { health, list } = describeInstances(instances);
+  const { health, list } = describeInstances(instances, story?.events);
   const isLost = !list && story?.lost;
   return [
     isLost ? serviceHeading(key, describeLoss(story), dismiss.button(key)) : serviceHeading(key, health),
     isLost && dismiss.message(),
     h("div.columns",
       h("div.stack",
-        !isLost && h("div.card.list", list ?? noInstances(key)), storyCard(key, story), watchersCard(watchers)),
+        !isLost && h("div.card.list", list ?? noInstances(key)),
+        storyCard(key, story), actionsCard(key, actions), watchersCard(watchers)),
       h("div.stack",
         card("Recent changes", timeline(changes, (instance) => h("a", { href: instanceHref(instance) }, instance.id))),
         usage(key))),
@@ -104,22 +108,27 @@ function serviceHeading(key, health, button) {
   return heading({ trail: serviceTrail(key), title: key.service, ...health, actions });
 }
 
-function describeInstances(instances) {
+function describeInstances(instances, events) {
   if (instances.size === 0) return {};
   const all = [...instances.values()];
-  const counts = countByStatus(all);
-  const summary = `${number(counts.up)} of ${count(all.length, "instance")} up`;
+  const counts = { ...countByStatus(all), ...countFailures(events) };
+  const summary = [
+    `${number(counts.up)} of ${count(all.length, "instance")} up`,
+    counts.serving < counts.up && `, ${number(counts.up - counts.serving)} with weight 0`,
+    counts.failures > 0 && ` · ${count(counts.failures, "failure")} in the last hour`,
+  ];
   return { health: { badge: healthStatus(counts), summary }, list: instanceList(all, counts) };
 }
 
 function describeLoss({ events: [expiry] }) {
-  return { badge: healthStatus({ expiry }), summary: ["Its last instance expired ", time(expiry.time), "."] };
+  return { badge: healthStatus({ expiry }), summary: ["Its last instance ", lossPhrase(expiry), "."] };
 }
 
 function countByStatus(instances) {
   const counts = { up: 0, starting: 0, draining: 0, down: 0 };
   for (const instance of instances) counts[toneOf(instance)] += 1;
-  return { ...counts, kept: instances.filter((instance) => instance.kept).length };
+  const kept = instances.filter((instance) => instance.kept).length;
+  return { ...counts, kept, serving: instances.filter(isServing).length };
 }
 
 function instanceList(all, counts) {

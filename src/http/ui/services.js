@@ -4,21 +4,24 @@ import { dismissal } from "./actions.js";
 import { getSlowly, unlessUnsupported } from "./api.js";
 import { datacenterPicker, mirrorSelector } from "./datacenters.js";
 import { h, param, remember, setParam } from "./dom.js";
-import { compareText, count, eventAddress, number } from "./format.js";
+import { compareText, count, eventAddress, isFailure, isServing, number } from "./format.js";
 import {
-  emptyState, figures, heading, icon, loading, noMatches, registerCommand, rowLink, search, searchBox, serviceHref,
-  status, statusBar, table, time, toneOf, withDatacenter,
+  emptyState, figures, heading, icon, loading, lossPhrase, noMatches, registerCommand, rowLink, search, searchBox,
+  serviceHref, status, statusBar, table, toneOf, withDatacenter,
 } from "./parts.js";
 import { followInstances, instanceSearch } from "./search.js";
 
 const LOST_INTERVAL_MS = 2000;
 const LOST_PAGE_SIZE = 5000;
-const NO_INSTANCES = { up: 0, starting: 0, draining: 0, down: 0, kept: 0 };
+const NO_INSTANCES = { up: 0, starting: 0, draining: 0, down: 0, kept: 0, serving: 0 };
+const FAILURES_PERIOD_MS = 3_600_000;
+const UNSTABLE_FAILURES_MIN = 3;
 
 /** The conditions of a service, from worst to best. The first that applies counts. */
 const HEALTH = [
   { word: "Lost", tone: "down", applies: (counts) => counts.expiry },
-  { word: "Unavailable", tone: "down", applies: (counts) => counts.up === 0 },
+  { word: "Unavailable", tone: "down", applies: (counts) => servingOf(counts) === 0 },
+  { word: "Unstable", tone: "draining", applies: isUnstable },
   { word: "Degraded", tone: "draining", applies: (counts) => counts.down > 0 || counts.kept > 0 },
   { word: "Changing", tone: "starting", applies: (counts) => counts.starting + counts.draining > 0 },
   { word: "Healthy", tone: "up", applies: () => true },
@@ -91,6 +94,7 @@ function countByService(instances) {
     const counts = services.get(keyOf(instance.key)) ?? { namespace, service, ...NO_INSTANCES };
     counts[toneOf(instance)] += 1;
     if (instance.kept) counts.kept += 1;
+    if (isServing(instance)) counts.serving += 1;
     services.set(keyOf(counts), counts);
   }
   return [...services.values()];
@@ -105,9 +109,24 @@ function applyEvent(services, event) {
 
 const keyOf = ({ namespace, service }) => `${namespace}/${service}`;
 const totalOf = ({ up, starting, draining, down }) => up + starting + draining + down;
+/** Nodes of earlier releases don't count the serving instances. */
+const servingOf = ({ serving, up }) => serving ?? up;
+/** The node only sends a service again when it changes, so its failures may have aged since. */
+const failuresOf = ({ failures, lastFailureAt }) =>
+  Date.now() - new Date(lastFailureAt ?? 0) < FAILURES_PERIOD_MS ? failures : 0;
 const rankOf = (counts) => HEALTH.findIndex(({ applies }) => applies(counts));
 
-/** Returns the health of a service with the counts `{ up, starting, draining, down, kept }`, or an `expiry`. */
+function isUnstable(counts) {
+  return failuresOf(counts) >= Math.max(UNSTABLE_FAILURES_MIN, totalOf(counts));
+}
+
+/** Returns the failures of a service, in the form of a ServiceSummary, from the events of its history. */
+export function countFailures(events = []) {
+  const recent = events.filter((event) => isFailure(event) && Date.now() - new Date(event.time) < FAILURES_PERIOD_MS);
+  return { failures: recent.length, lastFailureAt: recent[0]?.time };
+}
+
+/** Returns the health of a service with the counts of a ServiceSummary, or with an `expiry`. */
 export function healthStatus(counts) {
   const { tone, word } = HEALTH[rankOf(counts)];
   return status(tone, word);
@@ -151,14 +170,14 @@ function welcome(namespace = "default") {
 function overview(services) {
   const sum = (valueOf) => services.reduce((total, service) => total + valueOf(service), 0);
   const namespaces = new Set(services.map((service) => service.namespace));
-  const [lost, unavailable, degraded] = [0, 1, 2].map((rank) => sum((service) => Number(rankOf(service) === rank)));
+  const [lost, unavailable, unstable, degraded] = [0, 1, 2, 3].map((rank) => sum((it) => Number(rankOf(it) === rank)));
   const problem = ({ word, tone }, total, note) =>
     ({ label: word, value: number(total), note, tone: total > 0 && tone });
   return figures(
     { label: "Services", value: number(services.length), note: `in ${count(namespaces.size, "namespace")}` },
     { label: "Instances", value: number(sum(totalOf)), note: `${number(sum((service) => service.up))} up` },
-    problem(HEALTH[1], lost + unavailable, lost > 0 ? `no instance up, ${number(lost)} lost` : "no instance up"),
-    problem(HEALTH[2], degraded, "some instances down or kept"));
+    problem(HEALTH[1], lost + unavailable, `no instance serves${lost > 0 ? `, ${number(lost)} lost` : ""}`),
+    problem(HEALTH[3], unstable + degraded, "some instances down, kept or failing"));
 }
 
 function namespacePicker(services, selected) {
@@ -177,11 +196,15 @@ function nameCell(service) {
     rowLink(serviceHref(service), service.service),
     service.namespace !== "default" && h("span.tag", { title: "Namespace" }, service.namespace),
     service.kept > 0 && h("span.tag", { title: "Kept by the expiry guard" }, `${number(service.kept)} kept`),
+    failuresOf(service) > 0 &&
+      h("span.tag", { title: "Failed or expired instances in the last hour" }, count(service.failures, "failure")),
+    service.up > 0 && servingOf(service) === 0 && h("span.tag", { title: "No instance gets traffic" }, "weight 0"),
   ];
 }
 
 function lossCell(service) {
-  return [h("span.muted", "Last one expired ", time(service.expiry.time)), service.dismiss.button(service)];
+  const { expiry, dismiss } = service;
+  return [h("span.muted.cause", { title: expiry.failure }, "Last one ", lossPhrase(expiry)), dismiss.button(service)];
 }
 
 function countColumn(label, tone) {

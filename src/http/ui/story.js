@@ -2,13 +2,12 @@
 
 import { apiPath, get, unlessUnsupported } from "./api.js";
 import { h, param, setParam } from "./dom.js";
-import { REMOVALS, ago, byAuthor, count, duration, eventAddress, number } from "./format.js";
+import { REMOVALS, ago, byAuthor, count, duration, eventAddress, isFailure, number } from "./format.js";
 import { card, exactTime, instanceHref } from "./parts.js";
 
 const INTERVAL_MS = 1000;
 const EVENTS_SHOWN = 10;
 const PHRASES = { ...REMOVALS, RETURNED: "Registered", DISMISSED: "Dismissed" };
-const TONES = { EXPIRED: "down", RETURNED: "up" };
 
 export function followStory(sources, { namespace, service }) {
   return sources.poll(INTERVAL_MS, () =>
@@ -16,7 +15,8 @@ export function followStory(sources, { namespace, service }) {
 }
 
 /** Describes an event: "Deregistered by alice". */
-export function describeEvent({ kind, author }) {
+export function describeEvent({ kind, author, failure }) {
+  if (failure) return `${kind === "EXPIRED" ? "Expired" : "Failed"}: ${failure}`;
   return `${PHRASES[kind] ?? "Changed"}${byAuthor(author)}`;
 }
 
@@ -38,7 +38,7 @@ function eventList(key, { events, unsupported }) {
 function entry(key, event) {
   const { kind, id, time, revision, registeredAt } = event;
   const lifetime = kind in REMOVALS && registeredAt && (new Date(time) - new Date(registeredAt)) / 1000;
-  return h("li", { "data-tone": TONES[kind] ?? "unknown" },
+  return h("li", { "data-tone": isFailure(event) ? "down" : kind === "RETURNED" ? "up" : "unknown" },
     kind !== "DISMISSED" &&
       h("div.tags", h("a", { href: instanceHref({ ...key, id }) }, id), h("code.muted", eventAddress(event))),
     h("div", `${describeEvent(event)}. `, h("strong", consequence(event))),
@@ -46,8 +46,9 @@ function entry(key, event) {
       lifetime >= 1 && ` · registered for ${duration(lifetime)}`));
 }
 
-function consequence({ kind, wasLast }) {
+function consequence(event) {
+  const { kind, wasLast } = event;
   if (kind === "RETURNED") return "The service returned.";
   if (kind === "DISMISSED") return "The service no longer counts as lost.";
-  return wasLast && (kind === "EXPIRED" ? "The service was lost." : "It was the last instance.");
+  return wasLast && (isFailure(event) ? "The service was lost." : "It was the last instance.");
 }

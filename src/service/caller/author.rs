@@ -15,8 +15,7 @@ pub(super) static ON_BEHALF_OF: HeaderName = HeaderName::from_static(ON_BEHALF_O
 impl Caller {
     pub(super) fn add_author(&self, write: Write) -> Result<Write, Denied> {
         let on_behalf_of = self.0.on_behalf_of.as_ref().map(|it| self.parse_name(it)).transpose()?;
-        let is_anonymous = self.token().is_none() && on_behalf_of.is_none();
-        if is_anonymous || !self.0.node.hub().view().state.may_record(&write.request.command) {
+        if !self.is_recorded_as_author(&write) {
             return Ok(write);
         }
         let author = Author {
@@ -24,6 +23,11 @@ impl Caller {
             on_behalf_of,
         };
         Ok(write.with_author(author))
+    }
+
+    pub(in crate::service) fn is_recorded_as_author(&self, write: &Write) -> bool {
+        let is_anonymous = self.token().is_none() && self.0.on_behalf_of.is_none();
+        !is_anonymous && self.0.node.hub().view().state.may_record(&write.request.command)
     }
 
     pub(in crate::service) fn watch_owner(&self) -> WatchOwner {

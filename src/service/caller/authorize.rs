@@ -1,4 +1,4 @@
-//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole; its results are never
+//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole; only the timeline is
 //! filtered.
 //!
 //! A caller may use a non-empty lease if the caller's grants cover all instances and keys attached to the lease. The
@@ -19,7 +19,7 @@ use crate::{
         ServiceName, ServicePattern,
     },
     node::{Node, NodeError},
-    registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, Txn},
+    registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, TimelineSubject, Txn},
     service::limits::{WriteRefused, shares::Holder},
     wire::{
         Reason,
@@ -81,6 +81,34 @@ impl Caller {
 
     fn can_access_service(&self, role: Role, namespace: Option<&Namespace>, service: &ServiceName) -> bool {
         self.has_service_grant(role, |pattern| pattern.covers_service(namespace, service))
+    }
+
+    pub(in crate::service) fn may_read(&self, subject: &TimelineSubject) -> bool {
+        match subject {
+            TimelineSubject::Service((namespace, name)) => self.can_access_service(Role::Read, Some(namespace), name),
+            TimelineSubject::Key { key, .. } => self.has_key_grant(Role::Read, |pattern| pattern.matches(key)),
+            TimelineSubject::Cluster(_) => self.is_admin(),
+        }
+    }
+
+    pub(in crate::service) fn is_admin(&self) -> bool {
+        self.grants().contains(&Grant::Admin)
+    }
+
+    /// Returns true if the caller may read the services with a name, or all, in one namespace or in all.
+    pub(in crate::service) fn may_read_services(
+        &self,
+        namespace: Option<&Namespace>,
+        name: Option<&ServiceName>,
+    ) -> bool {
+        match name {
+            Some(name) => self.can_access_service(Role::Read, namespace, name),
+            None => self.has_service_grant(Role::Read, |pattern| pattern.covers_prefix(namespace, "")),
+        }
+    }
+
+    pub(in crate::service) fn may_read_keys(&self, range: &KeyRange) -> bool {
+        self.has_key_grant(Role::Read, |pattern| pattern.covers_range(range))
     }
 
     pub(in crate::service) fn has_unrestricted_role(&self, role: Role) -> bool {
@@ -276,7 +304,7 @@ impl Caller {
         self.authorize_any(role)
     }
 
-    fn authorize_stored_keys(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
+    pub(in crate::service) fn authorize_stored_keys(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
         self.allow_or_deny(
             self.has_key_grant(role, |pattern| pattern.covers_range(range)),
             role,
@@ -425,6 +453,8 @@ impl Caller {
             Command::Compact(_) => self
                 .authorize_range(Role::Write, &KeyRange::with_prefix(b""))
                 .map(|_| None),
+            // The change itself is audited.
+            Command::AnnounceMemberChange(_) => self.authorize_any(Role::Admin).map(|_| None),
             Command::SetFormat(format) => admin(format!("set format {}", format.number)),
             Command::ChangeSettings(change) => admin(format!("{change:?}")),
             Command::ChangeAccess(AccessChange::CreateToken(token)) => {

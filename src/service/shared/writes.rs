@@ -5,15 +5,16 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::{
-    model::{InstanceId, Role},
-    node::{Freshness, NodeError},
-    registry::Outcome,
+    model::{Incarnation, InstanceId, Role},
+    node::{Freshness, Node, NodeError},
+    registry::{Command, Outcome, Rejection},
     service::{
         call::{deadline, header},
         caller::Caller,
-        status::{invalid_write_error, write_error},
+        status::{invalid_write_error, with_outcome, write_error},
     },
     wire::{
+        ApiError, WriteOutcome,
         command::{Write, WriteRequest},
         v1,
     },
@@ -38,10 +39,46 @@ pub(in crate::service) async fn execute(
     write: Write,
     deadline: Instant,
 ) -> Result<(v1::Header, Outcome), Status> {
+    let incarnation = match &write.request.command {
+        Command::Register(register) => Some(register.instance.incarnation),
+        _ => None,
+    };
     let result = caller.write(write, deadline).await;
-    let (revision, outcome) = result.map_err(|error| error.into_status(write_error))?;
+    let convert = |error| registration_error(caller, incarnation, error);
+    let (revision, outcome) = result.map_err(|error| error.into_status(convert))?;
     let node = caller.authorize_any(Role::Write)?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))
+}
+
+/// Like [`write_error`], but tells a process that registers again that it has been deregistered, and by whom.
+fn registration_error(caller: &Caller, incarnation: Option<Incarnation>, error: NodeError) -> Status {
+    // A record accepts its own incarnation, so only a tombstone rejects an equal one.
+    let key = match &error {
+        NodeError::Rejected {
+            rejection: Rejection::Fenced { key, current },
+            ..
+        } if incarnation == Some(*current) && current.0 > 0 => key.clone(),
+        _ => return write_error(error),
+    };
+    let state = caller.authorize_instance(Role::Read, &key).ok().map(Node::state);
+    let remover = state.and_then(|state| {
+        let removal = state
+            .service_history()
+            .of_service(&key.service_key())
+            .find(|it| it.key == key)?;
+        removal.author.token.clone().filter(|_| !removal.is_failure())
+    });
+    let by = remover
+        .map(|name| format!(" with the token {name}"))
+        .unwrap_or_default();
+    let message = format!("{key} was deregistered{by}, so this process must restart before it can register again");
+    with_outcome(
+        ApiError {
+            message,
+            ..error.into()
+        },
+        WriteOutcome::NotApplied,
+    )
 }
 
 /// Generates an instance id of 16 random hex digits.

@@ -120,6 +120,7 @@ async fn remote_status(node: &Node, member: &Member) -> Result<v1::GetNodeStatus
 async fn change_members(request: Request<ClusterCall>) -> Result<(Option<v1::Header>, ClusterResponse), Status> {
     let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
     let node = caller.authorize_admin(format!("{:?}", request.get_ref()))?;
+    members::announce(&caller, request.get_ref(), deadline).await;
     let response = members::change(node, request.into_inner(), deadline).await?;
     Ok((Some(stale_header(node)), response))
 }

@@ -4,7 +4,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::watchers::list_watchers;
+use super::{timeline, watchers::list_watchers};
 use crate::{
     model::{KeyRange, Role},
     node::Node,
@@ -39,7 +39,7 @@ impl History for HistoryService {
         let caller = Caller::of(&request);
         let (service, options) = request::explain_service(request.get_ref()).map_err(read_error)?;
         let node = caller.authorize_service(Role::Read, &service.0, &service.1)?;
-        let (header, state) = read_history(node, options, deadline(request.metadata())).await?;
+        let (header, state) = read_events(node, options, deadline(request.metadata())).await?;
         let history = state.service_history();
         Ok(Response::new(v1::ExplainServiceResponse {
             header: Some(header),
@@ -55,7 +55,7 @@ impl History for HistoryService {
         let caller = Caller::of(&request);
         let list = request::list_lost_services(request.get_ref()).map_err(read_error)?;
         let node = caller.authorize_namespace(Role::Read, list.namespace.as_ref())?;
-        let (header, state) = read_history(node, list.read, deadline(request.metadata())).await?;
+        let (header, state) = read_events(node, list.read, deadline(request.metadata())).await?;
         let respond = move || {
             let losses = state
                 .service_history()
@@ -106,7 +106,7 @@ impl History for HistoryService {
         let node = caller.authorize_range(Role::Read, &range)?;
         // The grant for a mounted key is that of its service, which must not reveal a stored key from before the mount.
         let is_stored = !range.is_inside_mount(node.mounts());
-        let (header, state) = read_history(node, options, deadline).await?;
+        let (header, state) = read_events(node, options, deadline).await?;
         let respond = move || {
             let versions = state
                 .versions_of(&key)
@@ -125,13 +125,42 @@ impl History for HistoryService {
         };
         caller.limits().queues.scan(respond).await.map(Response::new)
     }
+
+    async fn list_keys_at(&self, request: Request<v1::ListKeysAtRequest>) -> RpcResult<v1::ListKeysAtResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let response = timeline::list_keys_at(&caller, request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn list_timeline(&self, request: Request<v1::ListTimelineRequest>) -> RpcResult<v1::ListTimelineResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        let response = timeline::list_timeline(caller, request.into_inner(), deadline).await?;
+        Ok(Response::new(response))
+    }
 }
 
-/// Fails in an older format, where an empty history would pass for good news.
-async fn read_history(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
+async fn read_events(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
+    read_history(
+        node,
+        options,
+        deadline,
+        Format::THIRD,
+        "the history of services and keys",
+    )
+    .await
+}
+
+/// Fails before `format`, where an empty history would pass for good news.
+pub(super) async fn read_history(
+    node: &Node,
+    options: ReadOptions,
+    deadline: Instant,
+    format: u32,
+    feature: &str,
+) -> Result<(v1::Header, State), Status> {
     let (header, state) = read(node, options, deadline).await?;
-    if state.format().number < Format::THIRD {
-        return Err(format_not_active(Format::THIRD, "the history of services and keys").into_status());
+    if state.format().number < format {
+        return Err(format_not_active(format, feature).into_status());
     }
     Ok((header, state))
 }

@@ -14,10 +14,15 @@ use crate::{
     model::{Member, NodeId},
     node::{Configuration, MembershipError, Node},
     peer::PeerError,
-    service::status::{invalid_write_error, with_outcome},
+    service::{
+        caller::Caller,
+        shared::writes::validate_write,
+        status::{invalid_write_error, with_outcome},
+    },
     wire::{
         ApiError, FieldErrors, Path, Reason, WriteOutcome,
-        internal::{ClusterRequest, ClusterResponse, cluster_request::Request as ClusterCall},
+        command::WriteRequest,
+        internal::{ClusterRequest, ClusterResponse, MemberIds, cluster_request::Request as ClusterCall},
         member::member_to_proto,
         request,
         time::duration_to_proto,
@@ -32,6 +37,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 /// The minimum time that must remain before the deadline for a membership change to be retried. With less time, an
 /// attempt that would otherwise succeed could time out.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(300);
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::service) enum MembershipRequest {
     Promote(Vec<NodeId>),
@@ -138,6 +144,23 @@ fn forward(
         timeout_ms: u64::try_from(timeout.saturating_sub(RESPONSE_MARGIN).as_millis()).unwrap_or(u64::MAX),
     };
     node.peers().forward_cluster_call(to, request, timeout)
+}
+
+/// Names the caller as the author of a promotion or a removal in the timeline. The change goes ahead even if that fails.
+pub(super) async fn announce(caller: &Caller, call: &ClusterCall, deadline: Instant) {
+    let ids = match MembershipRequest::validate(call) {
+        Ok(MembershipRequest::Promote(ids)) => ids,
+        Ok(MembershipRequest::Remove { id, .. }) => vec![id],
+        Ok(MembershipRequest::Transfer(_)) | Err(_) => return,
+    };
+    let node_ids = ids.iter().map(|id| id.0).collect();
+    let Ok(write) = validate_write(WriteRequest::AnnounceMemberChange(MemberIds { node_ids })) else {
+        return;
+    };
+    let timeout = ANNOUNCEMENT_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 4);
+    if caller.is_recorded_as_author(&write) && caller.write(write, Instant::now() + timeout).await.is_err() {
+        tracing::info!("cannot record the author of a change of members");
+    }
 }
 
 /// Asks the leader to perform a membership change or leadership transfer. Retries until `deadline` after transient

@@ -6,8 +6,9 @@
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_feed`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
+//! | `failures` | failed instances in an older log format |
 //! | `explain` | the recent changes of an instance |
-//! | `watchers` | the callers that watch a service, for `history` |
+//! | `timeline`, `watchers` | the timeline, earlier keys, and the callers that watch a service, for `history` |
 
 pub(super) mod auth;
 mod backup;
@@ -15,6 +16,7 @@ pub(super) mod cluster;
 pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
+mod failures;
 pub(super) mod history;
 mod ignored_field;
 mod keep_alive;
@@ -22,6 +24,7 @@ pub(super) mod last_backup;
 pub(super) mod leases;
 pub(super) mod members;
 pub(super) mod registry;
+mod timeline;
 mod watch;
 mod watch_feed;
 mod watch_many;

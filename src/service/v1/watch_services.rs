@@ -31,6 +31,7 @@ use crate::{
         ApiError,
         lease::count_to_proto,
         request,
+        time::timestamp_to_proto,
         v1::{self, watch_response::Kind},
     },
 };
@@ -226,5 +227,8 @@ pub(super) fn summary_to_proto(summary: &ServiceSummary) -> v1::ServiceSummary {
         down: count_to_proto(summary.down),
         kept: count_to_proto(summary.kept),
         mod_revision: summary.mod_revision.as_i64(),
+        serving: Some(count_to_proto(summary.serving)),
+        failures: summary.failures.map_or(0, |(count, _)| count_to_proto(count)),
+        last_failure_at: summary.failures.map(|(_, wall_ms)| timestamp_to_proto(wall_ms)),
     }
 }

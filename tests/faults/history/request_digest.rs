@@ -48,6 +48,7 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::Drain(_)
         | Command::Undrain(_)
         | Command::Dismiss(_)
+        | Command::AnnounceMemberChange(_)
         | Command::ChangeSettings(_) => 0,
     }
 }

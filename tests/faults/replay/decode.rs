@@ -112,6 +112,7 @@ pub(super) fn request_to_command(request: &Request) -> Result<Command, String> {
             expected_mod_revision: expected.map(to_revision),
             incarnation: Incarnation(incarnation.unsigned_abs()),
             lease_id: None,
+            failure: None,
         }),
         Request::Grant { lease, ttl_ms } => Command::GrantLease {
             lease_id: Some(LeaseId(lease.unsigned_abs())),
@@ -227,6 +228,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::GrantOwnedLease { .. }
         | Command::Drain(_)
         | Command::Dismiss(_)
+        | Command::AnnounceMemberChange(_)
         | Command::Undrain(_) => {
             return None;
         }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use roster::{
-    model::{ClusterId, LogIndex},
+    model::{ClusterId, LogIndex, Member, NodeId},
     registry::{
         self, ApplyResult, Change, Command, CommandReply, Entry, Format, InvalidFieldReason, Outcome, RegisterEffect,
         Registry, Rejection, RenewalOutcome, Settings, State,
@@ -22,7 +22,9 @@ use super::{
     lease_model::LeaseModel,
     naive::NaiveModel,
 };
-use crate::history::{Key, LeaseMode, NodeLogEntry, Payload, Request, command_digest, keys::KeyRejection};
+use crate::history::{
+    Configuration, Key, LeaseMode, NodeLogEntry, Payload, Request, command_digest, keys::KeyRejection,
+};
 
 /// The state of the replay.
 struct Replayer<'w> {
@@ -76,6 +78,7 @@ pub(super) fn replay_log(
         dedup: DedupTable::default(),
         current_records: HashMap::new(),
     };
+    let mut members = None;
     for log_entry in log {
         replayer.replay.log_entries += 1;
         if replayer
@@ -85,6 +88,14 @@ pub(super) fn replay_log(
             .is_none_or(|(_, term)| *term < log_entry.term)
         {
             replayer.replay.terms.push((log_entry.index, log_entry.term));
+        }
+        if let Payload::Membership(configuration) = &log_entry.payload {
+            // The first configuration in a real server's log only adds the client addresses of the initial members.
+            let after = members_of(configuration);
+            replayer
+                .registry
+                .record_members(members.as_deref().unwrap_or(&after), &after);
+            members = Some(after);
         }
         if let Payload::Entry(entry) = &log_entry.payload {
             match decode::decode_entry(entry) {
@@ -104,6 +115,19 @@ pub(super) fn replay_log(
             replayer.replay.hashes.insert(log_entry.index, hash);
         }
     }
+}
+
+fn members_of(configuration: &Configuration) -> Vec<Member> {
+    let members = configuration.members.iter().filter_map(|(id, member)| {
+        Some(Member {
+            node_id: NodeId(*id),
+            name: member.name.parse().ok()?,
+            peer_address: member.peer_address.clone(),
+            client_address: String::new(),
+            voter: configuration.is_voter(*id),
+        })
+    });
+    members.collect()
 }
 
 /// Returns the hash that GetStateHash reports for this state, in hex.

@@ -114,6 +114,9 @@ async fn call_rpc(channel: Channel, call: &LogicalCall, timeout: Duration) -> Re
                 incarnation: *incarnation,
                 lease_id: 0,
                 request_id,
+                // Clients see no difference, but the replay compares the history with its model.
+                failure: if incarnation % 2 == 1 { "exit status 1" } else { "" }.into(),
+                overdue: incarnation % 4 == 3,
             };
             let response = into_message(registry.deregister(with_timeout(deregister, timeout))).await?;
             let existed = response.existed;

@@ -304,6 +304,7 @@ fn generate_deregister(input: &mut FuzzInput<'_>) -> Deregister {
         expected_mod_revision: expected_revision(input),
         incarnation: incarnation(input),
         lease_id: input.with_probability(60).then(|| lease_id(input)),
+        failure: None,
     }
 }
 

@@ -70,6 +70,8 @@ const DECODERS: &[Decoder] = &[
     |bytes| fuzz_request(bytes, |message| request::explain_service(&message), drop),
     |bytes| fuzz_request(bytes, |message| request::list_lost_services(&message), drop),
     |bytes| fuzz_request(bytes, |message| request::list_key_versions(&message), drop),
+    |bytes| fuzz_request(bytes, |message| request::list_keys_at(&message), drop),
+    |bytes| fuzz_request(bytes, request::list_timeline, drop),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {

@@ -9,8 +9,8 @@ use roster::{
         LockHolder, RequestId, Revision, Status, Ttl,
     },
     registry::{
-        BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Format, KeyWrite, PutKey,
-        Register, Registry, Relation, Request, Settings, SettingsChange, SnapshotItem, State, Txn, Update,
+        BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Failure, Format, KeyWrite,
+        PutKey, Register, Registry, Relation, Request, Settings, SettingsChange, SnapshotItem, State, Txn, Update,
     },
 };
 
@@ -126,7 +126,16 @@ fn any_deregister() -> impl Strategy<Value = Deregister> {
             expected_mod_revision: expected,
             incarnation,
             lease_id: lease_id.filter(|id| id.0 % 3 == 0),
+            failure: None,
         }
+    })
+}
+
+fn any_failure() -> impl Strategy<Value = Command> {
+    (any_deregister(), "[xy]", any::<bool>()).prop_map(|(command, cause, is_overdue)| {
+        let cause = cause.into();
+        let failure = Some(Failure { cause, is_overdue });
+        Command::Deregister(Deregister { failure, ..command })
     })
 }
 
@@ -220,13 +229,14 @@ pub fn any_command() -> impl Strategy<Value = Command> {
     let grant =
         (prop::option::of(any_lease()), any_ttl()).prop_map(|(lease_id, ttl)| Command::GrantLease { lease_id, ttl });
     let revoke = any_lease().prop_map(|lease_id| Command::RevokeLease { lease_id });
-    let format = (0..4_u32).prop_map(|number| {
+    let format = select(vec![0_u32, 1, 2, 3, 3, 4, 4]).prop_map(|number| {
         let version = format!("0.{number}.0");
         Command::SetFormat(Format { number, version })
     });
     prop_oneof![
         16 => register, 6 => batch, 6 => any_update(), 6 => grant, 2 => revoke,
         4 => any_deregister().prop_map(Command::Deregister),
+        3 => any_failure(),
         2 => prop::collection::vec(any_deregister(), 0..3).prop_map(Command::BatchDeregister),
         12 => any_txn().prop_map(Command::Txn),
         1 => any_settings_command(),

@@ -3,6 +3,8 @@
 
 #[path = "naive_history.rs"]
 mod history;
+#[path = "naive_timeline.rs"]
+mod timeline;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -67,6 +69,7 @@ pub struct NaiveModel {
     changes: Vec<Change>,
     key_changes: Vec<KeyChange>,
     history: history::NaiveHistory,
+    timeline: timeline::NaiveTimeline,
 }
 
 fn invalid_field(path: &str) -> Rejection {
@@ -148,6 +151,7 @@ impl NaiveModel {
             changes: Vec::new(),
             key_changes: Vec::new(),
             history: history::NaiveHistory::default(),
+            timeline: timeline::NaiveTimeline::default(),
         }
     }
 
@@ -200,7 +204,7 @@ impl NaiveModel {
             }
             (ended, removals) = (ended + 1, removals + more);
         }
-        self.record_history(Author::NONE);
+        self.record_history(Author::NONE, None);
         let replies = entry
             .requests
             .iter()
@@ -477,7 +481,9 @@ impl NaiveModel {
                     removed: removed.unwrap_or(0),
                 })
             }
-            Command::ChangeAccess(_) | Command::GrantOwnedLease { .. } => unreachable!("the model has no tokens"),
+            Command::ChangeAccess(_) | Command::GrantOwnedLease { .. } | Command::AnnounceMemberChange(_) => {
+                unreachable!("the model has no tokens")
+            }
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
@@ -492,7 +498,8 @@ impl NaiveModel {
             Command::Undrain(key) => self.set_drained(key, false),
             Command::Dismiss(service) => Ok(self.dismiss(service, author)),
         };
-        self.record_history(author);
+        self.record_history(author, Some(command));
+        self.record_command(command, author, before);
         assert!(self.revision <= before.next());
         let alive: BTreeSet<LeaseId> = self.records.values().filter_map(|record| record.lease_id()).collect();
         self.leases.retain(|id, lease| !lease.own || alive.contains(id));

@@ -7,17 +7,24 @@ use std::{
 };
 
 use roster::{
-    model::{Author, InstanceKey, ServiceKey},
-    registry::{Change, KeyChange, KeyVersion, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, State},
+    model::{Author, InstanceKey, ServiceKey, StoredKey},
+    registry::{
+        Change, Command, Failure, KeyChange, KeyVersion, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, State,
+    },
 };
 
 use super::{DAY_NS, NaiveModel};
 
 const MINUTE_NS: u64 = 60 * 1_000_000_000;
-const LOSS: ServiceEventKind = ServiceEventKind::Removed {
-    reason: RemoveReason::Expired,
-    was_last: true,
-};
+
+pub(super) fn is_loss(event: &ServiceEvent) -> bool {
+    match event.kind {
+        ServiceEventKind::Removed { reason, was_last } => {
+            was_last && (reason == RemoveReason::Expired || !event.failure.is_empty())
+        }
+        ServiceEventKind::Returned | ServiceEventKind::Dismissed => false,
+    }
+}
 
 #[derive(Default)]
 pub(super) struct NaiveHistory {
@@ -35,7 +42,7 @@ fn push_limited<T>(list: &mut Vec<T>, item: T, limit: usize) {
 
 impl NaiveHistory {
     fn loss(&self, service: &ServiceKey) -> Option<&ServiceEvent> {
-        self.events.get(service)?.last().filter(|event| event.kind == LOSS)
+        self.events.get(service)?.last().filter(|event| is_loss(event))
     }
 
     fn push(&mut self, event: ServiceEvent) {
@@ -54,7 +61,8 @@ impl NaiveModel {
             Vec::from_iter(self.history.events.values().flatten()),
             Vec::from_iter(self.history.versions.values().flatten()),
         );
-        (actual != expected).then(|| format!("expected the history {expected:?}, got {actual:?}"))
+        let difference = (actual != expected).then(|| format!("expected the history {expected:?}, got {actual:?}"));
+        difference.or_else(|| self.timeline_difference(state))
     }
 
     pub(super) fn start_history_entry(&mut self) {
@@ -67,13 +75,20 @@ impl NaiveModel {
     }
 
     /// Records the changes since the last call.
-    pub(super) fn record_history(&mut self, author: &Author) {
+    pub(super) fn record_history(&mut self, author: &Author, command: Option<&Command>) {
+        let failure = match command {
+            Some(Command::Deregister(command)) if self.format >= 4 => command.failure.as_ref(),
+            _ => None,
+        };
         for index in self.history.recorded.0..self.changes.len() {
-            self.record_change(&self.changes[index].clone(), author);
+            self.record_change(&self.changes[index].clone(), author, failure);
         }
+        let is_alone =
+            matches!(command, Some(Command::Txn(_))) && self.key_changes.len() == self.history.recorded.1 + 1;
         for index in self.history.recorded.1..self.key_changes.len() {
-            self.record_key_change(&self.key_changes[index].clone(), author);
+            self.record_key_change(&self.key_changes[index].clone(), author, is_alone);
         }
+        self.remember_keys();
         self.history.recorded = (self.changes.len(), self.key_changes.len());
     }
 
@@ -89,23 +104,27 @@ impl NaiveModel {
             self.revision = self.revision.next();
             (event.kind, event.author) = (ServiceEventKind::Dismissed, author.clone());
             (event.revision, event.wall_ms, event.recorded_at) = (self.revision, self.wall_ms, self.clock);
+            event.failure.clear();
+            self.record_service_event(&event, 0);
             self.history.push(event);
         }
         Outcome::Dismissed { changed }
     }
 
-    fn is_versioned(&self, key: &[u8]) -> bool {
+    pub(super) fn is_versioned(&self, key: &[u8]) -> bool {
         let default = ["config/".into()];
         let prefixes = self.settings.versioned_keys.as_deref().unwrap_or(&default);
         self.format >= 3 && prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 
-    fn record_change(&mut self, change: &Change, author: &Author) {
+    fn record_change(&mut self, change: &Change, author: &Author, failure: Option<&Failure>) {
         let (key, service) = (change.key(), change.key().service_key());
         let instances = self.history.instances.entry(service.clone()).or_default();
         let kind = if let Some(reason) = change.reason {
             instances.remove(key);
             let was_last = instances.is_empty();
+            let is_overdue = failure.is_some_and(|it| it.is_overdue);
+            let reason = if is_overdue { RemoveReason::Expired } else { reason };
             Some(ServiceEventKind::Removed { reason, was_last })
         } else {
             instances.insert(key.clone());
@@ -115,7 +134,7 @@ impl NaiveModel {
             return;
         };
         let instance = change.after.as_ref().or(change.before.as_ref()).unwrap();
-        self.history.push(ServiceEvent {
+        let event = ServiceEvent {
             kind,
             revision: change.revision,
             wall_ms: change.wall_ms,
@@ -125,10 +144,13 @@ impl NaiveModel {
             address: instance.spec.host().into(),
             port: instance.spec.ports.iter().map(|port| port.number).next().unwrap_or(0),
             registered_at_ms: instance.registered_at_ms,
-        });
+            failure: failure.map(|it| it.cause.clone()).unwrap_or_default(),
+        };
+        self.record_service_event(&event, self.history.instances[&service].len());
+        self.history.push(event);
     }
 
-    fn record_key_change(&mut self, change: &KeyChange, author: &Author) {
+    fn record_key_change(&mut self, change: &KeyChange, author: &Author, is_alone: bool) {
         let [before, after] = [&change.before, &change.after].map(|it| it.as_ref().filter(|it| it.lease_id.is_none()));
         let newest = self.history.versions.get(change.key()).and_then(|it| it.last());
         let ends_lease = change.after.is_none() && newest.is_some_and(|it| it.lease_id.is_some());
@@ -138,8 +160,11 @@ impl NaiveModel {
         let versions = self.history.versions.entry(Arc::clone(change.key())).or_default();
         let earlier = before.filter(|_| versions.is_empty());
         let earlier = earlier.map(|it| (it.mod_revision, None, Author::NONE, Some(it)));
-        let write = (change.revision, Some(self.wall_ms), author, change.after.as_ref());
-        for (revision, wall_ms, author, stored) in earlier.into_iter().chain([write]) {
+        let flags = |key: &Arc<StoredKey>| (self.format >= 4).then(|| key.attributes.as_ref().map_or(0, |it| it.flags));
+        let is_same = |(a, b): (&Arc<StoredKey>, &Arc<StoredKey>)| a.value == b.value && flags(a) == flags(b);
+        let is_rewrite = self.format >= 4 && before.zip(after).is_some_and(is_same);
+        let write = (!is_rewrite).then_some((change.revision, Some(self.wall_ms), author, change.after.as_ref()));
+        for (revision, wall_ms, author, stored) in earlier.into_iter().chain(write) {
             let version = KeyVersion {
                 key: Arc::clone(change.key()),
                 revision,
@@ -148,8 +173,19 @@ impl NaiveModel {
                 value: stored.map(|it| it.value.clone()),
                 version: stored.map_or(0, |it| it.version),
                 lease_id: stored.and_then(|it| it.lease_id),
+                flags: stored.and_then(flags),
+                rewrites: None,
+                follows_lease: self.format >= 4 && change.before.is_some() && before.is_none(),
             };
             push_limited(versions, version, 20);
+        }
+        if is_rewrite {
+            let rewrites = &mut versions.last_mut().unwrap().rewrites;
+            *rewrites = Some((rewrites.map_or(1, |(count, _)| count + 1), change.revision));
+        } else {
+            let is_recent = |wall_ms: u64| self.wall_ms.abs_diff(wall_ms) <= 3_600_000;
+            let is_restless = is_alone && versions.len() == 20 && versions[0].wall_ms.is_some_and(is_recent);
+            self.record_key(change, author, is_restless);
         }
     }
 }

@@ -359,6 +359,7 @@ pub(crate) fn deregister(key: InstanceKey) -> Command {
         expected_mod_revision: None,
         incarnation: Incarnation(0),
         lease_id: None,
+        failure: None,
     })
 }
 

@@ -236,10 +236,14 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
             with_field(input, "service", Value::String("existing".into()))
         }
         "ListKeyVersions" => with_field(input, "key", Value::Bytes("config/a".into())),
-        "ListLostServices" | "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices" | "ListLeases"
-        | "GetNodeStatus" | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash" | "ListDatacenters" => {
-            DynamicMessage::new(input)
+        "ListKeysAt" => {
+            let mut request = with_field(input, "prefix", Value::Bytes("config/".into()));
+            request.set_field_by_name("revision", Value::I64(1));
+            request
         }
+        "ListTimeline" | "ListLostServices" | "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices"
+        | "ListLeases" | "GetNodeStatus" | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash"
+        | "ListDatacenters" => DynamicMessage::new(input),
         _ => valid_write(method),
     }
 }

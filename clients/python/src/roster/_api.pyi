@@ -65,18 +65,22 @@ class CountWatchersResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[WatcherCount, _Mapping]]] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
-    __slots__ = ("key", "expected_mod_revision", "incarnation", "lease_id", "request_id")
+    __slots__ = ("key", "expected_mod_revision", "incarnation", "lease_id", "request_id", "failure", "overdue")
     KEY_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    OVERDUE_FIELD_NUMBER: _ClassVar[int]
     key: InstanceKey
     expected_mod_revision: int
     incarnation: int
     lease_id: int
     request_id: str
-    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., expected_mod_revision: _Optional[int] = ..., incarnation: _Optional[int] = ..., lease_id: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
+    failure: str
+    overdue: bool
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., expected_mod_revision: _Optional[int] = ..., incarnation: _Optional[int] = ..., lease_id: _Optional[int] = ..., request_id: _Optional[str] = ..., failure: _Optional[str] = ..., overdue: _Optional[bool] = ...) -> None: ...
 
 class DeregisterResponse(_message.Message):
     __slots__ = ("header", "existed")

@@ -157,8 +157,8 @@ class _OnSigterm:
         await self._registration.leave(is_serving=True)
         return True
 
-    async def close(self) -> None:
-        await self._registration.close()
+    async def close(self, *, failure: str | None = None) -> None:
+        await self._registration.close(failure=failure)
 
 
 def _hold(stack: ExitStack, claim: Claim | None) -> Claim | None:

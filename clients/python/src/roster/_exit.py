@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from types import FrameType
 from typing import Any, Protocol
 
-from . import _fork, _unwind
+from . import _failure, _fork, _unwind
 
 # Longer than a drain and a deregistration. It only matters if an event loop is blocked.
 _TIMEOUT_S = 12.0
@@ -26,7 +26,7 @@ HANDOVER_TIMEOUT_S = 30.0
 
 class Closable(Protocol):
     async def drain(self) -> bool: ...
-    async def close(self) -> None: ...
+    async def close(self, *, failure: str | None = None) -> None: ...
 
 
 _registrations: dict[Closable, asyncio.AbstractEventLoop] = {}
@@ -102,5 +102,5 @@ def _after_fork() -> None:
     restore_sigterm()
 
 
-atexit.register(_run_for_all, lambda registration: registration.close(), _TIMEOUT_S)
+atexit.register(_run_for_all, lambda registration: registration.close(failure=_failure.cause_of_exit()), _TIMEOUT_S)
 _fork.on_fork(_after_fork)

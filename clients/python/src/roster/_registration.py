@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, Self, Unpack
 
 from . import _api as pb
-from . import _exit, _options, _record, _survivor
+from . import _exit, _failure, _options, _record, _survivor
 from ._address import wait_for_new_address
 from ._clock import now
 from ._config import is_registration_enabled, load_config
@@ -73,6 +73,7 @@ class Registration:
         self._changes: deque[_Change] = deque()
         self._error: Error | None = None
         self._has_failed = False
+        self._failure = ""
         self._wakeup = asyncio.Event()
         self._settled = asyncio.Event()
         self._starting: asyncio.Task[None] | None = None
@@ -138,8 +139,13 @@ class Registration:
             return False
         return await wait_for_watchers(self._session.nodes, self._record.key, asyncio.shield(revision))
 
-    async def close(self) -> None:
-        """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire."""
+    async def close(self, *, failure: str | None = None) -> None:
+        """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire.
+
+        With a `failure`, the history shows a crash with that cause, and a service without other instances is lost.
+        """
+        if failure is not None and self._closing is None:
+            self._failure = _failure.valid_cause(failure)
         await asyncio.shield(self._begin_close())
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -164,8 +170,8 @@ class Registration:
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _type: object = None, error: BaseException | None = None, *_: object) -> None:
+        await self.close(failure=_failure.cause_of(error))
 
     def __repr__(self) -> str:
         return f"<Registration {self._name()}: {self.state}>"
@@ -398,7 +404,7 @@ class Registration:
         incarnation, self._sent_incarnation = self._sent_incarnation, None
         if incarnation is not None:
             request = pb.DeregisterRequest(
-                key=self._record.key, incarnation=incarnation, request_id=_record.request_id()
+                key=self._record.key, incarnation=incarnation, failure=self._failure, request_id=_record.request_id()
             )
             self._removals = [task for task in self._removals if not task.done()]
             self._removals.append(spawn(self._deregister(request, self._name())))
@@ -409,6 +415,9 @@ class Registration:
 
         def give_up_without_nodes(error: Error) -> None:
             nonlocal unreachable
+            if error.reason == "FORMAT_NOT_ACTIVE":
+                # A node before release 0.4.0 rejects the field. The next attempt sends the changed request.
+                request.ClearField("failure")
             unreachable = unreachable + 1 if isinstance(error, UnreachableError) else 0
             if unreachable >= len(nodes):
                 raise error

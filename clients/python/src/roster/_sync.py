@@ -9,7 +9,7 @@ import weakref
 from contextlib import suppress
 from typing import Self, Unpack
 
-from . import _drain, _exit, _fork, _registration, _thread, _uwsgi
+from . import _drain, _exit, _failure, _fork, _registration, _thread, _uwsgi
 from ._clock import now
 from ._discovery import BaseDiscovery
 from ._errors import Error, UnavailableError
@@ -77,18 +77,21 @@ class Registration:
             return not self._is_inherited() and _thread.run(self._inner.drain(), _drain.TIMEOUT_S)
         return False
 
-    def close(self) -> None:
-        """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire."""
+    def close(self, *, failure: str | None = None) -> None:
+        """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire.
+
+        With a `failure`, the history shows a crash with that cause, and a service without other instances is lost.
+        """
         if not self._is_inherited():
             with suppress(UnavailableError):
-                _thread.run(self._inner.close(), _registration.CLOSE_TIMEOUT_S)
+                _thread.run(self._inner.close(failure=failure), _registration.CLOSE_TIMEOUT_S)
             _exit.restore_sigterm()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _type: object = None, error: BaseException | None = None, *_: object) -> None:
+        self.close(failure=_failure.cause_of(error))
 
     def __repr__(self) -> str:
         return repr(self._inner)

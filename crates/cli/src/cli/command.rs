@@ -9,6 +9,7 @@ use tokio::runtime::Builder;
 
 use super::{
     auth, bench,
+    changes::ChangesArgs,
     cluster::ClusterCommand,
     datacenters,
     drain::{DrainArgs, DrainsArgs, UndrainArgs},
@@ -41,6 +42,7 @@ pub enum ClientCommand {
     Drains(DrainsArgs),
     Get(GetArgs),
     Explain(explain::ExplainArgs),
+    Changes(ChangesArgs),
     List(ListArgs),
     Watch(WatchArgs),
     Services(ServicesArgs),
@@ -90,6 +92,7 @@ impl ClientCommand {
             Self::Drains(args) => block_on(args.run(session)),
             Self::Get(args) => block_on(args.run(session)),
             Self::Explain(args) => block_on(args.run(session)),
+            Self::Changes(args) => block_on(args.run(session)),
             Self::List(args) => block_on(args.run(session)),
             Self::Watch(args) => block_on(args.run(session)),
             Self::Services(args) => block_on(args.run(session)),

@@ -63,6 +63,9 @@ pub struct DeregisterArgs {
     /// Fail unless the instance was last modified at this revision
     #[arg(long, value_name = "REVISION")]
     expect: Option<i64>,
+    /// Record the removal as a failure with this cause; the service is lost if this was its last instance
+    #[arg(long, value_name = "CAUSE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    failure: Option<String>,
 }
 
 impl DeregisterArgs {
@@ -73,6 +76,7 @@ impl DeregisterArgs {
             expected_mod_revision: self.expect,
             incarnation: self.incarnation,
             lease_id: self.lease.unwrap_or_default(),
+            failure: self.failure.unwrap_or_default(),
             ..Default::default()
         };
         let response = session.client.deregister(request).await?;

@@ -40,6 +40,16 @@ pub(super) fn event_endpoint(event: &v1::ServiceEvent) -> String {
     }
 }
 
+/// Describes the failure of an instance, if the event is one that a caller has reported.
+pub(super) fn describe_failure(event: &v1::ServiceEvent) -> Option<String> {
+    let verb = if event.kind() == v1::service_event::Kind::Expired {
+        "expired"
+    } else {
+        "failed"
+    };
+    (!event.failure.is_empty()).then(|| format!("{verb} ({})", escape_control_chars(&event.failure)))
+}
+
 /// Returns true if the node's release or the cluster's log format has no history.
 pub(super) fn is_unsupported(error: &Error) -> bool {
     error.code() == Code::Unimplemented || error.reason() == Some(Reason::FormatNotActive)

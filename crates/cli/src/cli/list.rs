@@ -10,6 +10,7 @@ use super::{
     instance, lost,
     select::{ReadArgs, SelectArgs},
     session::Session,
+    suggest::{self, with_hint},
     table::Table,
 };
 
@@ -46,9 +47,9 @@ impl ListArgs {
         if let Some(hint) = self.select.metadata_hint().filter(|_| response.instances.is_empty()) {
             session.output.print_note(&hint);
         }
-        if let Some(cluster_id) = self.select.after.and_then(|after| after.cluster_id)
+        if let Some(cluster_id) = self.select.after.as_ref().and_then(|after| after.cluster_id.as_ref())
             && let Some(header) = &response.header
-            && !header.cluster_id.eq_ignore_ascii_case(&cluster_id)
+            && !header.cluster_id.eq_ignore_ascii_case(cluster_id)
         {
             return Err(Failure::Other(format!(
                 "invalid --after: the revision is from cluster {cluster_id}, but this is cluster {}",
@@ -57,13 +58,23 @@ impl ListArgs {
         }
         let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
         let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
-        session.output.print_instances(&response, render)
+        session.output.print_instances(&response, render)?;
+        if response.instances.is_empty() && !session.output.is_json() {
+            session.output.flush()?;
+            let hint = match self.select.local_service() {
+                Some(name) => suggest::for_service(session, name).await,
+                None => None,
+            };
+            session.output.print_note(&with_hint("no instances match", hint));
+        }
+        Ok(())
     }
 }
 
 /// Lists services and their instance counts by status
 ///
-/// A service whose last instance has expired is lost, and only listed with --lost. That ends when an instance
+/// SERVING counts the instances that callers can reach, and FAILURES those that failed or expired in the last hour. A
+/// service whose last instance has expired or failed is lost, and only listed with --lost. That ends when an instance
 /// registers, with `roster dismiss`, or after 72 hours.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -71,12 +82,12 @@ Examples:
   roster services
   roster services -A
   roster services --lost
-  roster services -o json | jq -r '.services[] | select(.up == 0) | .service'")]
+  roster services -o json | jq -r '.services[] | select(.serving == 0) | .service'")]
 pub struct ServicesArgs {
     /// Include all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// List the services whose last instance has expired instead
+    /// List the services whose last instance has expired or failed instead
     #[arg(long)]
     lost: bool,
     #[command(flatten)]
@@ -103,6 +114,7 @@ impl ServicesArgs {
         let response = session.client.list_all_services(request).await?;
         let has_kept = response.services.iter().any(|summary| summary.kept > 0);
         let wide = session.output.is_wide();
+        let has_health = response.services.iter().any(|summary| summary.serving.is_some());
         session
             .output
             .print_read_response(&response, response.header.as_ref(), || {
@@ -115,11 +127,35 @@ impl ServicesArgs {
                     .column("DOWN", |summary| summary.down)
                     .column_if(has_kept, "KEPT", |summary| summary.kept)
                     .column_if(wide, "REVISION", |summary| summary.mod_revision)
+                    .column_if(has_health, "SERVING", |summary| summary.serving.unwrap_or(summary.up))
+                    .column_if(has_health, "FAILURES", |summary| summary.failures)
+                    .column_if(has_health, "HEALTH", health)
                     .lines()
             })?;
         session.output.flush()?;
+        if response.services.is_empty() && !session.output.is_json() {
+            let hint = (!self.all_namespaces).then(|| "-A lists all namespaces".into());
+            session.output.print_note(&with_hint("no service has instances", hint));
+        }
         lost::print_hint(session, lost_request).await;
         Ok(())
+    }
+}
+
+/// Returns the word that the web UI has for a service.
+fn health(summary: &v1::ServiceSummary) -> &'static str {
+    const UNSTABLE_FAILURES_MIN: i32 = 3;
+    let instances = summary.up + summary.starting + summary.draining + summary.down;
+    if summary.serving.unwrap_or(summary.up) == 0 {
+        "unavailable"
+    } else if summary.failures >= UNSTABLE_FAILURES_MIN.max(instances) {
+        "unstable"
+    } else if summary.down + summary.kept > 0 {
+        "degraded"
+    } else if summary.starting + summary.draining > 0 {
+        "changing"
+    } else {
+        "healthy"
     }
 }
 

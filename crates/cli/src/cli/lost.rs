@@ -10,7 +10,7 @@ use roster_api::v1;
 
 use super::{
     failure::Failure,
-    history::{event_endpoint, history_failure, time_or_dash},
+    history::{describe_failure, event_endpoint, history_failure, time_or_dash},
     instance::format_service,
     session::{Session, WARNING_TIMEOUT},
     table::{Table, age_or_dash},
@@ -33,6 +33,9 @@ pub(super) async fn print_list(session: &mut Session, request: v1::ListLostServi
             .column("ID", |lost| expiry(lost).id)
             .column("ENDPOINT", |lost| event_endpoint(&expiry(lost)))
             .column_if(wide, "REVISION", |lost| expiry(lost).revision)
+            .column("CAUSE", |lost| {
+                describe_failure(&expiry(lost)).unwrap_or_else(|| "expired".into())
+            })
             .lines()
     };
     session

@@ -7,6 +7,7 @@
 
 mod auth;
 pub mod bench;
+mod changes;
 mod check;
 mod cluster;
 mod cluster_summary;
@@ -40,7 +41,9 @@ pub mod session;
 mod settings;
 pub mod signals;
 pub mod spellings;
+mod suggest;
 pub mod table;
+mod timeline;
 pub mod values;
 mod versioned_keys;
 mod wait;

@@ -102,6 +102,34 @@ pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
     ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))
 }
 
+/// Returns the cause if a command has failed. A signal that asks for a stop is no failure, even if it only reached the
+/// command, or a shell that reports it as an exit status.
+pub(super) fn describe_failure(status: ExitStatus) -> Option<String> {
+    const NAMES: [(Signal, &str); 7] = [
+        (Signal::KILL, "KILL"),
+        (Signal::SEGV, "SEGV"),
+        (Signal::ABORT, "ABRT"),
+        (Signal::BUS, "BUS"),
+        (Signal::FPE, "FPE"),
+        (Signal::ILL, "ILL"),
+        (Signal::PIPE, "PIPE"),
+    ];
+    let is_stop = |number: i32| {
+        [Signal::HUP, Signal::INT, Signal::TERM]
+            .iter()
+            .any(|it| it.as_raw() == number)
+    };
+    match (status.code(), status.signal()) {
+        (Some(code), _) if code != 0 && !is_stop(code - SIGNAL_EXIT_BASE) => Some(format!("exit status {code}")),
+        (_, Some(number)) if !is_stop(number) => {
+            let name = NAMES.iter().find(|(signal, _)| signal.as_raw() == number);
+            let name = name.map(|(_, name)| format!(", SIG{name}")).unwrap_or_default();
+            Some(format!("killed by signal {number}{name}"))
+        }
+        _ => None,
+    }
+}
+
 /// Returns the exit code to use if a signal arrives before the child starts.
 pub(super) fn signal_exit_code(signal: Signal) -> ExitCode {
     ExitCode::from(u8::try_from(SIGNAL_EXIT_BASE + signal.as_raw()).unwrap_or(u8::MAX))
@@ -119,6 +147,24 @@ mod tests {
     async fn spawn_failures_use_shell_exit_codes() {
         assert_eq!(spawn(&argv(&["/no/such/program"])).unwrap_err().exit_code(), 127);
         assert_eq!(spawn(&argv(&["/"])).unwrap_err().exit_code(), 126);
+    }
+
+    #[test]
+    fn only_an_unwanted_end_is_a_failure() {
+        let exited = |code: i32| describe_failure(ExitStatus::from_raw(code << 8));
+        let killed = |signal: Signal| describe_failure(ExitStatus::from_raw(signal.as_raw()));
+        assert_eq!(
+            [
+                exited(0),
+                exited(130),
+                exited(143),
+                killed(Signal::TERM),
+                killed(Signal::HUP)
+            ],
+            [const { None }; 5]
+        );
+        assert_eq!(exited(137).unwrap(), "exit status 137");
+        assert_eq!(killed(Signal::KILL).unwrap(), "killed by signal 9, SIGKILL");
     }
 
     #[tokio::test]

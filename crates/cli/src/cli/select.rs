@@ -125,6 +125,12 @@ pub(super) struct SelectArgs {
 }
 
 impl SelectArgs {
+    /// Returns the service if the arguments name exactly one, in one namespace of this datacenter.
+    pub(super) fn local_service(&self) -> Option<&str> {
+        let is_local = self.services.len() == 1 && !self.all_namespaces && self.source.dc.is_none();
+        is_local.then(|| self.services[0].as_str())
+    }
+
     pub(super) fn selector(&self, session: &Session) -> Result<v1::Selector, Failure> {
         if let Some(name) = self.services.iter().find(|name| name.contains('/')) {
             return Err(Failure::Usage(format!(

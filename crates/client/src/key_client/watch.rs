@@ -57,18 +57,31 @@ pub struct KeyWatch {
     cluster_id: u64,
     stream: Option<(Stream, Endpoint)>,
     wants_progress: Arc<Notify>,
+    stale: bool,
 }
 
 impl KeyWatch {
     /// Opens a watch that starts at `start_revision`. If `start_revision` is 0, the watch starts after the current
     /// revision.
     pub async fn open(client: &Client, keys: &impl KeySpan, start_revision: i64, prev_kv: bool) -> Result<Self, Error> {
+        Self::open_with(client, keys, start_revision, prev_kv, false).await
+    }
+
+    /// Like [`Self::open`]. A watch that is `stale` also works on a node without a quorum, which may miss changes.
+    pub async fn open_with(
+        client: &Client,
+        keys: &impl KeySpan,
+        start_revision: i64,
+        prev_kv: bool,
+        stale: bool,
+    ) -> Result<Self, Error> {
         let request = WatchCreateRequest {
             prev_kv,
             ..watch_request(keys, start_revision)
         };
-        let (stream, endpoint) = Stream::open(client, &request).await?;
+        let (stream, endpoint) = Stream::open(client, &request, stale).await?;
         Ok(Self {
+            stale,
             client: client.clone(),
             request: WatchCreateRequest {
                 start_revision: stream.start_revision,
@@ -106,7 +119,7 @@ impl KeyWatch {
 
     async fn resume(&mut self) -> Result<Update, WatchEnded> {
         sleep(REOPEN_DELAY).await;
-        match Stream::open(&self.client, &self.request).await {
+        match Stream::open(&self.client, &self.request, self.stale).await {
             Ok((stream, endpoint)) if stream.cluster_id == self.cluster_id => {
                 self.stream = Some((stream, endpoint.clone()));
                 Ok(Update::Resumed(endpoint))
@@ -154,13 +167,17 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open(client: &Client, create: &WatchCreateRequest) -> Result<(Self, Endpoint), Error> {
+    async fn open(client: &Client, create: &WatchCreateRequest, stale: bool) -> Result<(Self, Endpoint), Error> {
         let attempt = |channel: Channel, probe: Request<RangeRequest>| {
             mark_definite_errors(async move {
                 // Read first, to check that the node has a quorum. A node without a quorum would accept the watch and
                 // then send nothing.
                 let mut metadata = probe.metadata().clone();
                 metadata.remove("grpc-timeout");
+                if !stale {
+                    // This makes the node end the stream when it loses the quorum.
+                    metadata.insert("hasleader", MetadataValue::from_static("true"));
+                }
                 let read = KvClient::new(channel.clone()).range(probe).await?.into_inner();
                 Self::open_after_read(channel, metadata, &read, create.clone())
                     .await
@@ -170,6 +187,7 @@ impl Stream {
         let probe = RangeRequest {
             key: create.key.clone(),
             keys_only: true,
+            serializable: stale,
             ..Default::default()
         };
         client.call_idempotent(probe, attempt).await
@@ -177,7 +195,7 @@ impl Stream {
 
     async fn open_after_read(
         channel: Channel,
-        mut metadata: MetadataMap,
+        metadata: MetadataMap,
         read: &RangeResponse,
         mut create: WatchCreateRequest,
     ) -> Result<Self, Status> {
@@ -189,8 +207,6 @@ impl Stream {
         for request in [RequestUnion::CreateRequest(create), progress_request()] {
             requests.try_send(wrap(request)).expect("the queue has room for both");
         }
-        // This makes the node end the stream when it loses the quorum.
-        metadata.insert("hasleader", MetadataValue::from_static("true"));
         let request = Request::from_parts(metadata, Extensions::new(), ReceiverStream::new(queue));
         // Remove the message size limit, because all events of a revision arrive in one message, no matter how many
         // there are.

@@ -17,10 +17,11 @@
 //! unless the id is `ADDRESS:PORT`. It then waits in `Registering` until the winner's record is gone (ADR 54).
 
 mod address;
+mod failure;
 mod task;
 
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -29,7 +30,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 pub(crate) use self::address::default_id;
-use self::task::RegistrationTask;
+use self::{failure::PanicGuard, task::RegistrationTask};
 use crate::{Client, ClockInstant, Error, ErrorKind, Latest};
 
 /// The default TTL for a registration.
@@ -61,7 +62,8 @@ pub enum RegistrationState {
 /// Keeps an instance registered in the background.
 ///
 /// Dropping a `Registration` stops the renewals and lets the lease expire. Call [`Registration::close`] to deregister
-/// the instance immediately.
+/// the instance immediately. If a panic drops it, the instance is deregistered as failed, which blocks the panicking
+/// thread for up to 2 s.
 #[derive(Debug)]
 pub struct Registration {
     pub(crate) client: Client,
@@ -69,7 +71,10 @@ pub struct Registration {
     pub(crate) record: watch::Sender<v1::Instance>,
     state_rx: watch::Receiver<RegistrationState>,
     shutdown: CancellationToken,
+    failure: Arc<OnceLock<String>>,
     task: AbortOnDropHandle<Result<v1::DeregisterResponse, Error>>,
+    // After `task`, so that the task can't register the instance again.
+    _panic_guard: PanicGuard,
 }
 
 impl Registration {
@@ -87,7 +92,9 @@ impl Registration {
         let (record, record_rx) = watch::channel(instance);
         let (state, state_rx) = watch::channel(RegistrationState::Registering { last_error: None });
         let shutdown = CancellationToken::new();
+        let failure = Arc::default();
         let task = RegistrationTask {
+            failure: Arc::clone(&failure),
             client: client.clone(),
             ttl: ttl.unwrap_or(DEFAULT_TTL),
             key: Arc::clone(&key),
@@ -102,6 +109,12 @@ impl Registration {
         };
         let task = AbortOnDropHandle::new(tokio::spawn(task.run(shutdown.clone())));
         Self {
+            _panic_guard: PanicGuard {
+                client: client.clone(),
+                record: record.subscribe(),
+                shutdown: shutdown.clone(),
+            },
+            failure,
             client,
             key,
             record,
@@ -216,6 +229,13 @@ impl Registration {
         self.shutdown.cancel();
         // The task is only cancelled when the runtime shuts down.
         self.task.await.unwrap_or_else(|_| Ok(Default::default()))
+    }
+
+    /// Like [`Registration::close`], for a program that ends because of an error. The history shows a failure with this
+    /// cause, and the service is lost if this was its last instance. A cause is cut after 253 bytes.
+    pub async fn fail(self, cause: &str) -> Result<v1::DeregisterResponse, Error> {
+        self.failure.get_or_init(|| failure::valid_cause(cause));
+        self.close().await
     }
 }
 

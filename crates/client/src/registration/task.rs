@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -85,6 +85,8 @@ pub(super) struct RegistrationTask {
     /// True if any Register request sent so far may have been applied.
     pub(super) maybe_registered: bool,
     pub(super) has_succeeded: bool,
+    /// The cause, if the application has reported a failure.
+    pub(super) failure: Arc<OnceLock<String>>,
     /// A Register request whose outcome is unknown. It is retried with the same `request_id` until a node responds. If
     /// the client moved on to a new request, the old request could arrive late and overwrite the newer record.
     pub(super) pending_request: Option<v1::RegisterRequest>,
@@ -365,6 +367,7 @@ impl RegistrationTask {
         let request = v1::DeregisterRequest {
             key: Some(self.key.get().clone()),
             incarnation: self.incarnation(),
+            failure: self.failure.get().cloned().unwrap_or_default(),
             ..Default::default()
         };
         async move {

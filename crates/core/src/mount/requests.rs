@@ -41,7 +41,6 @@ pub fn delete(record: &Instance) -> v1::DeregisterRequest {
         key: Some(key_to_proto(record.key())),
         expected_mod_revision: Some(record.mod_revision.as_i64()),
         incarnation: record.spec.incarnation.as_i64(),
-        lease_id: 0,
-        request_id: String::new(),
+        ..Default::default()
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use super::{AccessChange, Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
 use crate::model::{
     Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime,
-    RequestId, Revision, ServiceKey, Status, Ttl,
+    NodeId, RequestId, Revision, ServiceKey, Status, Text, Ttl,
 };
 
 /// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
@@ -64,7 +64,8 @@ impl Command {
             | Self::GrantLease { .. }
             | Self::SetFormat(_)
             | Self::ChangeSettings(_)
-            | Self::ChangeAccess(_) => id,
+            | Self::ChangeAccess(_)
+            | Self::AnnounceMemberChange(_) => id,
         }
     }
 }
@@ -126,6 +127,10 @@ pub enum Command {
     /// Stops reporting a service as lost. It isn't an error if the service isn't lost.
     #[doc(hidden)]
     Dismiss(ServiceKey),
+    /// Names the author of the promotion or removal of these members that is about to follow. Creates no revision, and
+    /// has the outcome [`Outcome::AccessChanged`].
+    #[doc(hidden)]
+    AnnounceMemberChange(Vec<NodeId>),
 }
 
 impl Command {
@@ -144,6 +149,7 @@ impl Command {
             | Self::Drain(_)
             | Self::Undrain(_)
             | Self::Dismiss(_)
+            | Self::AnnounceMemberChange(_)
             | Self::Compact(_)
             | Self::SetFormat(_)
             | Self::ChangeSettings(_) => false,
@@ -192,6 +198,18 @@ pub struct Deregister {
     pub incarnation: Incarnation,
     /// If set, the instance is removed only if it is attached to this lease.
     pub lease_id: Option<LeaseId>,
+    #[doc(hidden)]
+    pub failure: Option<Failure>,
+}
+
+/// The reason for the removal of an instance that nobody has asked to stop.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// Never empty.
+    pub cause: Text,
+    /// True if the history records the removal as an expiry.
+    pub is_overdue: bool,
 }
 
 /// The results of applying one entry.

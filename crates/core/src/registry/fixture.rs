@@ -110,6 +110,7 @@ pub fn deregister(text: &str, incarnation: u64) -> Deregister {
         expected_mod_revision: None,
         incarnation: Incarnation(incarnation),
         lease_id: None,
+        failure: None,
     }
 }
 

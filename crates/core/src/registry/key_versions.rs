@@ -5,8 +5,8 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 
-use super::KeyChange;
-use crate::model::{Author, LeaseId, Revision, StoredKey};
+use super::{Format, KeyChange, Moment, timeline::FOLD_SPAN_MS};
+use crate::model::{Author, LeaseId, Revision, StoredKey, Text};
 
 pub(super) const VERSIONS_PER_KEY_MAX: usize = 20;
 pub(super) const ALL_VERSIONS_MAX_BYTES: usize = 64 << 20;
@@ -26,10 +26,21 @@ pub struct KeyVersion {
     /// See [`StoredKey::version`]. 0 for a deletion.
     pub version: u64,
     pub lease_id: Option<LeaseId>,
+    /// Consul's flags. `None` for a deletion, and before log format 4.
+    pub flags: Option<u64>,
+    /// The number of later puts that changed nothing, and the revision of the last one.
+    pub rewrites: Option<(u64, Revision)>,
+    /// True if the write has replaced a value with a lease, which may be unrecorded. False before log format 4.
+    pub follows_lease: bool,
 }
 
 impl KeyVersion {
-    fn unrecorded(stored: &StoredKey) -> Arc<Self> {
+    /// Returns the revision of the last put of this value.
+    pub fn last_revision(&self) -> Revision {
+        self.rewrites.map_or(self.revision, |(_, revision)| revision)
+    }
+
+    pub(super) fn unrecorded(stored: &StoredKey, format: u32) -> Arc<Self> {
         Arc::new(Self {
             key: Arc::clone(&stored.key),
             revision: stored.mod_revision,
@@ -37,7 +48,10 @@ impl KeyVersion {
             author: Author::default(),
             value: Some(stored.value.clone()),
             version: stored.version,
-            lease_id: None,
+            lease_id: stored.lease_id,
+            flags: flags_of(stored, format),
+            rewrites: None,
+            follows_lease: false,
         })
     }
 
@@ -46,8 +60,12 @@ impl KeyVersion {
     }
 }
 
+fn flags_of(stored: &StoredKey, format: u32) -> Option<u64> {
+    (format >= Format::FOURTH).then(|| stored.attributes.as_ref().map_or(0, |it| it.flags))
+}
+
 /// The versions of one key, oldest first.
-type Versions = VecDeque<Arc<KeyVersion>>;
+pub(super) type Versions = VecDeque<Arc<KeyVersion>>;
 
 /// Clones are cheap.
 #[derive(Clone, Debug, Default)]
@@ -56,12 +74,17 @@ pub struct KeyVersions {
     /// Each key, by the [`age`] of its oldest version.
     by_age: OrdSet<(Revision, Arc<[u8]>)>,
     size_bytes: usize,
+    /// Before this point, any version may be missing: because of the limit on their size, or an older log format.
+    pub(super) since: Moment,
+    /// The points at which prefixes were added to the setting. The others are older than log format 4.
+    pub(super) prefixes_since: OrdMap<Text, Moment>,
 }
 
 /// A version ages from the moment in which it is replaced. Otherwise, a value that has served for a year would be the
-/// first to go after a bad write.
+/// first to go after a bad write. A key's only version is needed for all revisions before its last put.
 fn age(versions: &Versions) -> Option<Revision> {
-    versions.get(1).or(versions.front()).map(|version| version.revision)
+    let replaced_at = versions.get(1).map(|version| version.revision);
+    replaced_at.or_else(|| versions.front().map(|version| version.last_revision()))
 }
 
 impl KeyVersions {
@@ -74,22 +97,64 @@ impl KeyVersions {
         self.by_key.values().flat_map(|versions| versions.iter())
     }
 
-    pub(super) fn of_key(&self, key: &[u8], current: Option<&StoredKey>) -> Versions {
+    pub(super) fn of_key(&self, key: &[u8], current: Option<&StoredKey>, format: u32) -> Versions {
         let mut versions = self.by_key.get(key).map(|it| Versions::clone(it)).unwrap_or_default();
-        add_unrecorded(&mut versions, current);
+        add_unrecorded(&mut versions, current, format);
         versions
     }
 
+    /// Returns the keys from `start` on, with their recorded versions.
+    pub(super) fn starting_at(&self, start: &[u8]) -> impl Iterator<Item = (&Arc<[u8]>, &Arc<Versions>)> + use<'_> {
+        self.by_key.range(Arc::<[u8]>::from(start)..)
+    }
+
+    /// Returns the revision of the version before a key's newest.
+    pub(super) fn previous_revision(&self, key: &[u8]) -> Option<Revision> {
+        Some(self.by_key.get(key)?.iter().nth_back(1)?.revision)
+    }
+
+    /// Returns true if all versions that a key can keep are from the last hour.
+    pub(super) fn is_restless(&self, key: &[u8], wall_ms: u64) -> bool {
+        let versions = self.by_key.get(key).filter(|it| it.len() == VERSIONS_PER_KEY_MAX);
+        let oldest_ms = versions.and_then(|it| it[0].wall_ms);
+        oldest_ms.is_some_and(|oldest_ms| wall_ms.abs_diff(oldest_ms) <= FOLD_SPAN_MS)
+    }
+
+    pub(super) fn start_at(&mut self, now: Moment) {
+        self.since = now;
+    }
+
+    /// Returns the point since which the keys with `prefix` have kept versions, or `None` if `versioned` doesn't cover them.
+    pub(super) fn prefix_since(&self, prefix: &[u8], versioned: &[Text]) -> Option<Moment> {
+        let covering = versioned.iter().filter(|it| prefix.starts_with(it.as_bytes()));
+        covering
+            .map(|it| self.prefixes_since.get(it).copied().unwrap_or_default())
+            .min()
+    }
+
+    pub(super) fn change_prefixes(&mut self, old: &[Text], new: &[Text], now: Moment) {
+        let since = |prefix: &Text| self.prefix_since(prefix.as_bytes(), old).unwrap_or(now);
+        self.prefixes_since = new.iter().map(|prefix| (prefix.clone(), since(prefix))).collect();
+    }
+
     /// Records a change from or to a value without a lease, and the deletion of a key that has had such a value.
-    pub(super) fn record(&mut self, change: &KeyChange, wall_ms: u64, author: &Author) {
+    /// Returns true if that has added a version.
+    pub(super) fn record(&mut self, change: &KeyChange, wall_ms: u64, author: &Author, format: u32) -> bool {
         let [before, after] = [&change.before, &change.after].map(Option::as_deref);
         let newest = self.by_key.get(change.key()).and_then(|it| it.back());
         let ends_recorded_value = after.is_none() && newest.is_some_and(|it| it.value.is_some());
         if !ends_recorded_value && before.into_iter().chain(after).all(|it| it.lease_id.is_some()) {
-            return;
+            return false;
         }
+        let content = |it: &StoredKey| (it.value.clone(), it.lease_id, flags_of(it, format));
+        let is_rewrite = format >= Format::FOURTH && before.map(content) == after.map(content);
         self.edit(change.key(), |versions| {
-            add_unrecorded(versions, before);
+            add_unrecorded(versions, before, format);
+            if is_rewrite && let Some(newest) = versions.back_mut().map(Arc::make_mut) {
+                let count = newest.rewrites.map_or(0, |(count, _)| count);
+                newest.rewrites = Some((count.saturating_add(1), change.revision));
+                return;
+            }
             // A transaction may write a key twice, and only the result is ever visible.
             versions.retain(|it| it.revision != change.revision);
             push(
@@ -102,14 +167,23 @@ impl KeyVersions {
                     value: after.map(|it| it.value.clone()),
                     version: after.map_or(0, |it| it.version),
                     lease_id: after.and_then(|it| it.lease_id),
+                    flags: after.and_then(|it| flags_of(it, format)),
+                    rewrites: None,
+                    follows_lease: format >= Format::FOURTH && before.is_some_and(|it| it.lease_id.is_some()),
                 }),
             );
         });
         while self.size_bytes > ALL_VERSIONS_MAX_BYTES
-            && let Some((_, key)) = self.by_age.get_min().cloned()
+            && let Some((revision, key)) = self.by_age.get_min().cloned()
         {
+            if format >= Format::FOURTH && revision > self.since.revision {
+                let successor = self.by_key[&key].iter().find(|it| it.revision == revision);
+                let wall_ms = successor.and_then(|it| it.wall_ms).unwrap_or(wall_ms);
+                self.since = Moment { revision, wall_ms };
+            }
             self.edit(&key, |versions| drop(versions.pop_front()));
         }
+        !is_rewrite
     }
 
     /// Adds a version of a snapshot. Returns false if it is out of order, or exceeds a limit.
@@ -156,10 +230,12 @@ fn push(versions: &mut Versions, version: Arc<KeyVersion>) {
 }
 
 /// Adds a key's current value if that is older than the setting, or its version was evicted.
-fn add_unrecorded(versions: &mut Versions, current: Option<&StoredKey>) {
+fn add_unrecorded(versions: &mut Versions, current: Option<&StoredKey>, format: u32) {
     if let Some(stored) = current.filter(|it| it.lease_id.is_none())
-        && versions.back().is_none_or(|it| it.revision < stored.mod_revision)
+        && versions
+            .back()
+            .is_none_or(|it| it.last_revision() < stored.mod_revision)
     {
-        push(versions, KeyVersion::unrecorded(stored));
+        push(versions, KeyVersion::unrecorded(stored, format));
     }
 }

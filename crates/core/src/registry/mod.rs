@@ -1,7 +1,7 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
 //! The state is in memory: instances, stored keys, leases, tombstones, drains, the history of services and keys,
-//! outcomes of recent requests, counts by service and namespace, the revision and lease time. *Lease time* is the
+//! the timeline, outcomes of recent requests, counts by service and namespace, the revision and lease time. *Lease time* is the
 //! replicated clock that determines when leases expire. Each entry advances it to the entry's timestamp, which comes
 //! from the leader's lease clock.
 //!
@@ -27,6 +27,7 @@ mod apply;
 mod command;
 mod deprecated;
 mod drains;
+mod earlier_keys;
 mod expiry_guard;
 mod expiry_heap;
 #[cfg(any(test, feature = "test-support"))]
@@ -51,6 +52,7 @@ mod snapshot;
 mod sort_key;
 mod state;
 mod summary;
+mod timeline;
 mod tombstones;
 mod txn;
 
@@ -62,6 +64,8 @@ pub use command::*;
 pub use deprecated::*;
 pub use drains::{DrainScope, DrainSummary};
 #[doc(hidden)]
+pub use earlier_keys::{EarlierKey, KeysPoint, MissingVersions};
+#[doc(hidden)]
 pub use key_versions::{KeyVersion, KeyVersions};
 pub use keys::{KeyChange, Keys};
 pub use limits::{EXAMINED_KEYS_MAX, REMOVALS_PER_ENTRY};
@@ -70,9 +74,16 @@ pub use requests::{CachedOutcome, DedupEntry};
 #[doc(hidden)]
 pub use service_history::{ServiceEvent, ServiceEventKind, ServiceHistory};
 pub use settings::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange};
+#[doc(hidden)]
+pub use snapshot::HistoryBounds;
 pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
+#[doc(hidden)]
+pub use timeline::{
+    MemberAnnouncement, Moment, Timeline, TimelineChange, TimelineEntry, TimelineKind, TimelinePage, TimelineRow,
+    TimelineSubject, TimelineTable,
+};
 pub use txn::{Compare, CompareTarget, KeyOrigin, KeyWrite, PutKey, Relation, Txn, TxnPath};
 
 #[cfg(test)]
@@ -102,5 +113,15 @@ mod tests {
         assert_eq!(key_versions::VERSIONS_PER_KEY_MAX, 20);
         assert_eq!(key_versions::ALL_VERSIONS_MAX_BYTES, 64 << 20);
         assert_eq!(key_versions::VERSION_OVERHEAD_BYTES, 512);
+    }
+
+    #[test]
+    fn limits_of_format_4_are_unchanged() {
+        assert_eq!(timeline::ENTRIES_MAX, [20_000, 10_000, 2_000]);
+        assert_eq!(timeline::FOLD_GAP_MS, 300_000);
+        assert_eq!(timeline::FOLD_SPAN_MS, 3_600_000);
+        assert_eq!(timeline::ANNOUNCEMENT_VALID_MS, 60_000);
+        assert_eq!(crate::model::limits::TIMELINE_NAMES_MAX, 10);
+        assert_eq!(apply::timeline::PUSH_GAP_MS, 5_000);
     }
 }

@@ -121,7 +121,9 @@ impl State {
         selected.map(|(key, counts)| self.summary(key, counts)).collect()
     }
 
-    fn summary(&self, (namespace, service): &ServiceKey, counts: &ServiceCounts) -> ServiceSummary {
+    fn summary(&self, key: &ServiceKey, counts: &ServiceCounts) -> ServiceSummary {
+        let (namespace, service) = key;
+        let mut failures = self.service_history.recent_failures(key, self.clock);
         ServiceSummary {
             namespace: namespace.clone(),
             service: service.clone(),
@@ -130,6 +132,10 @@ impl State {
             draining: counts.by_status[status_index(Status::Draining)],
             down: counts.by_status[status_index(Status::Down)],
             kept: counts.kept,
+            serving: counts.serving,
+            failures: failures
+                .next()
+                .map(|last| (failures.fold(1, |count, _| count + 1), last.wall_ms)),
             mod_revision: counts.max_mod_revision.get(|| {
                 let records = self.service_instances(namespace, service);
                 records.map(|record| record.mod_revision).max().unwrap_or_default()

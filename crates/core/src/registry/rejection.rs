@@ -26,7 +26,7 @@ pub enum Rejection {
         current: Revision,
     },
     /// The caller's incarnation is stale: it was deregistered, or a newer incarnation has registered the instance.
-    #[error("stale incarnation for {key}: superseded by a write with incarnation {current} or higher")]
+    #[error("{key} was taken over by a later process, or deregistered (incarnation {current})")]
     Fenced {
         key: InstanceKey,
         /// The record's incarnation. If the record was removed, writes with this incarnation or a lower one are

@@ -28,6 +28,14 @@ impl Command {
             }
             Self::ChangeAccess(change) => return third_format_feature(change).map(|feature| (Format::THIRD, feature)),
             Self::Dismiss(_) => return Some((Format::THIRD, "dismissing a lost service")),
+            Self::AnnounceMemberChange(_) => return Some((Format::FOURTH, "the author of a change of members")),
+            Self::Deregister(deregister) => {
+                let failure = deregister.failure.as_ref();
+                return failure.map(|_| (Format::FOURTH, "the failure of an instance"));
+            }
+            Self::BatchDeregister(batch) if batch.iter().any(|it| it.failure.is_some()) => {
+                return Some((Format::FOURTH, "the failure of an instance"));
+            }
             Self::ChangeSettings(change) => {
                 return change
                     .versioned_keys
@@ -35,7 +43,6 @@ impl Command {
                     .map(|_| (Format::THIRD, "the setting versioned-keys"));
             }
             Self::Update(_)
-            | Self::Deregister(_)
             | Self::BatchDeregister(_)
             | Self::RevokeLease { .. }
             | Self::SetFormat(_)

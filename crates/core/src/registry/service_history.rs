@@ -1,5 +1,5 @@
-//! The recent removals of each service's instances (ADR 55). A service is *lost* while its newest event is the expiry of
-//! its last instance.
+//! The recent removals of each service's instances (ADR 55). A service is *lost* while its newest event is the expiry or
+//! the failure of its last instance.
 //!
 //! There is no index by age or size, because each removal would pay for it. Rare scans enforce the limits instead.
 
@@ -19,6 +19,7 @@ pub(super) const EVENTS_MAX: usize = 20_000;
 pub(super) const EVENTS_AFTER_EVICTION: usize = 15_000;
 /// Events expire on whole minutes of lease time, which limits the rate of scans.
 const EXPIRY_STEP_NS: u64 = 60_000_000_000;
+const RECENT_FAILURES_PERIOD: Duration = Duration::from_secs(60 * 60);
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +30,7 @@ pub enum ServiceEventKind {
     },
     /// The instance registered while the service was lost.
     Returned,
-    /// An operator dismissed the lost service. The event names the instance that expired last.
+    /// An operator dismissed the lost service. The event names the instance that went last.
     Dismissed,
 }
 
@@ -45,18 +46,24 @@ pub struct ServiceEvent {
     /// 0 if the instance had no port.
     pub port: u16,
     pub registered_at_ms: u64,
+    /// The cause from the Deregister command. Empty for a removal that was asked for, and for the expiry of a lease.
+    pub failure: Text,
 }
 
 impl ServiceEvent {
+    /// Returns true if the instance has failed or expired.
+    pub fn is_failure(&self) -> bool {
+        matches!(self.kind, ServiceEventKind::Removed { reason, .. }
+            if reason == RemoveReason::Expired || !self.failure.is_empty())
+    }
+
+    pub fn is_recent_failure(&self, clock: LeaseTime) -> bool {
+        self.is_failure() && clock <= self.recorded_at.after(RECENT_FAILURES_PERIOD)
+    }
+
     /// Returns true if the event made its service lost.
     pub fn is_loss(&self) -> bool {
-        matches!(
-            self.kind,
-            ServiceEventKind::Removed {
-                reason: RemoveReason::Expired,
-                was_last: true
-            }
-        )
+        self.is_failure() && matches!(self.kind, ServiceEventKind::Removed { was_last: true, .. })
     }
 
     fn expires_at(&self) -> LeaseTime {
@@ -101,7 +108,12 @@ impl ServiceHistory {
             .flat_map(|events| events.iter().rev())
     }
 
-    /// Returns the expiry of the last instance, if the service is lost.
+    /// Returns the failures and expiries of the last hour, newest first.
+    pub fn recent_failures(&self, service: &ServiceKey, clock: LeaseTime) -> impl Iterator<Item = &Arc<ServiceEvent>> {
+        self.of_service(service).filter(move |it| it.is_recent_failure(clock))
+    }
+
+    /// Returns the removal of the last instance, if the service is lost.
     pub fn loss(&self, service: &ServiceKey) -> Option<&Arc<ServiceEvent>> {
         loss(self.by_service.get(service)?)
     }

@@ -32,6 +32,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    pub(super) fn versioned_prefixes(&self) -> Arc<[Text]> {
+        let default = || [limits::VERSIONED_PREFIX_DEFAULT.into()].into();
+        self.versioned_keys.clone().unwrap_or_else(default)
+    }
+
     pub(super) fn has_versioned_prefix(&self, key: &[u8]) -> bool {
         match &self.versioned_keys {
             Some(prefixes) => prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes())),
@@ -132,7 +137,7 @@ impl Format {
     /// The format that adds the lifetimes and the cutoffs of tokens (ADR 52), and the history (ADR 55).
     #[doc(hidden)]
     pub const THIRD: u32 = 3;
-    /// The format that adds the grant for backups (ADR 61).
+    /// The format that adds the grant for backups (ADR 61), and failures and the timeline (ADR 62).
     #[doc(hidden)]
     pub const FOURTH: u32 = 4;
 

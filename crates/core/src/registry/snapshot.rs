@@ -2,7 +2,8 @@
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, the compaction revision, lock
 //! delays by key, access rules, leases by id, instances by key, tombstones by key, remembered drains by key, stored keys
-//! in ascending order, the events of services, the versions of keys, deduplication entries oldest first.
+//! in ascending order, the events of services, the versions of keys, the bounds of the history, the timeline,
+//! deduplication entries oldest first.
 //!
 //! Equal states have equal sequences, so nodes can compare their states by hash. Everything that can be
 //! derived from the items is left out: summaries, the instances and keys of each lease, and the heap of deadlines.
@@ -14,11 +15,12 @@ use std::{iter, sync::Arc};
 
 use self::builder::StateBuilder;
 use super::{
-    AccessItem, DedupEntry, Format, KeyVersion, ServiceEvent, Settings, State,
+    AccessItem, DedupEntry, Format, KeyVersion, MemberAnnouncement, Moment, ServiceEvent, Settings, State,
+    TimelineEntry,
     leases::{Lease, LeaseInstances, Leases},
     tombstones::Tombstone,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Ttl};
+use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Text, Ttl};
 
 /// A snapshot whose items contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -115,7 +117,21 @@ pub enum SnapshotItem {
     ServiceEvent(Arc<ServiceEvent>),
     #[doc(hidden)]
     KeyVersion(Arc<KeyVersion>),
+    /// Omitted if it has only defaults.
+    #[doc(hidden)]
+    HistoryBounds(Box<HistoryBounds>),
+    #[doc(hidden)]
+    Timeline(Arc<TimelineEntry>),
     Request(DedupEntry),
+}
+
+/// The state of the timeline and of the versions of keys, apart from their entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryBounds {
+    pub timeline_since_ms: [u64; 3],
+    pub versions_since: Moment,
+    pub prefixes_since: Vec<(Text, Moment)>,
+    pub announcement: Option<Arc<MemberAnnouncement>>,
 }
 
 impl State {
@@ -164,8 +180,20 @@ impl State {
                 .chain(self.keys.iter().cloned().map(SnapshotItem::Key))
                 .chain(self.service_history.iter().cloned().map(SnapshotItem::ServiceEvent))
                 .chain(self.key_versions.iter().cloned().map(SnapshotItem::KeyVersion))
+                .chain(self.history_bounds().map(SnapshotItem::HistoryBounds))
+                .chain(self.timeline.iter().cloned().map(SnapshotItem::Timeline))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
+    }
+
+    fn history_bounds(&self) -> Option<Box<HistoryBounds>> {
+        let bounds = HistoryBounds {
+            timeline_since_ms: self.timeline.since_ms,
+            versions_since: self.key_versions.since,
+            prefixes_since: self.key_versions.prefixes_since.clone().into_iter().collect(),
+            announcement: self.timeline.announcement.clone(),
+        };
+        (bounds != HistoryBounds::default()).then(|| Box::new(bounds))
     }
 
     /// Returns the initial state for a cluster that is restored from a backup of this state.

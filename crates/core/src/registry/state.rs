@@ -6,7 +6,7 @@ use imbl::{OrdMap, OrdSet};
 
 use super::{
     AccessRules, Format, InvalidFieldReason, KeyVersion, KeyVersions, Keys, Rejection, ServiceHistory, Settings,
-    access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
+    Timeline, access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
     tombstones::Tombstones,
 };
 use crate::model::{ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role};
@@ -40,6 +40,7 @@ pub struct State {
     pub(super) drains: Drains,
     pub(super) service_history: ServiceHistory,
     pub(super) key_versions: KeyVersions,
+    pub(super) timeline: Timeline,
     /// The instances that the expiry guard has marked as kept past their lease deadlines, grouped by lease.
     pub(super) marked_as_kept: OrdMap<LeaseId, OrdSet<InstanceKey>>,
     /// The renewed leases that still have instances whose `kept` mark (set by the expiry guard) must be cleared.
@@ -254,7 +255,7 @@ impl State {
         Self {
             keys: Keys::default(),
             key_versions: KeyVersions::default(),
-            service_history: ServiceHistory::default(),
+            timeline: Timeline::default(),
             tombstones: Tombstones::default(),
             requests: DedupTable::default(),
             ..self
@@ -352,6 +353,15 @@ impl State {
         &self.key_versions
     }
 
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    /// Returns the number of services that have instances, but none that callers can reach.
+    pub fn unavailable_service_count(&self) -> u64 {
+        self.summaries.unavailable_services
+    }
+
     pub fn is_versioned(&self, key: &[u8]) -> bool {
         self.format.number >= Format::THIRD && self.settings.has_versioned_prefix(key)
     }
@@ -360,7 +370,7 @@ impl State {
     pub fn versions_of(&self, key: &[u8]) -> impl Iterator<Item = Arc<KeyVersion>> + use<> {
         let current = self.keys.get(key).filter(|_| self.is_versioned(key));
         self.key_versions
-            .of_key(key, current.map(Arc::as_ref))
+            .of_key(key, current.map(Arc::as_ref), self.format.number)
             .into_iter()
             .rev()
     }

@@ -21,6 +21,12 @@ pub struct ServiceSummary {
     pub kept: u32,
     /// The highest `mod_revision` of the current instances.
     pub mod_revision: Revision,
+    /// The number of instances that callers can reach.
+    #[doc(hidden)]
+    pub serving: u32,
+    /// The number of failures and expiries in the last hour, and the wall-clock time of the last one.
+    #[doc(hidden)]
+    pub failures: Option<(u32, u64)>,
 }
 
 /// A namespace, with the number of its services and instances.
@@ -41,6 +47,7 @@ pub(super) struct ServiceCounts {
     /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],
     pub(super) kept: u32,
+    pub(super) serving: u32,
     pub(super) max_mod_revision: MaxRevision,
 }
 
@@ -106,6 +113,8 @@ pub(super) struct InstanceCounts {
     pub(super) namespaces: OrdMap<Namespace, NamespaceCounts>,
     /// The sum of `by_status` over all services.
     pub(super) by_status: [u64; 4],
+    /// The number of services without a serving instance.
+    pub(super) unavailable_services: u64,
 }
 
 impl InstanceCounts {
@@ -125,12 +134,15 @@ impl InstanceCounts {
                 self.services.entry(service.clone()).or_default()
             }
         };
+        self.unavailable_services -= u64::from(!is_new && counts.serving == 0);
         if let Some(before) = before {
+            counts.serving -= u32::from(before.is_serving());
             counts.by_status[status_index(before.status())] -= 1;
             self.by_status[status_index(before.status())] -= 1;
             counts.kept -= u32::from(before.marks.kept);
         }
         if let Some(after) = after {
+            counts.serving += u32::from(after.is_serving());
             counts.by_status[status_index(after.status())] += 1;
             self.by_status[status_index(after.status())] += 1;
             counts.kept += u32::from(after.marks.kept);
@@ -138,6 +150,7 @@ impl InstanceCounts {
         let [old, new] = [before, after].map(|record| record.map(|record| record.mod_revision));
         counts.max_mod_revision.update(old, new);
         let is_empty = counts.by_status == [0; 4];
+        self.unavailable_services += u64::from(!is_empty && counts.serving == 0);
         if is_empty {
             self.services.remove(&service);
         }
@@ -153,6 +166,12 @@ impl InstanceCounts {
         if count.instances == 0 {
             self.namespaces.remove(&key.namespace);
         }
+    }
+
+    /// Returns the number of instances in the service of `key`.
+    pub(super) fn count_in_service(&self, key: &InstanceKey) -> u32 {
+        let counts = self.services.get(&key.service_key());
+        counts.map_or(0, |counts| counts.by_status.iter().sum())
     }
 
     pub(super) fn count_in_namespace(&self, namespace: &Namespace) -> u64 {

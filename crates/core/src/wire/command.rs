@@ -21,10 +21,10 @@ use super::{
 };
 use crate::{
     model::{
-        Author, Incarnation, InstanceId, LeaseId, LeaseMode, LeaseOwner, RequestId, Revision, TokenName, Ttl,
+        Author, Incarnation, InstanceId, LeaseId, LeaseMode, LeaseOwner, NodeId, RequestId, Revision, TokenName, Ttl,
         limits::{BATCH_SIZE_MAX, LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, REQUEST_ID_MAX_BYTES},
     },
-    registry::{AccessChange, BatchRegister, Command, Deregister, Format, Register, Request, Update},
+    registry::{AccessChange, BatchRegister, Command, Deregister, Failure, Format, Register, Request, Update},
 };
 
 /// The encoded size of the request id field (18 bytes) and the checksum field (5 bytes).
@@ -71,9 +71,10 @@ impl Write {
             }
         }
         let encoded = encode(&message);
+        let checksum = id.map_or(0, |_| message.checksum(&encoded));
         let command = validator.command(message)?;
         let id = id.map(|id| command.scoped_id(id));
-        let (encoded, checksum) = append_id(encoded, id);
+        let encoded = append_id(encoded, id, checksum);
         let request = Box::new(Request {
             id,
             checksum,
@@ -148,23 +149,38 @@ fn encode(message: &WriteRequest) -> Vec<u8> {
     encoded
 }
 
-/// Appends a request id to an encoded `Command`. Returns the resulting bytes and the checksum of the request.
-fn append_id(mut encoded: Vec<u8>, id: Option<RequestId>) -> (Bytes, u32) {
+/// Appends a request id and the checksum of the request to an encoded `Command`.
+fn append_id(mut encoded: Vec<u8>, id: Option<RequestId>, checksum: u32) -> Bytes {
     let Some(RequestId(id)) = id else {
-        return (encoded.into(), 0);
+        return encoded.into();
     };
     // Protobuf merges concatenated messages, so the deduplication fields can be appended without re-encoding.
     let dedup_fields = internal::Command {
         request: None,
         request_id: Bytes::copy_from_slice(&id),
-        request_checksum: crc32c::crc32c(&encoded),
+        request_checksum: checksum,
         author: None,
     };
     dedup_fields.encode(&mut encoded).expect("writing to a Vec cannot fail");
-    (encoded.into(), dedup_fields.request_checksum)
+    encoded.into()
 }
 
 impl WriteRequest {
+    /// Leaves out the failure of an instance, because a retry may reach a node that drops it.
+    fn checksum(&self, encoded: &[u8]) -> u32 {
+        match self {
+            Self::Deregister(request) if !request.failure.is_empty() => {
+                let plain = v1::DeregisterRequest {
+                    failure: String::new(),
+                    overdue: false,
+                    ..request.clone()
+                };
+                crc32c::crc32c(&encode(&Self::Deregister(plain)))
+            }
+            _ => crc32c::crc32c(encoded),
+        }
+    }
+
     /// Takes the `request_id` out of the message. The log stores only a hash of the id.
     fn take_request_id(&mut self) -> String {
         std::mem::take(match self {
@@ -183,7 +199,11 @@ impl WriteRequest {
             Self::Undrain(request) => &mut request.request_id,
             Self::Dismiss(request) => &mut request.request_id,
             Self::Txn(request) => &mut request.request_id,
-            Self::SetFormat(_) | Self::BatchDeregister(_) | Self::Compact(_) | Self::ExpireToken(_) => {
+            Self::SetFormat(_)
+            | Self::BatchDeregister(_)
+            | Self::Compact(_)
+            | Self::ExpireToken(_)
+            | Self::AnnounceMemberChange(_) => {
                 return String::new();
             }
         })
@@ -264,6 +284,9 @@ impl Validator {
             WriteRequest::Dismiss(request) => self
                 .service_key(&request.namespace, &request.service)
                 .map(Command::Dismiss),
+            WriteRequest::AnnounceMemberChange(internal::MemberIds { node_ids }) => Some(
+                Command::AnnounceMemberChange(node_ids.into_iter().map(NodeId).collect()),
+            ),
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
             WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
             WriteRequest::Compact(revision) => Some(Command::Compact(Revision(revision))),
@@ -387,8 +410,14 @@ impl Validator {
             incarnation,
             lease_id,
             request_id: _,
+            failure,
+            overdue,
         } = request;
         let root = Path::Root;
+        if overdue && failure.is_empty() {
+            self.reject::<()>(&root.field("failure"), "is required if overdue is set");
+        }
+        let cause = self.text(&root.field("failure"), failure, LABEL_MAX_BYTES);
         let key = self.key(&root.field("key"), key);
         let expected = self.expected_mod_revision(expected_mod_revision);
         let incarnation = self.non_negative(&root.field("incarnation"), incarnation);
@@ -398,6 +427,10 @@ impl Validator {
             expected_mod_revision: expected?,
             incarnation: Incarnation(incarnation?),
             lease_id: lease_id.filter(|id| *id > 0).map(LeaseId),
+            failure: cause.filter(|it| !it.is_empty()).map(|cause| Failure {
+                cause: cause.into(),
+                is_overdue: overdue,
+            }),
         })
     }
 

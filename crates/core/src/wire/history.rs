@@ -60,6 +60,7 @@ pub fn event_to_proto(event: &ServiceEvent) -> v1::ServiceEvent {
         port: event.port.into(),
         registered_at: Some(timestamp_to_proto(event.registered_at_ms)),
         was_last,
+        failure: event.failure.to_string(),
     }
 }
 
@@ -72,6 +73,11 @@ pub fn version_to_proto(version: &KeyVersion) -> v1::KeyVersion {
         value: version.value.as_deref().unwrap_or_default().to_vec(),
         version: version.version.try_into().unwrap_or(i64::MAX),
         lease_id: version.lease_id.map_or(0, LeaseId::as_i64),
+        flags: version.flags,
+        rewrites: version
+            .rewrites
+            .map_or(0, |(count, _)| count.try_into().unwrap_or(i64::MAX)),
+        rewritten_revision: version.rewrites.map_or(0, |(_, revision)| revision.as_i64()),
     }
 }
 
@@ -88,6 +94,7 @@ pub(super) fn event_to_item(event: &ServiceEvent) -> internal::ServiceEventItem 
         address: event.address.to_string(),
         port: event.port.into(),
         registered_at_ms: event.registered_at_ms,
+        failure: event.failure.to_string(),
     }
 }
 
@@ -104,6 +111,7 @@ pub(super) fn event_from_item(item: internal::ServiceEventItem) -> Result<Arc<Se
             address: item.address.into(),
             port: validator.ok_or_reject(&path.field("port"), u16::try_from(item.port))?,
             registered_at_ms: item.registered_at_ms,
+            failure: item.failure.into(),
         }))
     })?)
 }
@@ -117,6 +125,10 @@ pub(super) fn version_to_item(version: &KeyVersion) -> internal::KeyVersionItem 
         value: version.value.clone(),
         version: version.version,
         lease_id: version.lease_id.map(|id| id.0),
+        flags: version.flags,
+        rewrites: version.rewrites.map_or(0, |(count, _)| count),
+        rewritten_revision: version.rewrites.map_or(0, |(_, revision)| revision.0),
+        follows_lease: version.follows_lease,
     }
 }
 
@@ -129,6 +141,9 @@ pub(super) fn version_from_item(item: internal::KeyVersionItem) -> Result<Arc<Ke
         value: item.value,
         version: item.version,
         lease_id: item.lease_id.map(LeaseId),
+        flags: item.flags,
+        rewrites: (item.rewrites > 0).then_some((item.rewrites, Revision(item.rewritten_revision))),
+        follows_lease: item.follows_lease,
     }))
 }
 

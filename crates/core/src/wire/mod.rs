@@ -43,6 +43,8 @@ pub mod member;
 #[doc(hidden)]
 pub mod output_fields;
 pub mod page_token;
+#[doc(hidden)]
+pub mod past_time;
 mod rejection;
 pub mod reply;
 pub mod request;
@@ -51,6 +53,8 @@ pub mod settings;
 pub mod snapshot;
 pub mod text;
 pub mod time;
+#[doc(hidden)]
+pub mod timeline;
 pub mod txn;
 
 use std::sync::LazyLock;

@@ -25,6 +25,7 @@ use super::{
     internal,
     reply::{dedup_entry_from_proto, dedup_entry_to_proto},
     settings::{format_from_proto, format_to_proto, guard_to_proto, prefixes_to_proto, quota_to_proto},
+    timeline,
     txn::{stored_key_from_proto, stored_key_to_proto},
     v1,
 };
@@ -126,6 +127,8 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
         SnapshotItem::Key(stored) => Item::Key(stored_key_to_proto(stored)),
         SnapshotItem::ServiceEvent(event) => Item::ServiceEvent(history::event_to_item(event)),
         SnapshotItem::KeyVersion(version) => Item::KeyVersion(history::version_to_item(version)),
+        SnapshotItem::HistoryBounds(bounds) => Item::HistoryBounds(timeline::bounds_to_item(bounds)),
+        SnapshotItem::Timeline(entry) => Item::Timeline(Box::new(timeline::entry_to_item(entry))),
         SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
     internal::SnapshotItem { item: Some(item) }
@@ -183,6 +186,8 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::Key(item)) => SnapshotItem::Key(stored_key_from_proto(item)),
         Some(Item::ServiceEvent(item)) => SnapshotItem::ServiceEvent(history::event_from_item(item)?),
         Some(Item::KeyVersion(item)) => SnapshotItem::KeyVersion(history::version_from_item(item)?),
+        Some(Item::HistoryBounds(item)) => SnapshotItem::HistoryBounds(timeline::bounds_from_item(item)?),
+        Some(Item::Timeline(item)) => SnapshotItem::Timeline(timeline::entry_from_item(*item)?),
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)

@@ -212,7 +212,11 @@ fn apply(entry: LogEntry, meta: &mut SnapshotMeta, registry: &mut Registry) -> R
     match entry.payload {
         EntryPayload::Blank => {}
         EntryPayload::Normal(entry) => drop(registry.apply(entry.entry())),
-        EntryPayload::Membership(membership) => meta.last_membership = StoredMembership::new(id, membership),
+        EntryPayload::Membership(membership) => {
+            let [before, after] = [meta.last_membership.membership(), &membership].map(codec::members_of);
+            registry.record_members(&before, &after);
+            meta.last_membership = StoredMembership::new(id, membership);
+        }
     }
     meta.last_log_id = id;
     check_format(registry.state())

@@ -149,10 +149,15 @@ impl GoldenFiles {
 }
 
 fn apply(registry: &mut Registry, entry: &LogEntry) {
-    if let EntryPayload::Normal(entry) = &entry.payload {
-        registry.apply(entry.entry());
-        assert_invariants(registry.state());
+    match &entry.payload {
+        EntryPayload::Blank => {}
+        EntryPayload::Normal(entry) => drop(registry.apply(entry.entry())),
+        // Only the last configuration differs from the first.
+        EntryPayload::Membership(after) => {
+            registry.record_members(&codec::members_of(&membership()), &codec::members_of(after));
+        }
     }
+    assert_invariants(registry.state());
 }
 
 fn replay_and_hash(mut registry: Registry, entries: &[LogEntry]) -> String {
@@ -440,6 +445,7 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (127, third_format::recorded_writes()),
         (130, third_format::ends_of_losses()),
         (131, fourth_format::writes()),
+        (134, vec![]),
     ]
 }
 
@@ -475,6 +481,9 @@ fn entries() -> Vec<LogEntry> {
     let mut payloads = vec![EntryPayload::Membership(membership()), EntryPayload::Blank];
     let mut request_number = 0_u8;
     for (seconds, commands) in batches() {
+        if seconds == 134 {
+            payloads.push(EntryPayload::Membership(fourth_format::membership()));
+        }
         let writes = commands.into_iter().map(|request| {
             request_number += 1;
             let command = internal::Command {

@@ -14,7 +14,7 @@ use openraft::{
 
 use super::{
     apply_progress::ApplyProgress,
-    codec::CodecError,
+    codec::{CodecError, members_of},
     log::Log,
     snapshot::{self, Snapshot, SnapshotBuilder, SnapshotData},
     types::{LogId, SnapshotMeta, StoredMembership, TermStart, TypeConfig},
@@ -238,7 +238,11 @@ impl StateMachine {
                 batch.changes.extend(std::mem::take(&mut applied.changes));
                 batch.key_changes.append(&mut applied.key_changes);
             }
-            EntryPayload::Membership(membership) => self.membership = StoredMembership::new(Some(id), membership),
+            EntryPayload::Membership(membership) => {
+                let [before, after] = [self.membership.membership(), &membership].map(members_of);
+                self.registry.record_members(&before, &after);
+                self.membership = StoredMembership::new(Some(id), membership);
+            }
         }
         self.applied = Some(id);
         batch.last = self.applied;

@@ -15,7 +15,7 @@ use crate::history::{
 
 const LOCK_KEY: &str = "locks/a";
 /// The key that only the holder may write.
-const RESOURCE_KEY: &str = "resources/a";
+const RESOURCE_KEY: &str = "config/resource";
 /// The number of writes that a client makes while it holds the lock.
 const WRITE_COUNT: std::ops::Range<u32> = 1..4;
 

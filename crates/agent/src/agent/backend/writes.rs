@@ -172,8 +172,22 @@ impl Backend {
 
     /// Like [`Self::remove`], without the memory for concurrent calls.
     pub(in crate::agent) async fn remove_one(&self, access: &Access, record: &Instance) -> Result<()> {
+        self.send_removal(access, record, requests::delete(record)).await
+    }
+
+    /// Like [`Self::remove_one`], for a record whose heartbeat is overdue. The history shows an expiry.
+    pub(in crate::agent) async fn remove_overdue(&self, access: &Access, record: &Instance) -> Result<()> {
+        let request = v1::DeregisterRequest {
+            failure: "its heartbeat was overdue".into(),
+            overdue: true,
+            ..requests::delete(record)
+        };
+        self.send_removal(access, record, request).await
+    }
+
+    async fn send_removal(&self, access: &Access, record: &Instance, request: v1::DeregisterRequest) -> Result<()> {
         access.require_write(record.key())?;
-        let result = self.deregister(access.token_name(), requests::delete(record)).await;
+        let result = self.deregister(access.token_name(), request).await;
         result.map_err(fenced_to_conflict)
     }
 

@@ -60,7 +60,7 @@ impl LocalState {
             token,
             "deregistering a service: its token was revoked with --deregister"
         );
-        self.deregister_locked(host, id, None).await?;
+        self.deregister_locked(host, id, super::Removal::By(None)).await?;
         Ok(true)
     }
 }

@@ -34,7 +34,7 @@ impl LocalState {
         );
         let removals = keys
             .iter()
-            .map(|(key, incarnation)| self.remove_record(key, *incarnation, None));
+            .map(|(key, incarnation)| self.remove_record(key, *incarnation, super::Removal::By(None)));
         if let Some(error) = join_all(removals).await.into_iter().find_map(Result::err) {
             tracing::warn!(target: "roster::agent::local", %error, "cannot remove a service, so it will expire");
         }

@@ -71,6 +71,15 @@ pub(super) enum ExistingChecks {
     Replace,
 }
 
+/// The reason for a deregistration.
+#[derive(Clone, Copy)]
+enum Removal<'a> {
+    /// The caller with this token has asked for it.
+    By(Option<&'a str>),
+    /// `DeregisterCriticalServiceAfter` has passed.
+    CriticalTooLong,
+}
+
 pub(super) struct LocalState {
     backend: Arc<Backend>,
     identity: Arc<Identity>,
@@ -254,7 +263,8 @@ impl LocalState {
         match old.map(|old| (old.definition.key(&self.namespace, host), old.incarnation)) {
             // The id was reused under another service name, so remove the record with the old name.
             Some((old_key, incarnation)) if old_key != key => {
-                self.remove_record(&old_key, incarnation, access.token_name()).await
+                self.remove_record(&old_key, incarnation, Removal::By(access.token_name()))
+                    .await
             }
             _ => Ok(()),
         }
@@ -279,7 +289,7 @@ impl LocalState {
     /// lease, so the record expires.
     pub(super) async fn deregister(&self, host: &str, id: &str, access: &Access) -> Result<()> {
         let _guard = self.lock(host, id).await?;
-        self.deregister_locked(host, id, access.token_name()).await
+        self.deregister_locked(host, id, Removal::By(access.token_name())).await
     }
 
     /// Turns maintenance mode on or off for one service, or for all services on the host if `id` is `None`.
@@ -334,19 +344,25 @@ impl LocalState {
         self.reconcile_all(host, affected).await
     }
 
-    async fn deregister_locked(&self, host: &str, id: &str, author: Option<&str>) -> Result<()> {
+    async fn deregister_locked(&self, host: &str, id: &str, removal: Removal<'_>) -> Result<()> {
         let service = self.with_host(host, |host| host.services.remove(id));
         let service = service.ok_or_else(|| unknown_id_error("service", id))?;
         let saved = self.save().await;
         let key = service.definition.key(&self.namespace, host);
-        self.remove_record(&key, service.incarnation, author).await?;
+        self.remove_record(&key, service.incarnation, removal).await?;
         Ok(saved?)
     }
 
-    async fn remove_record(&self, key: &InstanceKey, incarnation: i64, author: Option<&str>) -> Result<()> {
+    async fn remove_record(&self, key: &InstanceKey, incarnation: i64, removal: Removal<'_>) -> Result<()> {
+        let (author, failure) = match removal {
+            Removal::By(author) => (author, ""),
+            Removal::CriticalTooLong => (None, "a check was critical for too long"),
+        };
         let request = v1::DeregisterRequest {
             key: Some(key_to_proto(key)),
             incarnation,
+            failure: failure.into(),
+            overdue: !failure.is_empty(),
             ..Default::default()
         };
         match self.backend.deregister(author, request).await {

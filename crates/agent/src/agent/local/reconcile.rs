@@ -261,7 +261,7 @@ impl LocalState {
                         %key,
                         "deregistering a service: a check has been critical for too long"
                     );
-                    self.deregister_locked(host, id, None).await
+                    self.deregister_locked(host, id, super::Removal::CriticalTooLong).await
                 }
                 Some((_, Action::Forget)) => self.forget(host, id).await,
                 None => Ok(()),

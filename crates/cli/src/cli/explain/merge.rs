@@ -15,6 +15,8 @@ pub(super) struct History {
     pub(super) has_more: bool,
     /// The removals that the cluster remembers, newest first. They have authors, and outlast the nodes' histories.
     pub(super) removals: Vec<v1::ServiceEvent>,
+    /// The drains, undrains and updates of all instances of the service, newest first.
+    pub(super) actions: Vec<v1::TimelineRow>,
 }
 
 pub(super) fn merge(responses: impl Iterator<Item = v1::ExplainInstanceResponse>, limit: usize) -> History {
@@ -42,7 +44,7 @@ pub(super) fn merge(responses: impl Iterator<Item = v1::ExplainInstanceResponse>
             .fold(ranges.first().map_or(0, |(start, _)| *start), extend),
         has_more: has_more || events.len() > limit,
         events: events.into_values().rev().take(limit).collect(),
-        removals: Vec::new(),
+        ..History::default()
     }
 }
 

@@ -20,7 +20,7 @@ use roster_api::{
 use roster_client::{Client, Error};
 
 use self::merge::{History, merge};
-use super::{edit::TargetArgs, failure::Failure, history::is_unsupported, session::Session};
+use super::{edit::TargetArgs, failure::Failure, history::is_unsupported, session::Session, suggest, timeline};
 use crate::wire::json::Json;
 
 /// The default timeout for each node's response.
@@ -28,12 +28,15 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum age at which a node's state is considered current. If even the most up-to-date node exceeds this age,
 /// the command warns that its output may be outdated.
 const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(2);
+/// The number of a service's rows in the timeline that are searched for the changes of operators.
+const TIMELINE_ROWS_MAX: usize = 1_000;
 
 /// Shows what has happened to a service or an instance, when, and who did it
 ///
-/// For a service, lists its instances, the removals of the last 72 hours, and its watchers. For an instance, shows why
-/// it is registered or was removed, and merges its changes from all nodes, or from one if connected to an admin socket.
-/// Each node retains up to 100,000 of the latest changes across all instances. Works without a quorum.
+/// For a service, lists its instances, the removals of the last 72 hours, drains, updates and its watchers. For an
+/// instance, shows why it is registered or was removed, and merges its changes from all nodes, or from one if connected
+/// to an admin socket. Each node retains up to 100,000 of the latest changes across all instances. Works without a
+/// quorum.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -84,10 +87,19 @@ impl ExplainArgs {
             }
             Vec::new()
         });
+        let newest_client = newest.client.clone();
         let nodes: Vec<_> = answers.iter().map(|answer| answer.header().node).collect();
         let mut history = merge(answers.into_iter().map(|answer| answer.response), self.limit.into());
         history.has_more |= removals.len() > usize::from(self.limit);
         history.removals.extend(removals.into_iter().take(self.limit.into()));
+
+        match read_actions(&newest_client, &key.namespace, &key.service, stale_read()).await {
+            Ok(actions) => history.actions = actions,
+            Err(error) => notes.push(format!("the authors of drains and updates are missing: {error}")),
+        }
+        if instance.is_none() && history.events.is_empty() && history.removals.is_empty() {
+            notes.extend(suggest::for_instance(session, &key).await);
+        }
 
         let summary = text::summary(&key, instance.as_ref(), &history, SystemTime::now());
         if session.output.is_json() {
@@ -98,7 +110,7 @@ impl ExplainArgs {
         session.output.print_line(&summary)?;
         session
             .output
-            .print_lines(text::history_lines(&history, &nodes, self.limit.into()))?;
+            .print_lines(text::history_lines(&key.id, &history, &nodes, self.limit.into()))?;
         session.output.flush()?;
         for note in notes {
             session.output.print_note(&note);
@@ -180,6 +192,26 @@ async fn read_removals(client: &Client, key: &v1::InstanceKey) -> Result<Vec<v1:
     Ok(events)
 }
 
+/// Reads the newest drains, undrains and updates of a service. A cluster without a timeline has none.
+async fn read_actions(
+    client: &Client,
+    namespace: &str,
+    service: &str,
+    read: v1::ReadOptions,
+) -> Result<Vec<v1::TimelineRow>, Error> {
+    let request = v1::ListTimelineRequest {
+        namespace: if namespace.is_empty() { "default" } else { namespace }.into(),
+        service: service.into(),
+        read: Some(read),
+        ..Default::default()
+    };
+    match timeline::read(client, request, TIMELINE_ROWS_MAX).await {
+        Ok(response) => Ok(response.rows.into_iter().filter(timeline::is_operator_action).collect()),
+        Err(error) if is_unsupported(&error) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
 fn stale_read() -> v1::ReadOptions {
     v1::ReadOptions {
         consistency: v1::read_options::Consistency::Stale.into(),
@@ -199,6 +231,7 @@ fn to_json(
         "instance": instance.map(Json::new),
         "events": history.events.iter().map(Json::new).collect::<Vec<_>>(),
         "removals": history.removals.iter().map(Json::new).collect::<Vec<_>>(),
+        "actions": history.actions.iter().map(Json::new).collect::<Vec<_>>(),
         "sinceRevision": history.since_revision.to_string(),
         "more": history.has_more,
         "nodes": nodes,

@@ -10,10 +10,12 @@ use tonic::Code;
 use crate::{
     cli::{
         failure::Failure,
-        history::{author_or_dash, event_endpoint, history_failure, is_unsupported, time_or_dash},
+        history::{author_or_dash, describe_failure, event_endpoint, history_failure, is_unsupported, time_or_dash},
         instance::{self, format_service},
         session::Session,
+        suggest,
         table::{Table, age_or_dash, or_dash},
+        timeline,
     },
     wire::json::Json,
 };
@@ -24,6 +26,8 @@ struct Report {
     instances: Vec<v1::Instance>,
     /// The events, newest first.
     events: Vec<v1::ServiceEvent>,
+    /// The drains, undrains and updates, newest first.
+    actions: Vec<v1::TimelineRow>,
     /// `None` if the cluster has no history.
     lost: Option<bool>,
     /// Each watcher, with the name of its node.
@@ -44,6 +48,9 @@ pub(super) async fn run(session: &mut Session, client: &Client, service: &str, l
         }
         result => result?,
     };
+    if report.instances.is_empty() && report.events.is_empty() {
+        report.notes.extend(suggest::for_service(session, service).await);
+    }
     let service = service.into();
     report.add_watchers(
         client
@@ -59,6 +66,7 @@ pub(super) async fn run(session: &mut Session, client: &Client, service: &str, l
     for (title, lines) in [
         ("Instances", report.instance_lines(limit, output.is_wide(), now)),
         ("History", report.event_lines(limit, output.is_wide())),
+        ("Operators' changes", report.action_lines(limit, output.is_wide())),
         ("Watchers", report.watcher_lines()),
     ] {
         if !lines.is_empty() {
@@ -92,6 +100,10 @@ impl Report {
             Ok(response) => (report.events, report.lost) = (response.events, Some(response.lost)),
             Err(error) if is_unsupported(&error) => report.add_error("the history is missing", error),
             Err(error) => return Err(error),
+        }
+        match super::read_actions(client, namespace, service, read()).await {
+            Ok(actions) => report.actions = actions,
+            Err(error) => report.add_error("drains and updates are missing", error),
         }
         // A lost service has no instances, and a later read could contradict that.
         if report.lost != Some(true) {
@@ -147,14 +159,27 @@ impl Report {
             let is_serving = |it: &&v1::Instance| it.status() == v1::instance::Status::Up && instance::weight(it) > 0;
             let serving = self.instances.iter().filter(is_serving).count();
             let plural = if count == 1 { "" } else { "s" };
-            return format!("{name} has {count} instance{plural} ({serving} serving).");
+            let availability = if serving == 0 { " It is unavailable." } else { "" };
+            let failures = match self
+                .events
+                .iter()
+                .filter(|it| it.kind() == Kind::Expired || !it.failure.is_empty())
+                .count()
+            {
+                0 => String::new(),
+                failures => format!(" Failures and expiries in its history: {failures}."),
+            };
+            return format!("{name} has {count} instance{plural} ({serving} serving).{availability}{failures}");
         }
         let Some(event) = self.events.first() else {
             return format!("{name} has no instances, and no known history.");
         };
         let age = age_or_dash(event.time, now);
         match event.kind() {
-            _ if self.lost == Some(true) => format!("{name} is lost: its last instance expired {age} ago."),
+            _ if self.lost == Some(true) => {
+                let cause = describe_failure(event).unwrap_or_else(|| "expired".into());
+                format!("{name} is lost: its last instance {cause} {age} ago.")
+            }
             Kind::Dismissed => format!("{name} has no instances: it was lost, and was dismissed {age} ago."),
             _ if event.was_last => format!("{name} has no instances: the last one was removed {age} ago."),
             _ => format!("{name} has no instances."),
@@ -193,6 +218,13 @@ impl Report {
         lines
     }
 
+    fn action_lines(&self, limit: usize, wide: bool) -> Vec<String> {
+        if self.actions.is_empty() {
+            return Vec::new();
+        }
+        timeline::lines(&self.actions[..limit.min(self.actions.len())], wide)
+    }
+
     fn watcher_lines(&self) -> Vec<String> {
         if self.watchers.is_empty() {
             return vec![if self.has_all_watchers { "none" } else { "none known" }.into()];
@@ -220,6 +252,7 @@ impl Report {
             "lost": self.lost,
             "instances": Vec::from_iter(self.instances.iter().map(Json::new)),
             "events": Vec::from_iter(self.events.iter().take(limit).map(Json::new)),
+            "actions": Vec::from_iter(self.actions.iter().take(limit).map(Json::new)),
             "more": self.events.len() > limit,
             "watchers": Vec::from_iter(watchers),
             "notes": self.notes,
@@ -227,8 +260,12 @@ impl Report {
     }
 }
 
-fn describe(event: &v1::ServiceEvent) -> &'static str {
-    match (event.kind(), event.was_last) {
+fn describe(event: &v1::ServiceEvent) -> String {
+    if let Some(failure) = describe_failure(event) {
+        let consequence = if event.was_last { "; the service was lost" } else { "" };
+        return format!("{failure}{consequence}");
+    }
+    let text = match (event.kind(), event.was_last) {
         (Kind::Deregistered, false) => "deregistered",
         (Kind::Deregistered, true) => "deregistered; it was the last instance",
         (Kind::Revoked, false) => "lease revoked",
@@ -238,5 +275,6 @@ fn describe(event: &v1::ServiceEvent) -> &'static str {
         (Kind::Returned, _) => "registered; the service returned",
         (Kind::Dismissed, _) => "the lost service was dismissed",
         (Kind::Unspecified, _) => "unknown to this release",
-    }
+    };
+    text.into()
 }

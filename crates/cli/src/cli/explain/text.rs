@@ -5,16 +5,17 @@ use std::{
     time::SystemTime,
 };
 
-use roster_api::v1::{self, change::Reason, service_event::Kind};
+use roster_api::v1::{self, change::Reason, service_event::Kind, timeline_row::Kind as RowKind};
 
 use super::{
     super::{
-        history::{author_name, time_or_dash},
+        history::{author_name, describe_failure, time_or_dash},
         instance::{format_key, port_address, status_name, weight},
         table::{Table, age_or_dash, duration_or_dash},
     },
     History,
 };
+use crate::model::limits::TIMELINE_NAMES_MAX;
 
 /// Returns one line that says whether the instance is registered, and why.
 pub(super) fn summary(
@@ -66,14 +67,30 @@ pub(super) fn summary(
 }
 
 /// Returns a table of the changes, oldest first, followed by a note if older changes were omitted or may be missing.
-pub(super) fn history_lines(history: &History, nodes: &[String], limit: usize) -> Vec<String> {
+pub(super) fn history_lines(id: &str, history: &History, nodes: &[String], limit: usize) -> Vec<String> {
     let mut changes = BTreeMap::new();
     for removal in &history.removals {
         changes.insert(removal.revision, (removal.time, describe_removal(removal)));
     }
-    // A node's event replaces the removal of the same revision, because it also knows the lease.
+    // Only the first change of a row has a known revision.
+    for row in history
+        .actions
+        .iter()
+        .filter(|row| row.ids.first().is_some_and(|first| first == id))
+    {
+        let action = format!("{} {}", row.kind().as_str_name().to_lowercase(), row.detail);
+        changes.insert(
+            row.revision,
+            (row.time, format!("{}{}", action.trim_end(), by_author(Some(row)))),
+        );
+    }
+    // A node's event replaces the cluster's of the same revision, because it knows more of the record.
     for event in &history.events {
-        changes.insert(event.revision, (event.time, describe(event, &history.removals)));
+        let author = by_author(action_of(event, &history.actions));
+        changes.insert(
+            event.revision,
+            (event.time, describe(event, &history.removals) + &author),
+        );
     }
     let omitted = changes.len().saturating_sub(limit);
     let changes = Vec::from_iter(changes.into_iter().skip(omitted));
@@ -95,11 +112,41 @@ pub(super) fn history_lines(history: &History, nodes: &[String], limit: usize) -
     lines
 }
 
+/// Returns the row of the timeline that an event certainly belongs to.
+fn action_of<'a>(event: &v1::InstanceEvent, actions: &'a [v1::TimelineRow]) -> Option<&'a v1::TimelineRow> {
+    let (before, after) = event.before.as_ref().zip(event.after.as_ref())?;
+    let ends = |row: &&v1::TimelineRow| [row.revision, row.last_revision].contains(&event.revision);
+    if let Some(row) = actions.iter().find(ends) {
+        return Some(row);
+    }
+    // An owner's own updates have no row, but each drain and undrain has one.
+    let kind = match (before.drain.is_some(), after.drain.is_some()) {
+        (false, true) => RowKind::Drained,
+        (true, false) => RowKind::Undrained,
+        _ => RowKind::Updated,
+    };
+    let id = &after.key.as_ref()?.id;
+    let mut rows = actions.iter().filter(|row| {
+        let has_instance = row.ids.contains(id) || (kind != RowKind::Updated && row.ids.len() == TIMELINE_NAMES_MAX);
+        row.kind() == kind && (row.revision..row.last_revision).contains(&event.revision) && has_instance
+    });
+    let is_certain = kind != RowKind::Updated || weight(before) != weight(after);
+    rows.next().filter(|_| is_certain && rows.next().is_none())
+}
+
+fn by_author(row: Option<&v1::TimelineRow>) -> String {
+    let name = row.and_then(|row| author_name(row.author.as_ref()));
+    name.map(|name| format!(" (by {name})")).unwrap_or_default()
+}
+
 fn remover(removal: Option<&v1::ServiceEvent>) -> String {
     author_name(removal.and_then(|it| it.author.as_ref())).unwrap_or_else(|| "a client".into())
 }
 
 fn describe_removal(removal: &v1::ServiceEvent) -> String {
+    if let Some(failure) = describe_failure(removal) {
+        return format!("it {failure}");
+    }
     match removal.kind() {
         Kind::Expired => "its lease expired".into(),
         Kind::Revoked => format!("{} revoked its lease", remover(Some(removal))),
@@ -108,7 +155,11 @@ fn describe_removal(removal: &v1::ServiceEvent) -> String {
 }
 
 fn describe(event: &v1::InstanceEvent, removals: &[v1::ServiceEvent]) -> String {
-    let author = remover(removals.iter().find(|it| it.revision == event.revision));
+    let removal = removals.iter().find(|it| it.revision == event.revision);
+    if let Some(failure) = removal.filter(|it| !it.failure.is_empty()) {
+        return describe_removal(failure);
+    }
+    let author = remover(removal);
     match (&event.before, &event.after) {
         (None, Some(after)) => {
             let fields = fields(after);

@@ -39,15 +39,25 @@ pub struct DiffArgs {
     /// The revision to compare it with [default: the newest]
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     to: Option<i64>,
+    /// Read the node's local copy, which works without a quorum but may be out of date
+    #[arg(long)]
+    stale: bool,
 }
 
 impl DiffArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let timeline = Timeline::read(&session.client, nonempty_key(&self.key)?, usize::MAX).await?;
+        let timeline = Timeline::read(&session.client, nonempty_key(&self.key)?, usize::MAX, self.stale).await?;
+        timeline
+            .reject_prefix(
+                session,
+                "name one of them, or use `roster kv rollback --prefix --dry-run`",
+            )
+            .await?;
         let from = self.from.map_or_else(|| timeline.previous(), |it| timeline.at(it))?;
         let to = self.to.map_or_else(|| timeline.latest(), |it| timeline.at(it))?;
-        let (output, changed) = (&mut session.output, from.value() != to.value());
-        let lines = differences(from.value().unwrap_or_default(), to.value().unwrap_or_default());
+        let (output, changed) = (&mut session.output, from.differs_from(to));
+        let mut lines = differences(from.value().unwrap_or_default(), to.value().unwrap_or_default());
+        lines.extend(flag_difference(from.flags, to.flags));
         if output.is_json() {
             let object = json!({ "from": from.to_json(), "to": to.to_json(), "changed": changed, "lines": lines });
             return output.print_line(&object.to_string());
@@ -73,8 +83,13 @@ fn label(entry: &Entry) -> String {
     format!("{} ({})", text(&entry.change.kv.key), parts.join(", "))
 }
 
+pub(super) fn flag_difference(old: Option<u64>, new: Option<u64>) -> Option<String> {
+    let (old, new) = old.zip(new)?;
+    (old != new).then(|| format!("Consul's flags differ: {old} and {new}"))
+}
+
 /// Returns the hunks of a unified diff.
-fn differences(old: &[u8], new: &[u8]) -> Vec<String> {
+pub(super) fn differences(old: &[u8], new: &[u8]) -> Vec<String> {
     if old == new {
         return Vec::new();
     }

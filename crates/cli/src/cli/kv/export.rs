@@ -3,13 +3,17 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use clap::Args;
-use roster_api::limits::TXN_OPERATIONS_MAX;
+use roster_api::{limits::TXN_OPERATIONS_MAX, v1::list_keys_at_request::At};
 use roster_client::{Client, Error};
 use tonic::Code;
 
-use super::{export_file::Record, get::read_pages};
+use super::{
+    earlier::{self, parse_point},
+    export_file::Record,
+    get::read_pages,
+};
 use crate::{
-    cli::{failure::Failure, session::Session},
+    cli::{failure::Failure, session::Session, suggest},
     key_client::{
         KeyClient,
         requests::{compare_mod_revision, range_request},
@@ -26,19 +30,32 @@ use crate::{
 #[command(after_help = "\
 Examples:
   roster kv export config/ > config.json
+  roster kv export config/ --text > config.json    # for editing
+  roster kv export config/ --to 12h > before.json  # as it was 12 hours ago
   roster kv export '' > all.json")]
 pub struct ExportArgs {
     /// The prefix of the keys
     prefix: OsString,
+    /// Export versioned keys as they were at this point: an age such as 10m, a time with its zone, or a revision
+    #[arg(long, value_name = "TIME|REVISION", value_parser = parse_point)]
+    to: Option<At>,
+    /// Write text values as "text" instead of as base64, for editing; Consul can't import such a file
+    #[arg(long)]
+    text: bool,
 }
 
 impl ExportArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let request = range_request(&KeyRange::with_prefix(self.prefix.as_bytes()));
-        let mut listing = read_pages(&session.client, request, usize::MAX).await?;
-        let total = listing.kvs.len();
-        listing.kvs.retain(is_permanent);
-        let records = stored_records(&session.client, &listing.kvs).await?;
+        let (mut records, revision, omitted) = match self.to {
+            Some(at) => {
+                let page = earlier::read(&session.client, self.prefix.as_bytes(), at, false).await?;
+                (page.keys.into_iter().map(Record::from).collect(), page.revision, 0)
+            }
+            None => self.read_current(&session.client).await?,
+        };
+        if self.text {
+            records.iter_mut().for_each(Record::make_editable);
+        }
 
         let output = &mut session.output;
         let json = if output.is_json() {
@@ -48,17 +65,27 @@ impl ExportArgs {
         };
         output.print_line(&json?)?;
         output.flush()?;
-        output.print_note(&format!(
-            "exported keys: {} (revision {})",
-            records.len(),
-            listing.revision
-        ));
-        if let omitted @ 1.. = total - records.len() {
+        output.print_note(&format!("exported keys: {} (revision {})", records.len(), revision));
+        if let Some(hint) = suggest::for_prefix(self.prefix.as_bytes()).filter(|_| records.is_empty()) {
+            output.print_note(&hint);
+        }
+        if omitted > 0 {
             output.print_note(&format!(
                 "keys left out because they have a lease or are instances: {omitted}"
             ));
         }
         Ok(())
+    }
+
+    /// Returns the records, their revision, and the number of keys that are left out.
+    async fn read_current(&self, client: &Client) -> Result<(Vec<Record>, i64, usize), Error> {
+        let request = range_request(&KeyRange::with_prefix(self.prefix.as_bytes()));
+        let mut listing = read_pages(client, request, usize::MAX).await?;
+        let total = listing.kvs.len();
+        listing.kvs.retain(is_permanent);
+        let records = stored_records(client, &listing.kvs).await?;
+        let omitted = total - records.len();
+        Ok((records, listing.revision, omitted))
     }
 }
 

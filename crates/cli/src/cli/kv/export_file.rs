@@ -1,5 +1,5 @@
 //! The file of `roster kv export` and `roster kv import`. It has the format of `consul kv export`, plus `key_base64`
-//! for keys that aren't UTF-8.
+//! for keys that aren't UTF-8, and `text` for values that people edit.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,14 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use roster_api::{
     input::text_file,
     limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES},
+    v1,
 };
 use serde::{Deserialize, Serialize};
 
 use super::format::text;
 use crate::wire::etcd::KeyValue;
+
+pub(super) const PLAIN_TEXT_ADVICE: &str = r#"for plain text, write "text" in place of "value""#;
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a key and a value")]
@@ -21,7 +24,10 @@ pub(super) struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     flags: Option<u64>,
-    value: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<String>,
 }
 
 pub(super) struct Content {
@@ -30,19 +36,44 @@ pub(super) struct Content {
     pub(super) flags: Option<u64>,
 }
 
+/// Returns a value if it is text, by the rule of the web UI.
+pub(super) fn as_text(value: &[u8]) -> Option<&str> {
+    let is_unprintable = |c: char| c.is_control() && !"\t\n\r".contains(c);
+    str::from_utf8(value).ok().filter(|text| !text.contains(is_unprintable))
+}
+
 impl From<KeyValue> for Record {
     fn from(kv: KeyValue) -> Self {
-        let key = String::from_utf8(kv.key);
-        Self {
-            key_base64: key.as_ref().err().map(|error| BASE64_STANDARD.encode(error.as_bytes())),
-            key: key.ok(),
-            flags: Some(kv.attributes.map_or(0, |it| it.flags)),
-            value: BASE64_STANDARD.encode(kv.value),
-        }
+        Self::new(kv.key, &kv.value, Some(kv.attributes.map_or(0, |it| it.flags)))
+    }
+}
+
+impl From<v1::KeyAt> for Record {
+    fn from(key: v1::KeyAt) -> Self {
+        let version = key.version.unwrap_or_default();
+        Self::new(key.key, &version.value, version.flags)
     }
 }
 
 impl Record {
+    fn new(key: Vec<u8>, value: &[u8], flags: Option<u64>) -> Self {
+        let key = String::from_utf8(key);
+        Self {
+            key_base64: key.as_ref().err().map(|error| BASE64_STANDARD.encode(error.as_bytes())),
+            key: key.ok(),
+            flags,
+            value: Some(BASE64_STANDARD.encode(value)),
+            text: None,
+        }
+    }
+
+    pub(super) fn make_editable(&mut self) {
+        let value = self.value.as_ref().and_then(|it| BASE64_STANDARD.decode(it).ok());
+        if let Some(text) = value.as_deref().and_then(as_text) {
+            (self.value, self.text) = (None, Some(text.into()));
+        }
+    }
+
     fn decode(self) -> Result<(Vec<u8>, Content), String> {
         let key = match (self.key, self.key_base64) {
             (Some(key), None) => key.into_bytes(),
@@ -52,8 +83,12 @@ impl Record {
         if !(1..=KEY_MAX_BYTES).contains(&key.len()) {
             return Err(format!("the key must have 1 to {KEY_MAX_BYTES} bytes"));
         }
-        let Ok(value) = BASE64_STANDARD.decode(self.value) else {
-            return Err(format!("the value of {} is not base64", text(&key)));
+        let value = match (self.value, self.text) {
+            (Some(value), None) => BASE64_STANDARD
+                .decode(value)
+                .map_err(|_| format!("the value of {} is not base64; {PLAIN_TEXT_ADVICE}", text(&key)))?,
+            (None, Some(text)) => text.into_bytes(),
+            _ => return Err(format!("expected either value or text for {}", text(&key))),
         };
         if value.len() > VALUE_MAX_BYTES {
             return Err(format!(

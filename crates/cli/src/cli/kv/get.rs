@@ -23,6 +23,7 @@ use crate::{
         history::is_unsupported,
         output::Output,
         session::Session,
+        suggest,
         table::{ColumnAligner, Table},
     },
     key_client::{KeyClient, Pages, requests::range_request},
@@ -91,10 +92,22 @@ impl GetArgs {
         };
         if listing.kvs.is_empty() && !self.keys.prefix {
             let (key, revision) = (self.keys.key.display(), listing.revision);
-            return Err(Failure::Other(format!("key {key} not found at revision {revision}")));
+            let hint = suggest::for_key(session, self.keys.key.as_bytes()).await;
+            let hint = hint.map(|it| format!("{it}: add --prefix to list them"));
+            return Err(Failure::Other(suggest::with_hint(
+                &format!("key {key} not found at revision {revision}"),
+                hint,
+            )));
         }
         self.print(&mut session.output, &listing)?;
         session.output.flush()?;
+        if listing.kvs.is_empty() && !session.output.is_json() {
+            let prefix = self.keys.key.as_bytes();
+            let finding = format!("no key starts with {:?}", text(prefix));
+            session
+                .output
+                .print_note(&suggest::with_hint(&finding, suggest::for_prefix(prefix)));
+        }
         if listing.more {
             session
                 .output

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::{
-    format::with_values,
+    format::{text, with_values},
     keys::nonempty_key,
     timeline::{Entry, Timeline, Versioning},
 };
@@ -15,6 +15,7 @@ use crate::{
         failure::Failure,
         history::{author_or_dash, time_or_dash},
         session::Session,
+        suggest,
         table::Table,
     },
     wire::etcd::event::EventType,
@@ -36,11 +37,21 @@ pub struct HistoryArgs {
     /// List only this many of the newest changes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
+    /// Read the node's local copy, which works without a quorum but may be out of date
+    #[arg(long)]
+    stale: bool,
 }
 
 impl HistoryArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let mut timeline = Timeline::read(&session.client, nonempty_key(&self.key)?, self.limit as usize).await?;
+        let key = nonempty_key(&self.key)?;
+        let mut timeline = Timeline::read(&session.client, key, self.limit as usize, self.stale).await?;
+        if timeline.entries.is_empty() && !session.output.is_json() {
+            let hint = suggest::for_key(session, key).await;
+            let hint = hint.map(|it| format!("{it}: `roster changes --prefix {}` lists their changes", text(key)));
+            let finding = format!("key {} doesn't exist, and has no known changes", text(key));
+            session.output.print_note(&suggest::with_hint(&finding, hint));
+        }
         let (output, is_versioned) = (&mut session.output, timeline.versioning == Versioning::On);
         let (entries, start) = (&*timeline.entries.make_contiguous(), timeline.start_revision);
         if output.is_json() {
@@ -66,12 +77,15 @@ impl HistoryArgs {
         let values = entries.iter().map(|entry| entry.value().unwrap_or_default());
         output.print_lines(with_values(&table.lines(), values, output.is_wide()))?;
         output.flush()?;
-        output.print_note(&match start {
+        let extent = match start {
             _ if timeline.more => "there are older changes; increase --limit to see them".into(),
             1 => "the history is complete".into(),
             _ if is_versioned => format!("before revision {start}, only the key's last versions are known (up to 20)"),
             _ => format!("the node's history starts at revision {start}; earlier changes are no longer known"),
-        });
+        };
+        if !entries.is_empty() || start > 1 {
+            output.print_note(&extent);
+        }
         match &timeline.versioning {
             Versioning::Unsupported(reason) => output.print_note(&format!("no versions are kept: {reason}")),
             _ if timeline.has_lease() => output.print_note("a key keeps no versions while it has a lease"),

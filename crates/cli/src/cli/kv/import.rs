@@ -2,8 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, IsTerminal as _, Read as _},
+    fs::File,
+    io::{self, IsTerminal as _, Read},
     path::PathBuf,
 };
 
@@ -14,7 +14,7 @@ use roster_client::Client;
 use serde_json::json;
 
 use super::{
-    export_file::{self, Content},
+    export_file::{self, Content, PLAIN_TEXT_ADVICE, as_text},
     format::text,
     write::report,
 };
@@ -30,11 +30,16 @@ use crate::{
 const CONCURRENT_READS: usize = 8;
 /// The size of the keys and values in one transaction. It leaves room for their encoding in a request.
 const BATCH_MAX_BYTES: usize = VALUE_MAX_BYTES;
+/// The size of a file. The base64 of a cluster with the default `max-total-key-bytes` fits.
+const FILE_MAX_BYTES: u64 = 512 << 20;
+/// A word of up to 16 letters, such as `true` or `prod`, may be valid base64 by accident.
+const ACCIDENTAL_MAX_BYTES: usize = 12;
 
 /// Writes the keys from a file of `roster kv export` or `consul kv export`
 ///
 /// Checks the whole file and the token's grants before it writes anything. Only writes the keys that differ, and
 /// deletes none. Up to 128 keys and 1.5 MiB change in one revision. If a larger import stops halfway, run it again.
+/// A file has at most 512 MiB. In it, "value" is base64, and "text" is plain text.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -53,6 +58,8 @@ struct Write {
     put: PutRequest,
     /// The revision that the put replaces, or 0 for a new key.
     mod_revision: i64,
+    /// True if the value is binary, but was probably meant as text.
+    is_suspicious: bool,
 }
 
 impl ImportArgs {
@@ -63,6 +70,13 @@ impl ImportArgs {
         let writes: Vec<_> = plans.buffered(CONCURRENT_READS).try_collect().await?;
         let writes = Vec::from_iter(writes.into_iter().flatten());
         rehearse(client, &writes).await?;
+        for Write { put, .. } in writes.iter().filter(|it| it.is_suspicious) {
+            session.output.print_note(&format!(
+                "warning: the value of {} is base64 for {} bytes of binary data; {PLAIN_TEXT_ADVICE}",
+                text(&put.key),
+                put.value.len()
+            ));
+        }
 
         if !self.dry_run {
             write_all(session, &writes).await?;
@@ -89,26 +103,32 @@ impl ImportArgs {
 
     fn read_file(&self) -> Result<BTreeMap<Vec<u8>, Content>, Failure> {
         let (name, bytes) = match &self.file {
-            Some(path) if path.as_os_str() != "-" => (path.display().to_string(), fs::read(path)),
+            Some(path) if path.as_os_str() != "-" => {
+                (path.display().to_string(), File::open(path).and_then(read_limited))
+            }
             None if io::stdin().is_terminal() => {
                 return Err(Failure::Usage(
                     "missing file: pass it as an argument or on standard input".into(),
                 ));
             }
-            _ => {
-                let mut bytes = Vec::new();
-                (
-                    "standard input".into(),
-                    io::stdin().read_to_end(&mut bytes).map(|_| bytes),
-                )
-            }
+            _ => ("standard input".into(), read_limited(io::stdin())),
         };
         let bytes = bytes.map_err(|error| Failure::Other(format!("cannot read {name}: {error}")))?;
         export_file::parse(&bytes).map_err(|reason| Failure::Other(format!("cannot import {name}: {reason}")))
     }
 }
 
-/// Returns `None` if the key already has this content. Writing it again would push out an older version.
+fn read_limited(file: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file.take(FILE_MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > FILE_MAX_BYTES {
+        return Err(io::Error::other(
+            "it has more than 512 MiB; export and import one prefix at a time",
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Returns `None` if the key already has this content.
 async fn plan(client: &Client, key: Vec<u8>, content: Content) -> Result<Option<Write>, Failure> {
     let mut response = KeyClient::new(client).range(range_request(&&key[..])).await?;
     let current = response.kvs.pop().unwrap_or_default();
@@ -123,13 +143,21 @@ async fn plan(client: &Client, key: Vec<u8>, content: Content) -> Result<Option<
             text(&key)
         )));
     }
+    let was_text = mod_revision != 0 && as_text(&current.value).is_some();
+    let is_new_word =
+        mod_revision == 0 && content.value.len() <= ACCIDENTAL_MAX_BYTES && content.value.len().is_multiple_of(3);
+    let is_suspicious = as_text(&content.value).is_none() && (was_text || is_new_word);
     let put = PutRequest {
         key,
         value: content.value,
         attributes: new_flags.map(|flags| KeyAttributes { flags, ..attributes }),
         ..Default::default()
     };
-    Ok(Some(Write { put, mod_revision }))
+    Ok(Some(Write {
+        put,
+        mod_revision,
+        is_suspicious,
+    }))
 }
 
 /// Sends each transaction with a comparison that never holds. The node still checks grants, mounts and sizes.

@@ -1,6 +1,7 @@
 //! `roster kv`: reads, writes and watches keys.
 
 mod diff;
+mod earlier;
 mod export;
 mod export_file;
 pub(super) mod format;
@@ -10,6 +11,7 @@ mod import;
 mod keys;
 mod locks;
 mod rollback;
+mod rollback_prefix;
 mod timeline;
 mod versions;
 mod watch;

@@ -16,6 +16,8 @@ use crate::{
         etcd::one_key,
         failure::Failure,
         history::{format_time, history_failure, is_unsupported},
+        session::Session,
+        suggest,
     },
     key_client::{
         KeyClient,
@@ -23,7 +25,7 @@ use crate::{
         watch::{KeyWatch, Update},
     },
     wire::{
-        etcd::{KeyValue, event::EventType},
+        etcd::{KeyValue, RangeRequest, event::EventType},
         json::Json,
     },
 };
@@ -36,6 +38,8 @@ pub(super) struct Entry {
     pub(super) change: Change,
     pub(super) time: Option<prost_types::Timestamp>,
     pub(super) author: Option<v1::Author>,
+    /// Consul's flags, if the version has them.
+    pub(super) flags: Option<u64>,
 }
 
 impl Entry {
@@ -44,6 +48,7 @@ impl Entry {
             change,
             time: None,
             author: None,
+            flags: None,
         }
     }
 
@@ -59,6 +64,10 @@ impl Entry {
     /// Returns `None` for a deletion.
     pub(super) fn value(&self) -> Option<&[u8]> {
         (self.change.kind == EventType::Put).then_some(&self.change.kv.value[..])
+    }
+
+    pub(super) fn differs_from(&self, other: &Self) -> bool {
+        self.value() != other.value() || self.flags.zip(other.flags).is_some_and(|(own, other)| own != other)
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -96,8 +105,12 @@ pub(super) struct Timeline {
 
 impl Timeline {
     /// Reads the newest `limit` changes.
-    pub(super) async fn read(client: &Client, key: &[u8], limit: usize) -> Result<Self, Failure> {
-        let mut response = KeyClient::new(client).range(range_request(&key)).await?;
+    pub(super) async fn read(client: &Client, key: &[u8], limit: usize, stale: bool) -> Result<Self, Failure> {
+        let request = RangeRequest {
+            serializable: stale,
+            ..range_request(&key)
+        };
+        let mut response = KeyClient::new(client).range(request).await?;
         let mut timeline = Self {
             key: key.into(),
             revision: revision_of(&response),
@@ -105,11 +118,11 @@ impl Timeline {
             start_revision: 1,
             ..Default::default()
         };
-        timeline.replay(client, limit).await?;
+        timeline.replay(client, limit, stale).await?;
         if timeline.entries.is_empty() {
             timeline.entries.extend(timeline.current.clone().map(Entry::put));
         }
-        match Versions::read(client, key, false).await {
+        match Versions::read(client, key, stale).await {
             Ok(versions) => timeline.add_versions(&versions),
             Err(error) if is_unsupported(&error) => {
                 timeline.versioning = Versioning::Unsupported(history_failure(error).message());
@@ -121,9 +134,9 @@ impl Timeline {
     }
 
     /// Collects the changes from the start of a node's history.
-    async fn replay(&mut self, client: &Client, limit: usize) -> Result<(), Failure> {
+    async fn replay(&mut self, client: &Client, limit: usize, stale: bool) -> Result<(), Failure> {
         let keys = one_key(&self.key);
-        let mut watch = KeyWatch::open(client, &keys, self.start_revision, true).await?;
+        let mut watch = KeyWatch::open_with(client, &keys, self.start_revision, true, stale).await?;
         let (mut interruptions, mut skipped) = (0, 0_i64);
         while watch.next_revision() <= self.revision {
             match watch.next().await? {
@@ -143,7 +156,7 @@ impl Timeline {
                 Update::Compacted(start) => {
                     (self.entries, self.more) = (VecDeque::new(), false);
                     self.start_revision = start.saturating_add(skipped).min(self.revision.saturating_add(1));
-                    watch = KeyWatch::open(client, &keys, self.start_revision, true).await?;
+                    watch = KeyWatch::open_with(client, &keys, self.start_revision, true, stale).await?;
                     // A busy node keeps compacting its history, so skip more of the oldest revisions on each retry.
                     skipped = skipped.saturating_mul(4).max(16);
                 }
@@ -170,7 +183,11 @@ impl Timeline {
                 index
             });
             let entry = &mut self.entries[index];
-            (entry.time, entry.author) = (version.time, version.author.clone());
+            (entry.time, entry.author, entry.flags) = (version.time, version.author.clone(), version.flags);
+            let rewrites = version.revision + 1..=version.rewritten_revision;
+            for entry in self.entries.iter_mut().filter(|it| rewrites.contains(&it.revision())) {
+                entry.flags = version.flags;
+            }
         }
     }
 
@@ -190,6 +207,33 @@ impl Timeline {
         entry.ok_or_else(|| self.lacks(&format!("no known version with revision {revision}")))
     }
 
+    /// Returns the change that was the newest at a time.
+    pub(super) fn at_time(&self, time: prost_types::Timestamp) -> Result<&Entry, Failure> {
+        let is_later = |entry: &Entry| {
+            entry
+                .time
+                .is_some_and(|it| (it.seconds, it.nanos) > (time.seconds, time.nanos))
+        };
+        let earlier = self.entries.iter().take_while(|it| !is_later(it));
+        // The time of any other change is unknown.
+        let entry = earlier.filter(|it| it.time.is_some()).last();
+        entry.ok_or_else(|| self.lacks(&format!("no known version from {time} or earlier")))
+    }
+
+    /// Fails with `advice` if nothing is known of the key, and it is the prefix of others.
+    pub(super) async fn reject_prefix(&self, session: &Session, advice: &str) -> Result<(), Failure> {
+        if !self.entries.is_empty() {
+            return Ok(());
+        }
+        let Some(hint) = suggest::for_key(session, &self.key).await else {
+            return Ok(());
+        };
+        Err(Failure::Other(format!(
+            "key {} has no known versions; {hint}: {advice}",
+            text(&self.key)
+        )))
+    }
+
     /// Returns the change that led to the current state.
     pub(super) fn latest(&self) -> Result<&Entry, Failure> {
         match self.entries.back() {
@@ -197,7 +241,11 @@ impl Timeline {
             Some(entry) if entry.value().is_some() && self.current.is_none() => {
                 Err(self.lacks("been deleted while it had a lease, so name the revisions to use"))
             }
-            Some(entry) => Ok(entry),
+            // A put that has changed nothing is no version, and has no author.
+            Some(entry) => {
+                let mut same = self.entries.iter().rev().take_while(|it| !it.differs_from(entry));
+                Ok(same.find(|it| it.time.is_some()).unwrap_or(entry))
+            }
         }
     }
 
@@ -212,8 +260,11 @@ impl Timeline {
     }
 
     fn newest_different(&self, is_wanted: impl Fn(&Entry) -> bool) -> Result<&Entry, Failure> {
-        let current = self.latest()?.value();
-        let entry = self.entries.iter().rfind(|it| it.value() != current && is_wanted(it));
+        let current = self.latest()?;
+        let entry = self
+            .entries
+            .iter()
+            .rfind(|it| it.differs_from(current) && is_wanted(it));
         entry.ok_or_else(|| self.lacks("no known earlier value"))
     }
 

@@ -54,7 +54,7 @@ impl Versions {
         let has_lasted = match self.list.get(index + 1) {
             _ if version.deleted || version.lease_id != 0 => false,
             Some(next) => follows(version, next),
-            None => self.mod_revision == version.revision,
+            None => self.mod_revision == version.revision.max(version.rewritten_revision),
         };
         (has_lasted || version.revision == revision).then_some(version)
     }
@@ -80,5 +80,5 @@ impl Versions {
 
 /// Returns true if no put is missing between two versions.
 fn follows(earlier: &v1::KeyVersion, later: &v1::KeyVersion) -> bool {
-    later.deleted || later.version - 1 == earlier.version
+    later.deleted || later.version - 1 == earlier.version.saturating_add(earlier.rewrites)
 }

@@ -23,6 +23,7 @@ use crate::{
         lock::{FENCING_TOKEN_VARIABLE, KEY_VARIABLE},
         lookalikes,
         session::Session,
+        suggest,
         values::{parse_duration, parse_lease_id},
     },
     key_client::{
@@ -194,6 +195,14 @@ impl DeleteArgs {
                 }
             }
         };
+        if deleted == 0
+            && !self.keys.prefix
+            && let Some(hint) = suggest::for_key(session, key).await
+        {
+            session
+                .output
+                .print_note(&format!("{hint}: --prefix deletes all of them"));
+        }
         let (key, revision) = (text(key), revision(header));
         let line = match (self.keys.prefix, deleted) {
             (false, 0) => format!("{key} did not exist"),

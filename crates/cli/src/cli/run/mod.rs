@@ -12,6 +12,7 @@ use std::{
 };
 
 use clap::Args;
+use futures_util::FutureExt as _;
 use rustix::process::Signal;
 use tokio::process::Child;
 
@@ -32,6 +33,9 @@ use super::{
 /// exits. The signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The exit code is that of the
 /// command, or 128 + N if signal N killed it. If another program already listens on the port, the command isn't
 /// started.
+///
+/// If the command exits with an error or is killed, the history shows a failure, and a service without other instances
+/// is lost. A stop with INT, TERM or QUIT is no failure, nor is a command that dies of HUP.
 ///
 /// On TERM, the instance becomes DRAINING first. The command gets the signal once all watchers have been told, after 5s
 /// at the latest, plus --stop-delay. A second TERM is forwarded at once.
@@ -105,8 +109,15 @@ impl RunArgs {
             Ok(mut child) => supervise(&mut child, &mut registrar, &mut signals).await,
             Err(failure) => Err(failure),
         };
+        // A terminal or a supervisor signals both processes, and the command may have been faster.
+        while signals.next().now_or_never().is_some() {}
+        let failure = match &result {
+            _ if signals.exit_requested() => None,
+            Ok(status) => process::describe_failure(*status),
+            Err(_) => Some("cannot run the command".into()),
+        };
         tokio::select! {
-            () = registrar.deregister() => {}
+            () = registrar.deregister(failure) => {}
             // If a signal arrives while deregistering, exit immediately and let the lease expire.
             _ = signals.next_termination_signal() => {}
         }

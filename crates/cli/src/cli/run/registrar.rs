@@ -7,7 +7,7 @@ use roster_api::{
     time::format_duration,
     v1::{self, instance::Status},
 };
-use roster_client::{Client, DEFAULT_TTL, Registration, RegistrationState};
+use roster_client::{Client, DEFAULT_TTL, Registration, RegistrationState, new_incarnation};
 use tokio::time::timeout;
 
 use super::{
@@ -31,6 +31,8 @@ const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for deregistering the instance after the child process has exited. It is short because a supervisor such
 /// as systemd can't restart the command until this process exits.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Shorter still, because no instance is left behind without this report.
+const EARLY_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maintains the registration of the instance that represents the child process.
 pub(super) struct Registrar<'a> {
@@ -169,10 +171,26 @@ impl<'a> Registrar<'a> {
         tokio::time::sleep(self.args.stop_delay).await;
     }
 
-    pub(super) async fn deregister(self) {
-        let Some(registration) = self.registration else { return };
+    /// Removes the instance, and records its `failure`, if it has one.
+    pub(super) async fn deregister(mut self, failure: Option<String>) {
+        let Some(registration) = self.registration.take() else {
+            return self.report_early_failure(failure).await;
+        };
         let key = format_key(registration.key());
-        let error = match timeout(DEREGISTER_TIMEOUT, registration.close()).await {
+        let was_registering = matches!(
+            registration.state(),
+            RegistrationState::Registering { last_error: None }
+        );
+        let removal = async {
+            match &failure {
+                Some(cause) => registration.fail(cause).await,
+                None => registration.close().await,
+            }
+        };
+        let error = match timeout(DEREGISTER_TIMEOUT, removal).await {
+            Ok(Ok(response)) if was_registering && !response.existed => {
+                return self.report_early_failure(failure).await;
+            }
             Ok(Ok(_)) => return,
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {}", format_duration(DEREGISTER_TIMEOUT)),
@@ -180,5 +198,36 @@ impl<'a> Registrar<'a> {
         let ttl = format_duration(self.args.instance.ttl.unwrap_or(DEFAULT_TTL));
         let note = format!("cannot deregister {key}: {error}; its lease expires within {ttl}");
         self.session.output.print_note(&note);
+    }
+
+    /// Records the failure of a command that has ended before it was registered, as after a bad configuration. For that,
+    /// it registers the instance as DOWN, unless another process has the id.
+    async fn report_early_failure(mut self, failure: Option<String>) {
+        let Some(failure) = failure else { return };
+        let report = async {
+            let mut instance = self.prepare_record().await?;
+            instance.set_status(Status::Down);
+            if instance.incarnation == 0 {
+                instance.incarnation = new_incarnation();
+            }
+            let removal = v1::DeregisterRequest {
+                key: instance.key.clone(),
+                incarnation: instance.incarnation,
+                failure,
+                ..Default::default()
+            };
+            let request = v1::RegisterRequest {
+                instance: Some(instance),
+                expected_mod_revision: Some(0),
+                ..Default::default()
+            };
+            self.session.client.register(request).await?;
+            Ok::<_, Failure>(self.session.client.deregister(removal).await?)
+        };
+        if !matches!(timeout(EARLY_FAILURE_TIMEOUT, report).await, Ok(Ok(_))) {
+            self.session
+                .output
+                .print_note("the command failed before it was registered; that isn't in the history");
+        }
     }
 }

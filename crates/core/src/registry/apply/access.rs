@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::Applier;
 use crate::{
-    model::{Grant, LeaseId, LeaseOwner, Token, Ttl},
+    model::{Grant, LeaseId, LeaseOwner, Text, Token, Ttl},
     registry::{
-        InvalidFieldReason, Outcome, Rejection,
+        InvalidFieldReason, Outcome, Rejection, TimelineKind,
         access::{AccessChange, AccessRules},
     },
 };
@@ -55,9 +55,22 @@ impl Applier<'_> {
         // The outcome of a revocation says whether the token existed, but a cutoff is recorded in any case.
         if changed || matches!(change, AccessChange::CutOffToken(_)) {
             self.state.revision = self.next_revision();
+            if changed {
+                self.note_access_change(change);
+            }
             self.state.access = Arc::new(rules);
         }
         Ok(Outcome::AccessChanged { changed })
+    }
+
+    fn note_access_change(&mut self, change: &AccessChange) {
+        let (kind, name) = match change {
+            AccessChange::CreateToken(token) => (TimelineKind::TokenCreated, &token.name),
+            AccessChange::RevokeToken(name) | AccessChange::CutOffToken(name) => (TimelineKind::TokenRevoked, name),
+            AccessChange::ExpireToken(name) => (TimelineKind::TokenExpired, name),
+            AccessChange::SetAnonymous(role) => return self.note_anonymous_access(self.state.access.anonymous, *role),
+        };
+        self.note_cluster(kind, name.as_str(), Text::new());
     }
 
     /// Grants a lease to `owner`. If the lease already exists, its owner doesn't change.

@@ -2,8 +2,8 @@
 
 use super::Applier;
 use crate::{
-    model::InstanceKey,
-    registry::{Outcome, Rejection},
+    model::{InstanceKey, Text},
+    registry::{Outcome, Rejection, TimelineKind},
 };
 
 impl Applier<'_> {
@@ -13,6 +13,7 @@ impl Applier<'_> {
             (true, true) => {
                 self.state.revision = self.next_revision();
                 self.update_marks(key, |marks| marks.drained = true);
+                self.note_instance(key, TimelineKind::Drained, Text::new());
             }
             (true, false) => {}
             // A mistyped key must not look like a successful drain.
@@ -28,6 +29,7 @@ impl Applier<'_> {
         if changed {
             self.state.revision = self.next_revision();
             self.update_marks(key, |marks| marks.drained = false);
+            self.note_instance(key, TimelineKind::Undrained, Text::new());
         } else if self.state.instance(key).is_none() {
             return Err(Rejection::InstanceNotFound(key.clone()));
         }

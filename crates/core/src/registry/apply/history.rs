@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::Applier;
 use crate::{
-    model::{Instance, InstanceSpec, Revision, ServiceKey},
-    registry::{Command, Format, KeyWrite, Outcome, ServiceEvent, ServiceEventKind, State},
+    model::{Instance, InstanceSpec, Revision, ServiceKey, Text},
+    registry::{Command, Failure, Format, KeyWrite, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, State},
 };
 
 impl State {
@@ -13,6 +13,7 @@ impl State {
     #[doc(hidden)]
     pub fn may_record(&self, command: &Command) -> bool {
         let is_lost = |spec: &InstanceSpec| self.service_history.loss(&spec.key.service_key()).is_some();
+        let has_timeline = self.format.number >= Format::FOURTH;
         self.format.number >= Format::THIRD
             && match command {
                 Command::Register(register) => is_lost(&register.instance),
@@ -22,6 +23,12 @@ impl State {
                 | Command::BatchDeregister(_)
                 | Command::RevokeLease { .. }
                 | Command::Dismiss(_) => true,
+                Command::Update(update) => has_timeline && (update.incarnation.0 == 0 || update.weight.is_some()),
+                Command::Drain(_)
+                | Command::Undrain(_)
+                | Command::ChangeSettings(_)
+                | Command::ChangeAccess(_)
+                | Command::AnnounceMemberChange(_) => has_timeline,
                 _ => false,
             }
     }
@@ -35,11 +42,27 @@ impl State {
 }
 
 impl Applier<'_> {
-    pub(super) fn record_event(&mut self, kind: ServiceEventKind, revision: Revision, instance: &Instance) {
+    pub(super) fn record_removal(
+        &mut self,
+        instance: &Instance,
+        reason: RemoveReason,
+        was_last: bool,
+        failure: Option<&Failure>,
+    ) {
+        let (reason, cause) = match failure.filter(|_| self.has_timeline()) {
+            Some(failure) if failure.is_overdue => (RemoveReason::Expired, failure.cause.clone()),
+            Some(failure) => (reason, failure.cause.clone()),
+            None => (reason, Text::new()),
+        };
+        let kind = ServiceEventKind::Removed { reason, was_last };
+        self.record_event(kind, self.state.revision, instance, cause);
+    }
+
+    fn record_event(&mut self, kind: ServiceEventKind, revision: Revision, instance: &Instance, failure: Text) {
         if self.state.format.number < Format::THIRD {
             return;
         }
-        self.state.service_history.push(Arc::new(ServiceEvent {
+        self.push_event(ServiceEvent {
             kind,
             revision,
             wall_ms: self.wall_ms,
@@ -49,12 +72,18 @@ impl Applier<'_> {
             address: instance.spec.host().into(),
             port: instance.spec.ports.first().map_or(0, |port| port.number),
             registered_at_ms: instance.registered_at_ms,
-        }));
+            failure,
+        });
+    }
+
+    fn push_event(&mut self, event: ServiceEvent) {
+        self.note_service_event(&event);
+        self.state.service_history.push(Arc::new(event));
     }
 
     pub(super) fn record_first_instance(&mut self, instance: &Instance) {
         if self.state.service_history.loss(&instance.key().service_key()).is_some() {
-            self.record_event(ServiceEventKind::Returned, instance.mod_revision, instance);
+            self.record_event(ServiceEventKind::Returned, instance.mod_revision, instance, Text::new());
         }
     }
 
@@ -68,10 +97,11 @@ impl Applier<'_> {
             wall_ms: self.wall_ms,
             recorded_at: self.state.clock,
             author: self.author.clone(),
+            failure: Text::new(),
             ..ServiceEvent::clone(loss)
         };
         self.state.revision = event.revision;
-        self.state.service_history.push(Arc::new(event));
+        self.push_event(event);
         Outcome::Dismissed { changed: true }
     }
 }

@@ -7,7 +7,7 @@ use super::{
     checks::{TargetLease, check_record_limits, check_revision, sort_by_key},
 };
 use crate::{
-    model::{Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Marks, Revision, Text, Ttl},
+    model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Marks, Revision, Text, Ttl},
     registry::{
         BatchRegister, Deregister, InvalidFieldReason, Outcome, Register, RegisterEffect, Rejection, RemoveReason,
         Update, leases::LeaseInstances,
@@ -162,6 +162,10 @@ impl Applier<'_> {
             check_record_limits(&spec, command)?;
             self.state.check_record_memory(&spec, Some(&before))?;
             self.state.revision = self.next_revision();
+            // An owner reports the status of its instance all the time.
+            if command.incarnation.0 == 0 || spec.weight != before.spec.weight {
+                self.note_update(&before.spec, &spec);
+            }
             Some(self.put(self.state.revision, spec, before.lease, before.marks, Some(&before)))
         } else {
             Some(before)
@@ -185,7 +189,7 @@ impl Applier<'_> {
         }
         check_revision(Some(&record), key, command.expected_mod_revision)?;
         self.state.revision = self.next_revision();
-        self.remove_deregistered(&record, command.incarnation);
+        self.remove_deregistered(&record, command);
         Ok(Outcome::Deregistered { existed: true })
     }
 
@@ -193,7 +197,7 @@ impl Applier<'_> {
         let mut removals = BTreeMap::new();
         for command in commands {
             match self.state.record_to_deregister(command) {
-                Ok(record) => drop(removals.insert(&command.key, (Arc::clone(record), command.incarnation))),
+                Ok(record) => drop(removals.insert(&command.key, (Arc::clone(record), command))),
                 Err(rejection) if command.expected_mod_revision.is_some() => return Err(rejection),
                 Err(_) => {}
             }
@@ -202,17 +206,17 @@ impl Applier<'_> {
         if existed {
             self.state.revision = self.next_revision();
         }
-        for (record, incarnation) in removals.values() {
-            self.remove_deregistered(record, *incarnation);
+        for (record, command) in removals.values() {
+            self.remove_deregistered(record, command);
         }
         Ok(Outcome::Deregistered { existed })
     }
 
-    fn remove_deregistered(&mut self, record: &Instance, incarnation: Incarnation) {
+    fn remove_deregistered(&mut self, record: &Instance, command: &Deregister) {
         if let Some(lease_id) = record.lease_id() {
             self.state.leases.detach(lease_id, record.key());
         }
-        self.remove(record.key(), RemoveReason::Deregistered, Some(incarnation));
+        self.remove(record.key(), RemoveReason::Deregistered, Some(command));
     }
 
     /// Handles a Deregister for an instance that was already removed because its lease expired or was revoked. Updates

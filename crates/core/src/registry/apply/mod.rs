@@ -12,13 +12,14 @@ mod leases;
 mod linger;
 mod requests;
 mod settings;
+pub(super) mod timeline;
 mod txn;
 
 use std::sync::{Arc, OnceLock};
 
 use super::{
-    ApplyResult, Change, Command, CommandReply, Entry, KeyChange, Outcome, RemoveReason, Request, ServiceEventKind,
-    State, expiry_guard::MassExpiryCache, expiry_heap::ExpiryHeap, requests::DedupIndex,
+    ApplyResult, Change, Command, CommandReply, Deregister, Entry, KeyChange, Outcome, RemoveReason, Request, State,
+    expiry_guard::MassExpiryCache, expiry_heap::ExpiryHeap, requests::DedupIndex,
 };
 use crate::model::{
     Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Marks, Revision, Ttl,
@@ -62,6 +63,7 @@ impl Registry {
         state.drains.drop_expired(state.clock);
         state.service_history.drop_expired(state.clock);
         state.keys.lock_delays.drop_expired(state.clock);
+        state.timeline.complete_pending(entry.wall_ms);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
         state.requests.evict(&mut self.dedup_index, clock, limit);
         let mut applier = Applier {
@@ -104,10 +106,10 @@ impl Registry {
     pub fn next_deadline(&mut self) -> Option<LeaseTime> {
         let state = &self.state;
         let lease = self.expiry_heap.earliest(&state.leases).map(|(deadline, _)| deadline);
-        let restoration = (!state.leases_to_unmark.is_empty()).then_some(state.clock);
+        let has_work = !state.leases_to_unmark.is_empty() || state.timeline.has_pending();
         [
             lease,
-            restoration,
+            has_work.then_some(state.clock),
             state.drains.next_expiry(),
             state.keys.lock_delays.next_end(),
         ]
@@ -160,6 +162,7 @@ impl<'a> Applier<'a> {
             Command::Drain(key) => self.drain(key),
             Command::Undrain(key) => self.undrain(key),
             Command::Dismiss(service) => Ok(self.dismiss(service)),
+            Command::AnnounceMemberChange(members) => Ok(self.announce_member_change(members)),
         };
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
@@ -225,11 +228,10 @@ impl<'a> Applier<'a> {
     /// Removes a record at the current revision, and adds a tombstone that rejects stale incarnations. The
     /// record must already be detached from its lease.
     ///
-    /// For a Deregister command, `deregistered` is the command's incarnation (0 if unset). The tombstone rejects that
-    /// incarnation, the record's incarnation, and all older ones. For an expired or revoked lease, `deregistered` is
-    /// `None`. The tombstone then still allows the record's incarnation, because that process may be alive and register
-    /// again.
-    fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
+    /// After a Deregister `command`, the tombstone rejects the command's incarnation, the record's incarnation, and all
+    /// older ones. For an expired or revoked lease, `command` is `None`. The tombstone then still allows the record's
+    /// incarnation, because that process may be alive and register again.
+    fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, command: Option<&Deregister>) {
         let services = self.state.summaries.services.len();
         let Some(before) = self.state.remove(key) else {
             return;
@@ -238,12 +240,8 @@ impl<'a> Applier<'a> {
             return self.linger(before);
         }
         let was_last = self.state.summaries.services.len() < services;
-        self.record_event(
-            ServiceEventKind::Removed { reason, was_last },
-            self.state.revision,
-            &before,
-        );
-        let tombstone = match deregistered {
+        self.record_removal(&before, reason, was_last, command.and_then(|it| it.failure.as_ref()));
+        let tombstone = match command.map(|it| it.incarnation) {
             Some(incarnation) => Some(incarnation.max(before.spec.incarnation)).filter(|tombstone| tombstone.0 > 0),
             None => before.spec.incarnation.0.checked_sub(1).map(Incarnation),
         };

@@ -21,7 +21,11 @@ impl Applier<'_> {
         }
         if format.number > self.state.format.number {
             self.state.revision = self.next_revision();
+            let had_timeline = self.has_timeline();
             self.state.format = format.clone();
+            if self.has_timeline() && !had_timeline {
+                self.start_timeline();
+            }
         }
         let format = self.state.format.number;
         Ok(Outcome::FormatSet { format })
@@ -70,7 +74,12 @@ impl Applier<'_> {
             let before = std::mem::replace(&mut self.state.settings, settings.clone());
             if before.versioned_keys != settings.versioned_keys {
                 self.state.key_versions.retain(|key| settings.has_versioned_prefix(key));
+                if self.has_timeline() {
+                    let (old, new) = (before.versioned_prefixes(), settings.versioned_prefixes());
+                    self.state.key_versions.change_prefixes(&old, &new, self.now());
+                }
             }
+            self.note_settings(&before, &settings);
             if before.expiry_guards != settings.expiry_guards {
                 self.apply_changed_guards();
             }

@@ -28,9 +28,10 @@ impl Applier<'_> {
         ) = plan?;
         self.state.revision = base;
         let (mut puts, mut deleted, first_change) = (puts.into_iter(), Vec::new(), self.key_changes.len());
+        let is_one_write = writes.len() == 1;
         for write in writes {
             let KeyWrite::Delete(range) = write else {
-                self.change_keys(puts.next());
+                self.change_keys(puts.next(), is_one_write);
                 deleted.push(0);
                 continue;
             };
@@ -41,7 +42,8 @@ impl Applier<'_> {
                 .map(|it| KeyChange::deletion(revision, it))
                 .collect();
             deleted.push(u32::try_from(deletions.len()).expect("at most EXAMINED_KEYS_MAX keys are deleted"));
-            self.change_keys(deletions);
+            let is_alone = is_one_write && deletions.len() == 1;
+            self.change_keys(deletions, is_alone);
         }
         if self.key_changes.len() > first_change {
             self.state.revision = revision;
@@ -75,15 +77,22 @@ impl Applier<'_> {
                 }
                 change.after = holder.keeps_key.then(|| unlocked(&stored, change.revision));
             }
-            self.change_keys([change]);
+            self.change_keys([change], false);
         }
     }
 
-    fn change_keys(&mut self, changes: impl IntoIterator<Item = KeyChange>) {
+    /// `is_alone` says that the command changes only one key.
+    fn change_keys(&mut self, changes: impl IntoIterator<Item = KeyChange>, is_alone: bool) {
         for change in changes {
             self.state.keys.apply(&change);
-            if self.state.is_versioned(change.key()) {
-                self.state.key_versions.record(&change, self.wall_ms, self.author);
+            let format = self.state.format.number;
+            let is_new_version = self.state.is_versioned(change.key())
+                && self
+                    .state
+                    .key_versions
+                    .record(&change, self.wall_ms, self.author, format);
+            if is_new_version && self.has_timeline() {
+                self.note_key(&change, is_alone);
             }
             self.key_changes.push(change);
         }

@@ -38,6 +38,8 @@ pub(super) struct StateBuilder {
     request_ids: Vec<u128>,
     /// True once an item has been added that must follow the lock delays.
     is_past_lock_delays: bool,
+    /// The part of the history to which the last item belongs, or 0 before the history.
+    history_section: u8,
 }
 
 impl StateBuilder {
@@ -51,14 +53,7 @@ impl StateBuilder {
     pub(super) fn add(&mut self, item: SnapshotItem) -> ValidationResult {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
         ensure!(in_order, "contents are out of order: request ids must come last");
-        let follows_keys = matches!(
-            item,
-            SnapshotItem::ServiceEvent(_) | SnapshotItem::KeyVersion(_) | SnapshotItem::Request(_)
-        );
-        ensure!(
-            follows_keys || !self.has_history(),
-            "contents are out of order: only request ids may follow the history"
-        );
+        let follows_keys = self.check_history_order(&item)?;
         let in_order = self.state.keys.count() == 0 || follows_keys || matches!(item, SnapshotItem::Key(_));
         ensure!(
             in_order,
@@ -109,6 +104,8 @@ impl StateBuilder {
             SnapshotItem::Key(stored) => self.add_key(stored),
             SnapshotItem::ServiceEvent(event) => self.add_service_event(&event),
             SnapshotItem::KeyVersion(version) => self.add_key_version(version),
+            SnapshotItem::HistoryBounds(bounds) => self.add_history_bounds(*bounds),
+            SnapshotItem::Timeline(entry) => self.add_timeline_entry(entry),
             SnapshotItem::Request(request) => self.add_request(request),
         }
     }

@@ -97,6 +97,8 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::Request(_) => "request",
             SnapshotItem::ServiceEvent(_) => "service event",
             SnapshotItem::KeyVersion(_) => "key version",
+            SnapshotItem::HistoryBounds(_) => "history bounds",
+            SnapshotItem::Timeline(_) => "timeline",
         })
         .collect();
     let order = [

@@ -1,15 +1,20 @@
 //! Validates the reads of the History service.
 
+use std::{fmt::Display, str::FromStr};
+
 use super::ReadOptions;
 use crate::{
     model::{
-        Namespace, Revision, ServiceKey,
+        Namespace, Revision, ServiceKey, ServiceName, TokenName,
         limits::{KEY_MAX_BYTES, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
+    registry::KeysPoint,
     wire::{
         FieldErrors,
         field::{Path, Validator},
-        v1,
+        text::parse_digits,
+        time::timestamp_from_proto,
+        v1::{self, list_keys_at_request::At},
     },
 };
 
@@ -69,4 +74,86 @@ pub fn list_key_versions(request: &v1::ListKeyVersionsRequest) -> Result<(Revisi
         let revision = revision.map(|it| Revision(if it == 0 { u64::MAX } else { it }));
         revision.zip(validator.read_options(request.read))
     })
+}
+
+#[doc(hidden)]
+pub fn list_keys_at(request: &v1::ListKeysAtRequest) -> Result<(KeysPoint, ReadOptions), FieldErrors> {
+    Validator::run(|validator| {
+        validator.key_prefix("prefix", &request.prefix);
+        validator.key_prefix("start_key", &request.start_key);
+        if !request.start_key.is_empty() && !request.start_key.starts_with(&request.prefix) {
+            validator.reject::<()>(&Path::Root.field("start_key"), "must start with the prefix");
+        }
+        let point = match request.at {
+            Some(At::Revision(revision)) => {
+                let revision = validator.non_negative(&Path::Root.field("revision"), revision);
+                revision.map(|it| KeysPoint::Revision(Revision(it)))
+            }
+            Some(At::Time(time)) => validator.wall_ms("time", time).map(KeysPoint::WallMs),
+            None => validator.reject(&Path::Root.field("at"), "must be revision or time"),
+        };
+        point.zip(validator.read_options(request.read))
+    })
+}
+
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ListTimeline {
+    pub since_ms: u64,
+    pub author: Option<TokenName>,
+    pub namespace: Option<Namespace>,
+    pub service: Option<ServiceName>,
+    pub prefix: Option<Vec<u8>>,
+    pub read: ReadOptions,
+    pub page_size: usize,
+    /// The id of the newest entry on the page, which is also the page token.
+    pub max_id: u64,
+}
+
+#[doc(hidden)]
+pub fn list_timeline(request: v1::ListTimelineRequest) -> Result<ListTimeline, FieldErrors> {
+    Validator::run(|validator| {
+        let since_ms = request.since.map_or(Some(0), |it| validator.wall_ms("since", it));
+        let author = validator.optional_name("author", &request.author);
+        let namespace = validator.optional_name("namespace", &request.namespace);
+        let service = validator.optional_name("service", &request.service);
+        validator.key_prefix("prefix", request.prefix.as_deref().unwrap_or_default());
+        let read = validator.read_options(request.read);
+        let page_size = validator.count("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
+        let max_id = match request.page_token.as_str() {
+            "" => Some(u64::MAX),
+            token => parse_digits(token),
+        };
+        let max_id =
+            max_id.or_else(|| validator.reject(&Path::Root.field("page_token"), "is not a token of this list"));
+        Some(ListTimeline {
+            since_ms: since_ms?,
+            author: author?,
+            namespace: namespace?,
+            service: service?,
+            prefix: request.prefix,
+            read: read?,
+            page_size: page_size?,
+            max_id: max_id?,
+        })
+    })
+}
+
+impl Validator {
+    fn key_prefix(&mut self, field: &str, prefix: &[u8]) {
+        if prefix.len() > KEY_MAX_BYTES {
+            let description = format_args!("must have at most {KEY_MAX_BYTES} bytes");
+            self.reject::<()>(&Path::Root.field(field), description);
+        }
+    }
+
+    fn wall_ms(&mut self, field: &str, time: prost_types::Timestamp) -> Option<u64> {
+        let wall_ms = timestamp_from_proto(time);
+        wall_ms.or_else(|| self.reject(&Path::Root.field(field), "must be a valid time after 1970"))
+    }
+
+    fn optional_name<T: FromStr<Err: Display>>(&mut self, field: &str, text: &str) -> Option<Option<T>> {
+        let name = (!text.is_empty()).then(|| text.parse()).transpose();
+        self.ok_or_reject(&Path::Root.field(field), name)
+    }
 }

@@ -14,6 +14,7 @@ use crate::{
 enum Write {
     Put(Arc<Instance>),
     Remove(Arc<Instance>),
+    Expire(Arc<Instance>),
 }
 
 impl Draft<'_> {
@@ -58,12 +59,18 @@ impl Draft<'_> {
     /// Returns the changes, edits first. They take less memory in this form, in which many connections may be waiting.
     fn take_writes(&mut self) -> Vec<Write> {
         let (edited, changes) = (mem::take(&mut self.edited), mem::take(&mut self.records.changes));
+        let overdue = mem::take(&mut self.overdue);
         let mut writes = Vec::with_capacity(changes.len());
         let (edits, others): (Vec<_>, Vec<_>) = changes.into_iter().partition(|(key, _)| edited.contains(key));
         writes.extend(edits.into_iter().chain(others).filter_map(|(key, record)| {
+            let removal = if overdue.contains(&key) {
+                Write::Expire
+            } else {
+                Write::Remove
+            };
             record
                 .map(Write::Put)
-                .or_else(|| self.records.base.instance(&key).cloned().map(Write::Remove))
+                .or_else(|| self.records.base.instance(&key).cloned().map(removal))
         }));
         writes
     }
@@ -73,6 +80,7 @@ impl Draft<'_> {
         let record = match write {
             Write::Put(record) => record,
             Write::Remove(record) => return backend.remove_one(access, record).await,
+            Write::Expire(record) => return backend.remove_overdue(access, record).await,
         };
         let lease = match record.lease {
             None => LeaseMode::Permanent,

@@ -28,6 +28,8 @@ pub(super) struct Draft<'a> {
     pub(super) records: Records,
     /// The instances that are added, changed or removed. The other changes only concern expiry.
     pub(super) edited: BTreeSet<InstanceKey>,
+    /// The instances that ZREMRANGEBYSCORE removes because their scores are in the past.
+    pub(super) overdue: BTreeSet<InstanceKey>,
     /// The leases of keys that are granted or renewed.
     pub(super) grants: BTreeMap<LeaseId, Ttl>,
     /// Those of `grants` that no stored record has.
@@ -46,6 +48,7 @@ impl<'a> Draft<'a> {
             context,
             records,
             edited: BTreeSet::new(),
+            overdue: BTreeSet::new(),
             grants: BTreeMap::new(),
             new_leases: Vec::new(),
             partial_objects: BTreeMap::new(),

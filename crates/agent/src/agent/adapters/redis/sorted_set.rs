@@ -105,6 +105,7 @@ impl Draft<'_> {
             } else if is_kept {
                 // This is an expiry, so it doesn't count as a transaction's one change.
                 self.records.changes.insert(record.key().clone(), None);
+                self.overdue.insert(record.key().clone());
             }
         }
         Ok(())

@@ -1,0 +1,127 @@
+//! `roster changes`: prints the timeline of the cluster.
+
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::SystemTime};
+
+use clap::Args;
+use prost_types::Timestamp;
+use roster_api::v1;
+
+use super::{
+    failure::Failure,
+    history::{history_failure, time_or_dash},
+    select::ReadArgs,
+    session::Session,
+    suggest, timeline,
+};
+use crate::wire::past_time::parse_past_time;
+
+/// Lists what has changed in the cluster, when, and who did it
+///
+/// Lists lost and returned services, removals, drains, operators' updates and changes of versioned keys, oldest first.
+/// An admin also sees changes of tokens, members and settings. Equal changes in a row, such as those of a rolling
+/// deployment, are folded into one line. Covers all namespaces, unless --namespace is set.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster changes --since 12h
+  roster changes --since 2027-01-04T02:00Z --author deployer
+  roster changes --service web --prefix config/web/    # a service and its configuration
+  roster changes --stale                               # also works without a quorum")]
+pub struct ChangesArgs {
+    /// Only changes since this time: an age such as 12h, or a time with its zone
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_past_time(text, SystemTime::now()))]
+    since: Option<Timestamp>,
+    /// Only changes by the token with this name
+    #[arg(long, value_name = "NAME")]
+    author: Option<String>,
+    /// Only changes of this service, and those that --prefix selects
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    /// Only changes of the keys with this prefix, and those that --service selects
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// List only this many of the newest lines
+    #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+impl ChangesArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let request = self.request(session)?;
+        let response = timeline::read(&session.client, request.clone(), self.limit as usize).await;
+        let response = response.map_err(history_failure)?;
+        let (is_wide, output) = (session.output.is_wide(), &mut session.output);
+        let render = || timeline::lines(&response.rows, is_wide);
+        output.print_read_response(&response, response.header.as_ref(), render)?;
+        output.flush()?;
+        if !output.is_json() {
+            for note in notes(&request, &response) {
+                output.print_note(&note);
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&self, session: &Session) -> Result<v1::ListTimelineRequest, Failure> {
+        let service = self.service.clone().unwrap_or_default();
+        let (namespace, service) = match (service.split_once('/'), session.namespace.clone()) {
+            (None, namespace) => (namespace.unwrap_or_default(), service),
+            // The list itself names services in this form.
+            (Some((namespace, name)), given) if given.as_ref().is_none_or(|it| it == namespace) => {
+                (namespace.into(), name.into())
+            }
+            (Some(_), _) => {
+                return Err(Failure::Usage(format!(
+                    "{service} isn't in the namespace of --namespace"
+                )));
+            }
+        };
+        Ok(v1::ListTimelineRequest {
+            since: self.since,
+            author: self.author.clone().unwrap_or_default(),
+            namespace,
+            service,
+            prefix: self.prefix.as_ref().map(|it| it.as_bytes().into()),
+            read: Some(self.read.options()?),
+            ..Default::default()
+        })
+    }
+}
+
+fn notes(request: &v1::ListTimelineRequest, response: &v1::ListTimelineResponse) -> Vec<String> {
+    let mut notes = Vec::new();
+    if response.rows.is_empty() {
+        notes.push("no changes match".into());
+        if let Some(prefix) = &request.prefix {
+            let unversioned = "only the keys under the cluster setting versioned-keys (config/ by default) are listed";
+            notes.push(suggest::for_prefix(prefix).unwrap_or_else(|| unversioned.into()));
+        }
+        if !request.namespace.is_empty() && !request.service.is_empty() {
+            let (namespace, service) = (&request.namespace, &request.service);
+            notes.push(format!(
+                "{service} is read as a service in the namespace {namespace}; for an instance, use `roster explain \
+                 SERVICE/ID`"
+            ));
+        }
+    }
+    if !request.namespace.is_empty() && request.service.is_empty() {
+        let namespace = &request.namespace;
+        notes.push(format!(
+            "only the services in the namespace {namespace} are listed, because it is set"
+        ));
+    }
+    if response.restricted {
+        notes.push("only the changes that this token may read are listed".into());
+    }
+    notes.push(match response.complete_since {
+        _ if !response.next_page_token.is_empty() => "there are older changes; increase --limit to see them".into(),
+        Some(_) => format!(
+            "the timeline is complete since {}",
+            time_or_dash(response.complete_since)
+        ),
+        None => "the timeline is complete since the cluster was created".into(),
+    });
+    notes
+}

@@ -1,0 +1,161 @@
+//! Reads the cluster's timeline, and describes its rows in words.
+
+use roster_api::v1::{self, timeline_row::Kind};
+use roster_client::{Client, Error};
+
+use super::{
+    history::{author_or_dash, time_or_dash},
+    instance::format_service,
+    kv::format::text,
+    table::{Table, escape_control_chars},
+};
+
+/// The number of instances or keys that a row names, unless the output is wide.
+const NAMES_SHOWN: usize = 5;
+
+/// Reads the newest `limit` rows. The result has a `next_page_token` if there are older ones.
+pub(super) async fn read(
+    client: &Client,
+    mut request: v1::ListTimelineRequest,
+    limit: usize,
+) -> Result<v1::ListTimelineResponse, Error> {
+    let mut rows = Vec::new();
+    loop {
+        // Once there are enough rows, one more shows whether the rest of the timeline has any.
+        let wanted = limit
+            .saturating_sub(rows.len())
+            .clamp(1, roster_api::limits::PAGE_SIZE_MAX);
+        request.page_size = wanted.try_into().unwrap_or_default();
+        let mut page = client.list_timeline(request.clone()).await?;
+        if rows.len() >= limit && !page.rows.is_empty() {
+            let next_page_token = request.page_token;
+            return Ok(v1::ListTimelineResponse {
+                rows,
+                next_page_token,
+                ..page
+            });
+        }
+        rows.append(&mut page.rows);
+        if page.next_page_token.is_empty() {
+            return Ok(v1::ListTimelineResponse { rows, ..page });
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+/// Returns true for a drain, an undrain or an update.
+pub(super) fn is_operator_action(row: &v1::TimelineRow) -> bool {
+    matches!(row.kind(), Kind::Drained | Kind::Undrained | Kind::Updated)
+}
+
+/// Returns a table of rows that are given newest first. Each row stands where its last change belongs, so that the last
+/// line of a service is its current state.
+pub(super) fn lines(rows: &[v1::TimelineRow], is_wide: bool) -> Vec<String> {
+    let mut rows = Vec::from_iter(rows.iter().rev());
+    rows.sort_by_key(|row| row.last_revision);
+    Table::new(&rows)
+        // A rollback needs the start of a push.
+        .column("REVISION", |row| {
+            if row.keys.is_empty() {
+                row.last_revision
+            } else {
+                row.revision
+            }
+        })
+        .column("TIME", |row| time_or_dash(row.last_time))
+        .column("AUTHOR", |row| author_or_dash(row.author.as_ref()))
+        .column("SUBJECT", |row| subject(row))
+        .column("CHANGE", |row| describe(row, is_wide))
+        .lines()
+}
+
+fn subject(row: &v1::TimelineRow) -> String {
+    match row.kind() {
+        Kind::KeysChanged if row.keys.len() == 1 => text(&row.prefix),
+        Kind::KeysChanged => format!("{}*", text(&row.prefix)),
+        Kind::TokenCreated | Kind::TokenRevoked | Kind::TokenExpired => format!("token {}", row.name),
+        Kind::MemberJoined | Kind::MemberPromoted | Kind::MemberRemoved | Kind::MemberMoved => {
+            format!("member {}", row.name)
+        }
+        Kind::SettingsChanged => "settings".into(),
+        _ => format_service(&row.namespace, &row.name),
+    }
+}
+
+fn describe(row: &v1::TimelineRow, is_wide: bool) -> String {
+    let action = match row.kind() {
+        Kind::Lost => "lost its last instance",
+        Kind::Returned => "returned with",
+        Kind::Dismissed => "dismissed after the loss of",
+        Kind::Failed => "failed",
+        Kind::Expired | Kind::TokenExpired => "expired",
+        Kind::Deregistered => "deregistered",
+        Kind::Deployed => "rolling deployment replaced",
+        Kind::Drained => "drained",
+        Kind::Undrained => "undrained",
+        Kind::Updated => "updated",
+        Kind::KeysChanged => return describe_keys(row, is_wide),
+        Kind::TokenCreated => "created",
+        Kind::TokenRevoked => "revoked",
+        Kind::SettingsChanged => "changed",
+        Kind::MemberJoined => "joined",
+        Kind::MemberPromoted => "promoted to voter",
+        Kind::MemberRemoved => "removed",
+        Kind::MemberMoved => "moved",
+        Kind::Unspecified => "unknown to this release",
+    };
+    let mut line = format!("{action} {}", list(&row.ids, is_wide)).trim_end().to_owned();
+    if !row.detail.is_empty() {
+        line += &format!(": {}", escape_control_chars(&row.detail));
+    }
+    if matches!(row.kind(), Kind::Deregistered | Kind::Deployed) {
+        line += &format!("; instances left: {}", row.remaining);
+    }
+    if row.count > 1 {
+        line += &format!(" ({} times since {})", row.count, time_or_dash(row.time));
+    }
+    line
+}
+
+fn describe_keys(row: &v1::TimelineRow, is_wide: bool) -> String {
+    let verb = |key: &v1::TimelineKey| match (key.created, key.deleted) {
+        (_, true) => "deleted",
+        (true, false) => "created",
+        (false, false) => "changed",
+    };
+    match &row.keys[..] {
+        [key] if row.count == 1 => verb(key).into(),
+        [key] => format!("{} ({} times since {})", verb(key), row.count, time_or_dash(row.time)),
+        keys => {
+            let names = Vec::from_iter(keys.iter().map(|it| format!("{} {}", verb(it), text(&it.key))));
+            format!("{} keys: {}", row.count, list(&names, is_wide))
+        }
+    }
+}
+
+fn list(names: &[String], is_wide: bool) -> String {
+    let shown = if is_wide { names.len() } else { NAMES_SHOWN };
+    let rest = (names.len() > shown).then_some("…");
+    Vec::from_iter(names.iter().take(shown).map(String::as_str).chain(rest)).join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folded_row_names_its_cause_and_count() {
+        let row = v1::TimelineRow {
+            kind: Kind::Failed.into(),
+            ids: Vec::from_iter("abcdef".chars().map(String::from)),
+            detail: "exit\n1".into(),
+            count: 7,
+            ..Default::default()
+        };
+        assert_eq!(
+            describe(&row, false),
+            "failed a, b, c, d, e, …: exit\\n1 (7 times since -)"
+        );
+        assert!(describe(&row, true).starts_with("failed a, b, c, d, e, f:"));
+    }
+}

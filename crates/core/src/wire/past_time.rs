@@ -1,0 +1,85 @@
+//! Parses a time in the past, as people write one.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use prost_types::Timestamp;
+
+use super::text::{parse_duration, truncate};
+
+const EXPECTED: &str = "expected an age such as 12h, or a time such as 2027-01-04T02:00Z";
+/// The length of `2027-01-04T02:00`.
+const MINUTES_END: usize = 16;
+/// Allows for a clock that is ahead of ours.
+const FUTURE_TOLERANCE_S: i64 = 60;
+
+/// Parses an age, such as `12h` or `12h ago`, or a time of RFC 3339 whose seconds are optional.
+pub fn parse_past_time(text: &str, now: SystemTime) -> Result<Timestamp, String> {
+    let text = text.trim();
+    let invalid = |reason: &str| format!("invalid time {:?}: {reason}", truncate(text));
+    if !text.contains(':') {
+        let age = text.strip_suffix("ago").unwrap_or(text).trim();
+        let has_unit = age.contains(char::is_alphabetic);
+        let age = parse_duration(age)
+            .ok()
+            .filter(|_| has_unit)
+            .ok_or_else(|| invalid(EXPECTED))?;
+        return Ok(now.checked_sub(age).unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH).into());
+    }
+    let (start, rest) = text.split_at_checked(MINUTES_END).ok_or_else(|| invalid(EXPECTED))?;
+    let rest = rest.replace(' ', "").replace("UTC", "Z").to_ascii_uppercase();
+    let seconds = if rest.starts_with(':') { "" } else { ":00" };
+    let time: Timestamp = format!("{start}{seconds}{rest}")
+        .parse()
+        .map_err(|_| invalid(EXPECTED))?;
+    if !rest.contains(['Z', '+', '-']) {
+        return Err(invalid(
+            "it has no time zone; add Z for UTC, or an offset such as +01:00",
+        ));
+    }
+    if time.seconds > Timestamp::from(now).seconds + FUTURE_TOLERANCE_S {
+        return Err(invalid("it is in the future"));
+    }
+    Ok(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<String, String> {
+        let now = SystemTime::try_from("2027-01-04T12:00:00Z".parse::<Timestamp>().unwrap()).unwrap();
+        parse_past_time(text, now).map(|time| time.to_string())
+    }
+
+    #[test]
+    fn ages_and_times_with_a_zone_are_accepted() {
+        for text in [
+            "10h",
+            " 10h ago ",
+            "600m",
+            "2027-01-04T02:00Z",
+            "2027-01-04T02:00:00.000Z",
+            "2027-01-04 02:00 UTC",
+            "2027-01-04T03:00:00+01:00",
+            "2027-01-04 03:00:00 +0100",
+            "2027-01-03T21:00-05:00",
+        ] {
+            assert_eq!(parse(text).as_deref(), Ok("2027-01-04T02:00:00Z"), "{text}");
+        }
+    }
+
+    #[test]
+    fn ambiguous_times_name_their_cause() {
+        for (text, cause) in [
+            ("2027-01-04 02:00", "no time zone"),
+            ("2027-01-04T02:00:00", "no time zone"),
+            ("2027-01-04T14:00Z", "in the future"),
+            ("02:00", "expected"),
+            ("12", "expected"),
+            ("yesterday", "expected"),
+            ("2027-01-04T02:0ä:00Z", "expected"),
+        ] {
+            assert!(parse(text).unwrap_err().contains(cause), "{text}");
+        }
+    }
+}
