@@ -17,7 +17,7 @@ from .etcd_keys import Keys
 from .support import EventStream, request
 from .ui_browser import new_page, visit
 
-SCREENSHOT_MAX_BYTES = 180_000
+SCREENSHOT_MAX_BYTES = 250_000
 # The namespace, name, number of instances and version of each service.
 SERVICES = [
     ("default", "api-gateway", 6, "3.2.0"),

@@ -20,7 +20,7 @@ BAD = {"workers": "0", "timeout": "1ms", "pool": "8", "legacy": None, "<b>new": 
 NEIGHBOURS = ["config/race/a-db", "config/race/b"]
 STORY = [
     re.compile(r"^5 keysChanged by alice"),
-    re.compile(r"^webLost its last instance by deployer: exit status 3"),
+    re.compile(r"^webLost its last instance: exit status 3, reported by deployer"),
     re.compile(r"^5 keysChanged by deployer"),
     re.compile(r"^4 keysChanged by deployer"),
 ]

@@ -72,13 +72,20 @@ export function rowList(rows) {
 function entry(row) {
   const [words, tone] = KINDS[row.kind] ?? ["Changed", "unknown"];
   const isRepeated = row.count > 1 && row.keys.length <= 1;
+  const end = dateTime(row.lastTime);
   return h("li", { "data-tone": tone },
-    h("div.tags", subject(row), h("span", words, byAuthor(row.author), row.detail && `: ${row.detail}`),
+    h("div.tags", subject(row), h("span", sentence(words, row)),
       isRepeated && h("span.tag", `${number(Number(row.count))} times`), undoLink(row)),
     members(row),
-    h("p.footnote", exactTime(row.time), isRepeated && ` to ${dateTime(row.lastTime)}`,
+    h("p.footnote", exactTime(row.time), isRepeated && end !== dateTime(row.time) && ` to ${end}`,
       ` · ${ago(row.lastTime)} · revision ${number(row.revision)}`,
       ["DEREGISTERED", "DEPLOYED"].includes(row.kind) && ` · ${count(row.remaining, "instance")} left`));
+}
+
+/** The author of a failure only reported it. */
+function sentence(words, { kind, author, detail }) {
+  const [by, cause] = [byAuthor(author), detail ? `: ${detail}` : ""];
+  return by && ["LOST", "FAILED"].includes(kind) ? `${words}${cause}, reported${by}` : `${words}${by}${cause}`;
 }
 
 function subject({ kind, namespace, name, keys, count: total }) {
