@@ -73,6 +73,9 @@ def new_page(harness, requests_may_fail: bool = False, **options):
         yield page
         unexpected = [error for error in errors if not (requests_may_fail and error.startswith(FAILED_REQUEST))]
         assert_equal(unexpected, [], "errors in the browser's console")
+    except Exception as failure:
+        failure.add_note(f"The browser's console: {errors}")
+        raise
     finally:
         context.close()
 

@@ -414,7 +414,7 @@ def _test_list_keys_at(node):
 
 @rpc_test("History/ListTimeline")
 def _test_list_timeline(node):
-    service = unique_name("timeline")
+    service = f"rpc-timeline-{node.name}"
     register(node, new_instance(service, "a"), permanent=True)
     node.registry.Deregister(pb.DeregisterRequest(key=instance_key(service, "a"), failure="exit status 1"))
     rows = check_header(node.history.ListTimeline(pb.ListTimelineRequest(service=service))).rows

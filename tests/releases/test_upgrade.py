@@ -3,7 +3,9 @@
 import os
 import re
 from contextlib import ExitStack
+from functools import partial
 
+import grpc
 import pytest
 
 from history import api_support as history
@@ -72,7 +74,15 @@ def write_with_token(harness, cluster, token):
         node.registry.Drain(pb.DrainRequest(key=instance_key("authored", "a")))
         node.registry.Undrain(pb.UndrainRequest(key=instance_key("authored", "a")))
         request = pb.DeregisterRequest(key=instance_key("authored", "a"), failure="exit status 1")
-        node.registry.Deregister(request, metadata=(("roster-on-behalf-of", "team"),))
+        deregister = partial(node.registry.Deregister, request, metadata=(("roster-on-behalf-of", "team"),))
+        try:
+            deregister()
+        except grpc.RpcError as refusal:
+            # A node of an earlier release refuses the field, and the libraries then omit it.
+            assert not os.path.samefile(f"/proc/{server.pid}/exe", harness.binary)
+            assert "does not support field 6" in refusal.details()
+            request.ClearField("failure")
+            deregister()
         assert not list_all(node, select_services("authored"))[1]
     cluster.assert_same_state()
 

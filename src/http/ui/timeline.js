@@ -60,21 +60,22 @@ export function followActions(sources, { namespace, service }) {
 }
 
 export function actionsCard({ namespace, service }, rows = []) {
-  return rows.length > 0 && card("Drains and updates", rowList(rows.slice(0, ACTIONS_SHOWN)),
+  return rows.length > 0 && card("Drains and updates", rowList(rows.slice(0, ACTIONS_SHOWN), false),
     h("p.footnote", h("a", { href: `#/changes?service=${namespace}/${service}` }, "All changes of this service")));
 }
 
 /** Each row stands where its last change belongs, so that the first row of a service is its current state. */
-export function rowList(rows) {
-  return h("ol.timeline.changes", rows.toSorted((a, b) => b.lastRevision - a.lastRevision).map(entry));
+export function rowList(rows, hasSubjects = true) {
+  const sorted = rows.toSorted((a, b) => b.lastRevision - a.lastRevision);
+  return h("ol.timeline.changes", sorted.map((row) => entry(row, hasSubjects)));
 }
 
-function entry(row) {
+function entry(row, hasSubject) {
   const [words, tone] = KINDS[row.kind] ?? ["Changed", "unknown"];
   const isRepeated = row.count > 1 && row.keys.length <= 1;
   const end = dateTime(row.lastTime);
   return h("li", { "data-tone": tone },
-    h("div.tags", subject(row), h("span", sentence(words, row)),
+    h("div.tags", hasSubject && subject(row), h("span", sentence(words, row)),
       isRepeated && h("span.tag", `${number(Number(row.count))} times`), undoLink(row)),
     members(row),
     h("p.footnote", exactTime(row.time), isRepeated && end !== dateTime(row.time) && ` to ${end}`,
