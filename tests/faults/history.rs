@@ -83,6 +83,8 @@ pub enum Event {
     /// A new view of the membership, valid until the next view. A run with static membership might not record any
     /// views.
     View(MembershipView),
+    /// The initial members of real servers, which keep them in a snapshot instead of the log.
+    Founders(Configuration),
 }
 
 /// The description of a run.

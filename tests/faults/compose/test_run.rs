@@ -15,7 +15,7 @@ use super::{
     docker::{Project, node_name},
 };
 use crate::{
-    history::{ClientImpact, Event, Fault, HISTORY_FILE, History, NodeHash, Run, hex},
+    history::{ClientImpact, Configuration, Event, Fault, HISTORY_FILE, History, NodeHash, Run, hex},
     processes::{
         committed_log, print_line,
         results::{HARNESS_FAILURE, RunResults},
@@ -56,6 +56,8 @@ impl TestRun {
         all.iter().for_each(|&node| cluster.increment_start_count(node));
         cluster.wait_ready(&all, TIMEOUT).await.map_err(io::Error::other)?;
         let recorder = Recorder::to_file(run, &dir.join(HISTORY_FILE))?;
+        let addresses = all.iter().map(|&node| format!("{}:7500", node_name(node)));
+        recorder.record(Event::Founders(Configuration::of_founders(addresses)));
         let mut test = Self {
             rng: StdRng::seed_from_u64(options.seed),
             results: RunResults::default(),

@@ -7,8 +7,8 @@ use std::{
 };
 
 use super::{
-    Call, DurabilityUpdate, Event, Fault, LeaseHeldPeriod, MembershipView, NodeHash, NodeLogEntry, Run, Sample,
-    WatchStream,
+    Call, Configuration, DurabilityUpdate, Event, Fault, LeaseHeldPeriod, MembershipView, NodeHash, NodeLogEntry, Run,
+    Sample, WatchStream,
     keys::{KeyCall, KeyWatch, LockHeldPeriod},
 };
 
@@ -41,6 +41,8 @@ pub struct History {
     pub durability_updates: Vec<DurabilityUpdate>,
     /// The views of the cluster's membership, in chronological order. May be empty if the membership never changes.
     pub views: Vec<MembershipView>,
+    /// The initial members, unless the log starts with them.
+    pub founders: Option<Configuration>,
     /// True if the last line was incomplete, e.g. because the recorder was killed. All earlier lines are included.
     pub truncated: bool,
 }
@@ -89,6 +91,7 @@ impl History {
             hashes: Vec::new(),
             durability_updates: Vec::new(),
             views: Vec::new(),
+            founders: None,
             truncated: false,
         }
     }
@@ -127,6 +130,7 @@ impl History {
             Event::StateHash(hash) => self.hashes.push(hash),
             Event::Durable(durable) => self.durability_updates.push(durable),
             Event::View(view) => self.views.push(view),
+            Event::Founders(founders) => self.founders = Some(founders),
         }
         Ok(())
     }
@@ -195,6 +199,7 @@ impl History {
             .chain(self.hashes.iter().cloned().map(Event::StateHash))
             .chain(self.durability_updates.iter().cloned().map(Event::Durable))
             .chain(self.views.iter().cloned().map(Event::View))
+            .chain(self.founders.clone().map(Event::Founders))
     }
 }
 

@@ -27,6 +27,19 @@ pub struct Member {
 }
 
 impl Configuration {
+    /// Returns the voters n1, n2 and so on, with the ids 1, 2 and so on.
+    pub fn of_founders(peer_addresses: impl IntoIterator<Item = String>) -> Self {
+        let member = |(id, peer_address): (u64, String)| {
+            let name = format!("n{id}");
+            (id, Member { name, peer_address })
+        };
+        let members: BTreeMap<u64, Member> = (1..).zip(peer_addresses).map(member).collect();
+        Self {
+            voters: vec![members.keys().copied().collect()],
+            members,
+        }
+    }
+
     pub fn is_joint(&self) -> bool {
         self.voters.len() > 1
     }

@@ -187,7 +187,14 @@ impl LogReplay {
             .hashes
             .iter()
             .find_map(|hash| ClusterId::parse(hash.cluster_id.as_ref()?));
-        replayer::replay_log(&log, cluster_id, &hash_indexes, options, &mut replay);
+        replayer::replay_log(
+            &log,
+            cluster_id,
+            history.founders.as_ref(),
+            &hash_indexes,
+            options,
+            &mut replay,
+        );
         replay
     }
 

@@ -54,6 +54,7 @@ struct EntryProgress {
 pub(super) fn replay_log(
     log: &[&NodeLogEntry],
     cluster_id: Option<ClusterId>,
+    founders: Option<&Configuration>,
     hash_indexes: &BTreeSet<u64>,
     options: ReplayOptions,
     replay: &mut LogReplay,
@@ -78,7 +79,7 @@ pub(super) fn replay_log(
         dedup: DedupTable::default(),
         current_records: HashMap::new(),
     };
-    let mut members = None;
+    let mut members = founders.map(members_of);
     for log_entry in log {
         replayer.replay.log_entries += 1;
         if replayer
@@ -90,7 +91,6 @@ pub(super) fn replay_log(
             replayer.replay.terms.push((log_entry.index, log_entry.term));
         }
         if let Payload::Membership(configuration) = &log_entry.payload {
-            // The first configuration in a real server's log only adds the client addresses of the initial members.
             let after = members_of(configuration);
             replayer
                 .registry

@@ -68,6 +68,8 @@ pub struct NaiveModel {
     wall_ms: u64,
     changes: Vec<Change>,
     key_changes: Vec<KeyChange>,
+    /// The number of writes that the latest transaction ran, including those that changed nothing.
+    last_txn_writes: usize,
     history: history::NaiveHistory,
     timeline: timeline::NaiveTimeline,
 }
@@ -150,6 +152,7 @@ impl NaiveModel {
             wall_ms: 0,
             changes: Vec::new(),
             key_changes: Vec::new(),
+            last_txn_writes: 0,
             history: history::NaiveHistory::default(),
             timeline: timeline::NaiveTimeline::default(),
         }
@@ -902,6 +905,7 @@ impl NaiveModel {
         let mut nested = Vec::new();
         let writes = self.writes_to_run(txn, &mut nested);
         let succeeded = nested.remove(0);
+        self.last_txn_writes = writes.len();
         let (revision, mut keys) = (self.revision.next(), self.stored_keys.clone());
         let (mut changes, mut deleted) = (Vec::new(), Vec::new());
         for write in writes {

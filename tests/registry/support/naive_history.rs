@@ -83,8 +83,8 @@ impl NaiveModel {
         for index in self.history.recorded.0..self.changes.len() {
             self.record_change(&self.changes[index].clone(), author, failure);
         }
-        let is_alone =
-            matches!(command, Some(Command::Txn(_))) && self.key_changes.len() == self.history.recorded.1 + 1;
+        let is_one_write = matches!(command, Some(Command::Txn(_))) && self.last_txn_writes == 1;
+        let is_alone = is_one_write && self.key_changes.len() == self.history.recorded.1 + 1;
         for index in self.history.recorded.1..self.key_changes.len() {
             self.record_key_change(&self.key_changes[index].clone(), author, is_alone);
         }

@@ -31,7 +31,7 @@ use super::{
     results::{HARNESS_FAILURE, RunResults},
 };
 use crate::{
-    history::{Event, Fault, HISTORY_FILE, History, MembershipView, Run},
+    history::{Configuration, Event, Fault, HISTORY_FILE, History, MembershipView, Run},
     recorder::Recorder,
     traffic::{self, ClientKind, Target},
 };
@@ -83,6 +83,8 @@ impl TestRun {
         let seed = run.seed;
         let cluster = Cluster::create(config, dir).await?;
         let recorder = Recorder::to_file(run, &dir.join(HISTORY_FILE))?;
+        let addresses = (0..config.nodes).map(|node| cluster.servers[node].advertised_address());
+        recorder.record(Event::Founders(Configuration::of_founders(addresses)));
         let mut test = Self {
             recorder,
             rng: StdRng::seed_from_u64(seed),
