@@ -128,10 +128,10 @@ fn register((mut registry, requests): (Registry, Vec<Vec<u8>>)) -> (Registry, Ve
 }
 
 fn setup_put(prefix: &str) -> (Registry, Vec<WriteRequest>) {
-    let request = |index: usize| {
+    let request = |index: usize, byte: u8| {
         let put = internal::PutKey {
             key: format!("{prefix}/{index}").into(),
-            value: Some(vec![0; 100]),
+            value: Some(vec![byte; 100]),
             lease_id: Some(0),
             ..Default::default()
         };
@@ -141,8 +141,9 @@ fn setup_put(prefix: &str) -> (Registry, Vec<WriteRequest>) {
             ..Default::default()
         })
     };
-    let registry = apply_each(populated_registry(0), (0..10_000).map(request));
-    (registry, (0..ENTRY_COUNT).map(request).collect())
+    let registry = apply_each(populated_registry(0), (0..10_000).map(|index| request(index, 0)));
+    // The same value again would add no version.
+    (registry, (0..ENTRY_COUNT).map(|index| request(index, 1)).collect())
 }
 
 fn apply_each(mut registry: Registry, requests: impl IntoIterator<Item = WriteRequest>) -> Registry {
