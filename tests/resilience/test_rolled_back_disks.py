@@ -191,7 +191,8 @@ def test_contradicted_node_serves_nothing_and_keeps_its_writes(new_cluster, tmp_
 
 def assert_keeps_its_data(server):
     wait_for_alarm(server, "LOG_DIVERGED", server)
-    wait("the cause is stored", lambda: "cause diverged" in (server.data_dir / "quarantine").read_text())
+    stored = server.data_dir / "quarantine"
+    wait("the cause is stored", lambda: stored.exists() and "cause diverged" in stored.read_text())
     assert_unchanged(lambda: sorted(server.data_dir.glob("old-data*")), ELECTION_S)
     assert not any(server.data_dir.glob("old-data*"))
 
