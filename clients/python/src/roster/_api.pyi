@@ -14,6 +14,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class CancelWatch(_message.Message):
+    __slots__ = ("watch_id",)
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    watch_id: int
+    def __init__(self, watch_id: _Optional[int] = ...) -> None: ...
+
 class Change(_message.Message):
     __slots__ = ("kind", "instance", "removed", "reason", "revision")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -63,6 +69,14 @@ class CountWatchersResponse(_message.Message):
     header: Header
     nodes: _containers.RepeatedCompositeFieldContainer[WatcherCount]
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[WatcherCount, _Mapping]]] = ...) -> None: ...
+
+class CreateWatch(_message.Message):
+    __slots__ = ("watch_id", "watch")
+    WATCH_ID_FIELD_NUMBER: _ClassVar[int]
+    WATCH_FIELD_NUMBER: _ClassVar[int]
+    watch_id: int
+    watch: WatchRequest
+    def __init__(self, watch_id: _Optional[int] = ..., watch: _Optional[_Union[WatchRequest, _Mapping]] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
     __slots__ = ("key", "expected_mod_revision", "incarnation", "lease_id", "request_id", "failure", "overdue")
@@ -861,6 +875,14 @@ class Reset(_message.Message):
     reason: Reset.Reason
     def __init__(self, reason: _Optional[_Union[Reset.Reason, str]] = ...) -> None: ...
 
+class ResumeWatch(_message.Message):
+    __slots__ = ("create", "position_age")
+    CREATE_FIELD_NUMBER: _ClassVar[int]
+    POSITION_AGE_FIELD_NUMBER: _ClassVar[int]
+    create: CreateWatch
+    position_age: _duration_pb2.Duration
+    def __init__(self, create: _Optional[_Union[CreateWatch, _Mapping]] = ..., position_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
 class RevokeLeaseRequest(_message.Message):
     __slots__ = ("lease_id", "request_id")
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -903,6 +925,14 @@ class Services(_message.Message):
     names: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class ShareProgress(_message.Message):
+    __slots__ = ("interval", "seq")
+    INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    interval: _duration_pb2.Duration
+    seq: int
+    def __init__(self, interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., seq: _Optional[int] = ...) -> None: ...
+
 class Status(_message.Message):
     __slots__ = ("code", "message", "details")
     CODE_FIELD_NUMBER: _ClassVar[int]
@@ -912,6 +942,14 @@ class Status(_message.Message):
     message: str
     details: _containers.RepeatedCompositeFieldContainer[_any_pb2.Any]
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., details: _Optional[_Iterable[_Union[_any_pb2.Any, _Mapping]]] = ...) -> None: ...
+
+class StreamClock(_message.Message):
+    __slots__ = ("seq", "elapsed")
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    ELAPSED_FIELD_NUMBER: _ClassVar[int]
+    seq: int
+    elapsed: _duration_pb2.Duration
+    def __init__(self, seq: _Optional[int] = ..., elapsed: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
     __slots__ = ("key", "status", "weight", "version", "add_tags", "remove_tags", "set_metadata", "remove_metadata", "expected_mod_revision", "incarnation", "request_id")
@@ -956,6 +994,18 @@ class UpdateResponse(_message.Message):
     changed: bool
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ..., changed: _Optional[bool] = ...) -> None: ...
 
+class WatchManyRequest(_message.Message):
+    __slots__ = ("create", "cancel", "share_progress", "resume")
+    CREATE_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_FIELD_NUMBER: _ClassVar[int]
+    SHARE_PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    create: CreateWatch
+    cancel: CancelWatch
+    share_progress: ShareProgress
+    resume: ResumeWatch
+    def __init__(self, create: _Optional[_Union[CreateWatch, _Mapping]] = ..., cancel: _Optional[_Union[CancelWatch, _Mapping]] = ..., share_progress: _Optional[_Union[ShareProgress, _Mapping]] = ..., resume: _Optional[_Union[ResumeWatch, _Mapping]] = ...) -> None: ...
+
 class WatchRequest(_message.Message):
     __slots__ = ("selector", "snapshot", "after", "now", "progress_interval", "max_age")
     SELECTOR_FIELD_NUMBER: _ClassVar[int]
@@ -973,7 +1023,7 @@ class WatchRequest(_message.Message):
     def __init__(self, selector: _Optional[_Union[Selector, _Mapping]] = ..., snapshot: _Optional[bool] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., now: _Optional[bool] = ..., progress_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("watch_id", "header", "kind", "changes", "position", "more", "reset", "status", "datacenter")
+    __slots__ = ("watch_id", "header", "kind", "changes", "position", "more", "reset", "status", "datacenter", "watch_ids", "clock")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         KIND_UNSPECIFIED: _ClassVar[WatchResponse.Kind]
@@ -995,6 +1045,8 @@ class WatchResponse(_message.Message):
     RESET_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    WATCH_IDS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
     watch_id: int
     header: Header
     kind: WatchResponse.Kind
@@ -1004,7 +1056,9 @@ class WatchResponse(_message.Message):
     reset: Reset
     status: Status
     datacenter: str
-    def __init__(self, watch_id: _Optional[int] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., kind: _Optional[_Union[WatchResponse.Kind, str]] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., more: _Optional[bool] = ..., reset: _Optional[_Union[Reset, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., datacenter: _Optional[str] = ...) -> None: ...
+    watch_ids: _containers.RepeatedScalarFieldContainer[int]
+    clock: StreamClock
+    def __init__(self, watch_id: _Optional[int] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., kind: _Optional[_Union[WatchResponse.Kind, str]] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., more: _Optional[bool] = ..., reset: _Optional[_Union[Reset, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., datacenter: _Optional[str] = ..., watch_ids: _Optional[_Iterable[int]] = ..., clock: _Optional[_Union[StreamClock, _Mapping]] = ...) -> None: ...
 
 class WatcherCount(_message.Message):
     __slots__ = ("node", "watchers", "seen", "error")
