@@ -5,6 +5,7 @@
 //! validated result.
 
 mod address;
+mod capacity;
 mod datacenters;
 mod deprecated;
 mod first_start;
@@ -24,6 +25,7 @@ use roster_api::{
 use serde::Deserialize;
 
 use self::address::{Schemes, is_unspecified};
+use self::capacity::Capacity;
 pub(crate) use self::datacenters::RemoteConfig;
 pub use self::datacenters::{DatacenterConfig, RemoteSettings};
 use crate::{
@@ -118,6 +120,12 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_ALLOWED_HOST", value_name = "HOST,…", value_delimiter = ',')]
     #[serde(deserialize_with = "config_file::list")]
     pub allowed_host: Option<Vec<String>>,
+    /// Maximum client connections, by default one for each 128 KiB of memory, and at least 20000
+    #[arg(long, env = "ROSTER_CLIENT_CONNECTIONS", value_name = "COUNT")]
+    pub client_connections: Option<usize>,
+    /// Maximum watches, by default one for each 32 KiB of memory, and at least 50000
+    #[arg(long, env = "ROSTER_WATCHES", value_name = "COUNT")]
+    pub watches: Option<usize>,
     /// Maximum client connections per remote address, by default a quarter of the total limit; raise it for proxies
     #[arg(long, env = "ROSTER_CONNECTIONS_PER_ADDRESS", value_name = "COUNT")]
     pub connections_per_address: Option<NonZeroUsize>,
@@ -230,6 +238,7 @@ pub struct Config {
     /// True if the node may listen on addresses other than loopback.
     pub allows_remote: bool,
     pub allowed_hosts: AllowedHosts,
+    pub(crate) capacity: Capacity,
     pub connections_per_address: Option<usize>,
     /// The number of threads that serve clients, or `None` to derive it from the number of CPUs.
     pub(crate) threads: Option<usize>,
@@ -278,6 +287,8 @@ impl Settings {
             tls_optional: self.tls_optional.or(fallback.tls_optional),
             insecure: self.insecure.or(fallback.insecure),
             allowed_host: self.allowed_host.or(fallback.allowed_host),
+            client_connections: self.client_connections.or(fallback.client_connections),
+            watches: self.watches.or(fallback.watches),
             connections_per_address: self.connections_per_address.or(fallback.connections_per_address),
             threads: self.threads.or(fallback.threads),
             heartbeat: self.heartbeat.or(fallback.heartbeat),
@@ -354,6 +365,7 @@ impl Settings {
                 .collect::<Result<_, _>>()?,
             client_ca: self.client_ca.clone(),
             allows_remote,
+            capacity: Capacity::new(self.client_connections, self.watches)?,
             connections_per_address: self.connections_per_address.map(NonZeroUsize::get),
             threads: check_range("threads", self.threads, THREADS_RANGE)?,
             allowed_hosts: AllowedHosts::parse(self.allowed_host.iter().flatten())

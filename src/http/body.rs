@@ -30,7 +30,7 @@ pub(super) async fn authenticate_before_large_body(api: &Api, head: &Parts, is_e
     if is_empty || declares_small_body(&head.headers) {
         return Ok(());
     }
-    let result = grpc::call_encoded(api, "Auth/GetCaller", Bytes::new(), None).await;
+    let result = grpc::call_encoded(api, "Auth/GetCaller", Bytes::new()).await;
     result.err().filter(Error::is_denial).map_or(Ok(()), Err)
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Call {
 impl Call {
     /// Calls the URL's gRPC method, and returns its response as JSON.
     pub(super) async fn respond(&self, request: &impl Message) -> Result<Response> {
-        let response = grpc::call_encoded(&self.api, self.action.rpc, request.encode_to_vec().into(), None).await?;
+        let response = grpc::call_encoded(&self.api, self.action.rpc, request.encode_to_vec().into()).await?;
         let json = grpc::to_json(grpc::method(self.action.rpc).output(), response).await?;
         Ok(json_response(json))
     }

@@ -8,7 +8,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use http::{Method, header, request::Parts};
-use tonic::Status;
+use roster_api::BACKGROUND_KEY;
+use tonic::{Request, Status};
 
 use super::{
     body::read_body,
@@ -58,7 +59,14 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
         request = grpc::from_json(method.input(), request).await?;
         body_lease::check_call(name, &request)?;
     }
-    let response = grpc::call_encoded(&api, name, request, timeout).await?;
+    let mut request = Request::new(request);
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
+    if let Some(value) = head.headers.get(BACKGROUND_KEY) {
+        request.metadata_mut().as_mut().insert(BACKGROUND_KEY, value.clone());
+    }
+    let response = grpc::call_with(&api, name, request).await?;
     if is_json {
         return grpc::to_json(method.output(), response).await.map(json_response);
     }

@@ -1,6 +1,6 @@
 //! Calls the node's own gRPC services, and converts their messages to and from JSON.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::stream;
@@ -48,17 +48,18 @@ pub(super) fn method(name: &str) -> MethodDescriptor {
 }
 
 /// Makes a unary call with an encoded request, and returns the encoded response.
-pub(super) async fn call_encoded(api: &Api, name: &str, request: Bytes, timeout: Option<Duration>) -> Result<Bytes> {
-    let mut request = Request::new(request);
-    if let Some(timeout) = timeout {
-        request.set_timeout(timeout);
-    }
+pub(super) async fn call_encoded(api: &Api, name: &str, request: Bytes) -> Result<Bytes> {
+    call_with(api, name, Request::new(request)).await
+}
+
+/// Like [`call_encoded`], for a request with metadata.
+pub(super) async fn call_with(api: &Api, name: &str, request: Request<Bytes>) -> Result<Bytes> {
     let response = client(api).unary(request, path(name), BytesCodec).await?;
     Ok(api.connection().charge_bytes(response.into_inner()))
 }
 
 pub(super) async fn call<R: Message + Default>(api: &Api, name: &str, request: &impl Message) -> Result<R> {
-    let response = call_encoded(api, name, request.encode_to_vec().into(), None).await?;
+    let response = call_encoded(api, name, request.encode_to_vec().into()).await?;
     Ok(R::decode(response).expect("the node's own response is valid"))
 }
 

@@ -12,7 +12,7 @@ use super::{
     events, grpc,
     json::to_json_line,
     params::{self, Param},
-    routes::{PROMETHEUS_PATH, ROUTES, Route},
+    routes::{PROMETHEUS_PATH, ROUTES, Route, WATCHES_PATH},
 };
 
 const PACKAGES: [&str; 2] = ["roster.v1", HTTP_PACKAGE];
@@ -53,10 +53,11 @@ fn generate() -> Value {
 }
 
 fn operation(route: &Route) -> Value {
-    let mut content = json_content(&match route.path {
-        PROMETHEUS_PATH => prometheus_schema(),
-        _ => reference(response_message(&route.action).name()),
-    });
+    let mut content = match route.path {
+        PROMETHEUS_PATH => json_content(&prometheus_schema()),
+        WATCHES_PATH => json!({}),
+        _ => json_content(&reference(response_message(&route.action).name())),
+    };
     let mut description = "Success.".to_owned();
     if let Some(stream) = &route.stream {
         content[events::MEDIA_TYPE] = json!({ "schema": { "type": "string" } });

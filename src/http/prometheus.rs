@@ -39,7 +39,7 @@ pub(super) async fn targets(call: Call) -> Result<Response> {
     let port_name = call.query.parse_one(params::PORT, parse_port_name)?;
     let (mut groups, mut bytes, mut charges) = (Vec::new(), 0, Vec::new());
     loop {
-        let encoded = grpc::call_encoded(&call.api, call.action.rpc, request.encode_to_vec().into(), None).await?;
+        let encoded = grpc::call_encoded(&call.api, call.action.rpc, request.encode_to_vec().into()).await?;
         let port_name = port_name.clone();
         let conversion = grpc::convert(encoded.len(), move || {
             let page = v1::ListResponse::decode(encoded).expect("the node's own response is valid");

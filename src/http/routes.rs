@@ -19,6 +19,8 @@ use super::{
 };
 
 pub(super) const PROMETHEUS_PATH: &str = "/v1/prometheus";
+/// The only route that always responds with a stream.
+pub(super) const WATCHES_PATH: &str = "/v1/watches";
 
 const NAMESPACES: &[Param] = &[NAMESPACE, ALL_NAMESPACES];
 const SERVICES: &[Param] = &[SERVICE, PREFIX];
@@ -62,7 +64,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 35] = [
+pub(super) static ROUTES: [Route; 36] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
@@ -96,6 +98,10 @@ pub(super) static ROUTES: [Route; 35] = [
         action!("Registry/List", reads::list_instances, [SERVICES, NAMESPACES, FILTERS, READ, PAGE]))
         .with_stream(action!("Registry/Watch", events::watch_instances,
             [SERVICES, NAMESPACES, FILTERS, STREAM, &[AFTER]])),
+    route(Method::POST, WATCHES_PATH, "watchMany", "Run several watches on one stream of server-sent events",
+        action!("Registry/WatchMany", events::watch_many, []))
+        .with_stream(action!("Registry/WatchMany", events::watch_many, []))
+        .with_body("WatchManyRequests"),
     route(Method::GET, "/v1/namespaces", "listNamespaces", "List the namespaces",
         action!("Registry/ListNamespaces", reads::list_namespaces, [READ, PAGE])),
     route(Method::GET, "/v1/changes", "listChanges", "List the recent changes of a service or an instance",

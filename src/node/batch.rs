@@ -173,6 +173,11 @@ impl<C: Call> Queue<C> {
         self.waiting.push_back((arrived_at, call));
     }
 
+    /// Returns the total size of the waiting calls.
+    pub(super) fn size(&self) -> usize {
+        self.size
+    }
+
     /// Returns the waiting calls, oldest first.
     pub(super) fn calls(&self) -> impl Iterator<Item = &C> {
         self.waiting.iter().map(|(_, call)| call)

@@ -48,6 +48,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub(crate) use self::active_watches::Activity;
 pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
 pub(crate) use self::datacenters::{Datacenters, Mirror, Remote, Source, SourceError};
+pub(crate) use self::renewals::RenewalPace;
 pub(crate) use self::space::Shortage;
 use self::{
     active_watches::ActiveWatches,
@@ -71,10 +72,7 @@ pub use self::{
 };
 pub use crate::raft::{Configuration, MembershipError};
 use crate::{
-    model::{
-        ClusterId, Member, MemberRole, NodeId, NodeName, Position, Revision, Selector, Term,
-        limits::WATCHES_PER_NODE_MAX,
-    },
+    model::{ClusterId, Member, MemberRole, NodeId, NodeName, Position, Revision, Selector, Term},
     mount::Mounts,
     peer::Peers,
     raft::{Leadership, Raft},
@@ -242,10 +240,9 @@ impl Node {
     }
 
     pub(crate) fn open_watch(&self, hub: &Arc<Hub>, selector: Selector, start: Start) -> Result<Watch, NodeError> {
-        if self.watch_count() >= WATCHES_PER_NODE_MAX {
-            return Err(NodeError::TooManyWatches {
-                limit: WATCHES_PER_NODE_MAX,
-            });
+        let limit = self.hub().watch_limit();
+        if self.watch_count() >= limit {
+            return Err(NodeError::TooManyWatches { limit });
         }
         hub.watch(selector, start).map_err(|error| match error {
             WatchError::TooManyWatches { limit } => NodeError::TooManyWatches { limit },

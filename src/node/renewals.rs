@@ -45,9 +45,27 @@ const BATCH_THRESHOLDS: &[BatchThreshold] = &{
 /// The maximum number of queued renewals whose callers have timed out. The oldest are dropped first.
 const UNCONFIRMED_RENEWALS_MAX: usize = ENTRY_MAX_RENEWALS;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A background renewal is held for this part of its TTL, but at most for [`HOLD_MAX`].
+const HOLD_TTL_DIVISOR: u32 = 50;
+const HOLD_MAX: Duration = Duration::from_millis(250);
+/// So many renewals are worth a log entry, and aren't held any longer.
+const HELD_RENEWALS_MAX: usize = 256;
+
+/// How urgent a renewal is, and how long its caller waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RenewalPace {
+    /// The renewal is sent at once, with the usual timeout.
+    Prompt,
+    /// The renewal may wait for others, with the usual timeout.
+    Background,
+    /// The renewal is sent at once, and the caller waits until this time.
+    WaitUntil(Instant),
+}
 
 pub(super) struct ClientRenewals {
     ids: Vec<LeaseId>,
+    /// Until this time, the renewals only go to the leader along with others.
+    held_until: Instant,
     reply: oneshot::Sender<RenewalResults>,
     _permit: Option<Guard>,
 }
@@ -94,21 +112,32 @@ impl Node {
     ///
     /// The [`RenewalBatcher`] task passes the ids to [`Node::renew_on_leader`].
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
-        self.renew_with_permit(ids, None, None).await
+        self.renew_with_permit(ids, None, RenewalPace::Prompt).await
     }
 
     /// Like [`Self::renew`], but holds a permit for as long as the renewals are queued, even after the call times out.
-    /// A `deadline` replaces the usual timeout.
     pub(crate) async fn renew_with_permit(
         &self,
         ids: Vec<LeaseId>,
         _permit: Option<Guard>,
-        deadline: Option<Instant>,
+        pace: RenewalPace,
     ) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
-        let count = ids.len() as u64;
-        let deadline = deadline.unwrap_or_else(|| Instant::now() + self.renewal_timeout(&ids));
+        let (count, now) = (ids.len() as u64, Instant::now());
+        let (held_until, deadline) = match pace {
+            RenewalPace::Prompt => (now, now + self.renewal_timeout(&ids)),
+            RenewalPace::Background => {
+                let hold = HOLD_MAX.min(self.shortest_ttl(&ids) / HOLD_TTL_DIVISOR);
+                (now + hold, now + self.renewal_timeout(&ids))
+            }
+            RenewalPace::WaitUntil(deadline) => (now, deadline),
+        };
         let (reply, response) = oneshot::channel();
-        let sent = self.0.renewals.send(ClientRenewals { ids, reply, _permit });
+        let sent = self.0.renewals.send(ClientRenewals {
+            ids,
+            held_until,
+            reply,
+            _permit,
+        });
         sent.map_err(|failure| NodeError::from_failure(failure, "renewals", None))?;
         let (counts, _stage) = (self.renewal_counts(), Stage::Renewal.start());
         let mut pending = PendingRenewals { counts, count };
@@ -125,14 +154,17 @@ impl Node {
 
     /// Returns the time after which a renewal of these leases is reported as unconfirmed.
     pub(crate) fn renewal_timeout<'a>(&self, ids: impl IntoIterator<Item = &'a LeaseId>) -> Duration {
-        let view = self.hub().view();
-        let ttl = ids
-            .into_iter()
-            .map(|id| view.state.lease(*id))
-            .map(|lease| lease.map_or(UNKNOWN_LEASE_TTL, |lease| lease.ttl.as_duration()))
-            .fold(Duration::MAX, Duration::min);
+        let ttl = self.shortest_ttl(ids);
         let expected = self.raft().steady_commit_latency() * COMMITS_PER_RENEWAL_MAX;
         expected.clamp(RENEWAL_TIMEOUT_MAX.min(ttl / 4), CALL_TIMEOUT.min(ttl / 2))
+    }
+
+    fn shortest_ttl<'a>(&self, ids: impl IntoIterator<Item = &'a LeaseId>) -> Duration {
+        let view = self.hub().view();
+        ids.into_iter()
+            .map(|id| view.state.lease(*id))
+            .map(|lease| lease.map_or(UNKNOWN_LEASE_TTL, |lease| lease.ttl.as_duration()))
+            .fold(Duration::MAX, Duration::min)
     }
 }
 
@@ -150,6 +182,15 @@ impl RenewalBatcher {
     pub(super) async fn run(node: Node, queue: Queue<ClientRenewals>) {
         let (leadership, stop) = (node.raft().leadership(), node.stopping());
         drop(batch::run(&mut Self { node, queue }, leadership, stop).await);
+    }
+
+    /// Returns the time at which the next message is due.
+    fn next_message_at(&self, in_flight: usize) -> Option<Instant> {
+        let due = self.queue.next_batch_at(in_flight)?;
+        if self.queue.size() >= HELD_RENEWALS_MAX {
+            return Some(due);
+        }
+        Some(due.max(self.queue.calls().map(|client| client.held_until).min()?))
     }
 
     /// Requeues the renewals, and drops the oldest unconfirmed ones in excess of [`UNCONFIRMED_RENEWALS_MAX`].
@@ -179,7 +220,7 @@ impl Batcher for RenewalBatcher {
 
     fn next(&mut self, in_flight: usize) -> NextAction<Self::Output> {
         self.queue.receive_ready();
-        let (now, due) = (Instant::now(), self.queue.next_batch_at(in_flight));
+        let (now, due) = (Instant::now(), self.next_message_at(in_flight));
         if due.is_none_or(|due| due > now) {
             return NextAction::Wait(due);
         }

@@ -33,8 +33,6 @@ use crate::{
     },
 };
 
-/// The maximum number of client connections. The file descriptor limit may lower it.
-const CLIENT_CONNECTIONS_MAX: usize = 20_000;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 /// The size of an HTTP/1 connection's buffer, which limits the URL and the headers of a request.
@@ -61,8 +59,9 @@ pub(super) struct ClientQuotas {
 }
 
 impl ClientQuotas {
-    pub(super) fn new(per_address: Option<usize>) -> Self {
-        let connections = file_limit::max_clients(CLIENT_CONNECTIONS_MAX);
+    /// The file descriptor limit may lower the number of `connections`.
+    pub(super) fn new(connections: usize, per_address: Option<usize>) -> Self {
+        let connections = file_limit::max_clients(connections);
         Self {
             connections: Quota::new(connections),
             per_address: AddressQuota::new(per_address.unwrap_or(connections.div_ceil(4))),
@@ -145,7 +144,8 @@ pub(super) async fn serve(
             if rejection_log.allow() {
                 tracing::warn!(
                     connections = connections.limit(),
-                    "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
+                    "client limit reached: rejecting new connections; check --client-connections and the file \
+                     descriptor limit (LimitNOFILE)"
                 );
             }
             continue;

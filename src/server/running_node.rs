@@ -148,7 +148,7 @@ impl RunningNode {
         let peer_service = PeerService::new(Arc::new(bootstrap.clone())).with_other_clusters(other_clusters);
         let sources = metrics::Sources::new(
             storage.clone(),
-            ClientQuotas::new(config.connections_per_address),
+            ClientQuotas::new(config.capacity.connections, config.connections_per_address),
             tls.clone(),
             raft_runtime.clone(),
         );
@@ -440,6 +440,7 @@ async fn start_node(
 ) -> Result<(Node, Raft), ServerError> {
     let limits = HubLimits {
         history_changes: config.history_changes,
+        watches: config.capacity.watches,
         ..HubLimits::default()
     };
     let hub = Hub::with_mounts(limits, &config.mounts);

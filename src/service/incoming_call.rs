@@ -90,7 +90,8 @@ impl<'a> IncomingCall<'a> {
     }
 
     pub(super) fn reserve_stream(&self, caller: &Caller) -> Result<Reservation, Status> {
-        let stream = caller.limits().streams.reserve_stream(self.method, || caller.holder());
+        let streams = &caller.limits().streams;
+        let stream = streams.reserve_stream(self.method, || caller.holder(), caller.watch_limit());
         stream.map_err(|error| error.into_status())
     }
 

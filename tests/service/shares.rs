@@ -13,7 +13,7 @@ use roster_client::{Client, Token};
 use tonic::Request;
 
 use crate::service::{
-    harness::in_process::eventually,
+    harness::{in_process::eventually, processes::Cluster},
     support::{create_watch_request, proto_duration, register_request, watch_service_request},
     tokens::SecuredCluster,
 };
@@ -98,7 +98,11 @@ async fn shared_and_dedicated_leases_count_towards_one_share() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_token_gets_half_of_the_watches_of_a_node() {
-    let secured = SecuredCluster::start(1).await;
+    let mut cluster = Cluster::stopped(1);
+    cluster.nodes[0].flags.push(format!("--watches={WATCHES_PER_NODE_MAX}"));
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready().await;
+    let secured = SecuredCluster::new(cluster).await;
     let watch = v1::WatchRequest {
         progress_interval: None,
         ..watch_service_request("web")

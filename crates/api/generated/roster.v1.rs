@@ -3503,13 +3503,13 @@ impl ::prost::Name for WatchRequest {
 /// A request on a WatchMany stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchManyRequest {
-    /// The action to take. Exactly one of `create` and `cancel` must be set.
-    #[prost(oneof = "watch_many_request::Request", tags = "1, 2")]
+    /// The action to take. Exactly one must be set.
+    #[prost(oneof = "watch_many_request::Request", tags = "1, 2, 4, 5")]
     pub request: ::core::option::Option<watch_many_request::Request>,
 }
 /// Nested message and enum types in `WatchManyRequest`.
 pub mod watch_many_request {
-    /// The action to take. Exactly one of `create` and `cancel` must be set.
+    /// The action to take. Exactly one must be set.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Request {
         /// Starts a watch.
@@ -3518,6 +3518,12 @@ pub mod watch_many_request {
         /// Cancels a watch.
         #[prost(message, tag = "2")]
         Cancel(super::CancelWatch),
+        /// Makes the watches share their PROGRESS messages, and starts the stream's clock.
+        #[prost(message, tag = "4")]
+        ShareProgress(super::ShareProgress),
+        /// Starts a watch, like `create`, and detects a rollback of the cluster.
+        #[prost(message, tag = "5")]
+        Resume(super::ResumeWatch),
     }
 }
 impl ::prost::Name for WatchManyRequest {
@@ -3551,6 +3557,93 @@ impl ::prost::Name for CreateWatch {
         "/roster.v1.CreateWatch".into()
     }
 }
+/// A request to start a watch after a position that the client has received earlier. Needs version 0.4.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResumeWatch {
+    /// The watch to start. Required.
+    #[prost(message, optional, tag = "1")]
+    pub create: ::core::option::Option<CreateWatch>,
+    /// The time since the client received the position in `after`. With it, the node sends a reset if the cluster's disks
+    /// have since been rolled back to before that position. If unset, the node doesn't check that.
+    #[prost(message, optional, tag = "2")]
+    pub position_age: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for ResumeWatch {
+    const NAME: &'static str = "ResumeWatch";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ResumeWatch".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ResumeWatch".into()
+    }
+}
+/// A request for one PROGRESS message that covers all idle watches of a WatchMany stream. It replaces the
+/// `progress_interval` of each watch. Send it first: nodes up to version 0.3 then end the stream with INVALID_FIELD.
+///
+/// The request also starts the stream's clock, from which a client derives the age of its views: see StreamClock. Send
+/// the request again, with a higher `seq`, to restart the clock.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareProgress {
+    /// The longest interval between two messages for an open watch: 100 ms to 1 h. The default is 1 s. While the node's
+    /// state is older than 1 s, the interval is half as long, so that clients learn of a lost quorum sooner.
+    #[prost(message, optional, tag = "1")]
+    pub interval: ::core::option::Option<::prost_types::Duration>,
+    /// A number of the client's choice, which StreamClock repeats.
+    #[prost(int64, tag = "2")]
+    pub seq: i64,
+}
+impl ::prost::Name for ShareProgress {
+    const NAME: &'static str = "ShareProgress";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ShareProgress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ShareProgress".into()
+    }
+}
+/// The time at which a node sent a message, relative to the client's latest ShareProgress request.
+///
+/// If the client sent that request at time T on its own clock, the node sent the message no earlier than T plus
+/// `elapsed`. The view therefore includes every write that was acknowledged before T + elapsed - header.age, however
+/// long the message was in transit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamClock {
+    /// The `seq` of the request.
+    #[prost(int64, tag = "1")]
+    pub seq: i64,
+    /// The time since the node received the request. The node has subtracted 0.2 %, for the drift of both clocks.
+    #[prost(message, optional, tag = "2")]
+    pub elapsed: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for StreamClock {
+    const NAME: &'static str = "StreamClock";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.StreamClock".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.StreamClock".into()
+    }
+}
+/// The body of `POST /v1/watches`, which opens a WatchMany stream as server-sent events.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchManyRequests {
+    /// All requests of the stream: 1 to 1,001. The stream ends with its last watch.
+    #[prost(message, repeated, tag = "1")]
+    pub requests: ::prost::alloc::vec::Vec<WatchManyRequest>,
+}
+impl ::prost::Name for WatchManyRequests {
+    const NAME: &'static str = "WatchManyRequests";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatchManyRequests".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatchManyRequests".into()
+    }
+}
 /// A request to cancel a watch on a WatchMany stream. The last message of the watch is a CANCELED message with status
 /// code 0 (OK). If the watch isn't open, the request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3572,12 +3665,12 @@ impl ::prost::Name for CancelWatch {
 /// A message on a watch stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {
-    /// The id of the watch on a WatchMany stream, or 0 on a Watch stream. A PROGRESS message with id 0 on a WatchMany
-    /// stream applies to all watches on the stream.
+    /// The id of the watch on a WatchMany stream. It is 0 on a Watch stream, and in a message with `watch_ids`.
     #[prost(int64, tag = "1")]
     pub watch_id: i64,
     /// The response header. Its `age` is an upper bound on the age of the view when the node sent the message. To include
-    /// the time in transit, send a linearizable List: a view that has reached its position is no older than that request.
+    /// the time in transit, use `clock`, or send a linearizable List: a view that has reached its position is no older
+    /// than that request.
     #[prost(message, optional, tag = "2")]
     pub header: ::core::option::Option<Header>,
     /// The type of the message.
@@ -3602,6 +3695,15 @@ pub struct WatchResponse {
     /// The datacenter of the view, as in ListResponse. It changes with a snapshot whose reason is OTHER_CLUSTER.
     #[prost(string, tag = "9")]
     pub datacenter: ::prost::alloc::string::String,
+    /// After ShareProgress, the watches that a PROGRESS message applies to. Treat it as one message for each of them. They
+    /// have all sent their first message, and have no unsent change up to `position`. Any other open watch gets a message
+    /// of its own. Watches of different datacenters don't share a message.
+    #[prost(int64, repeated, tag = "10")]
+    pub watch_ids: ::prost::alloc::vec::Vec<i64>,
+    /// After ShareProgress, the time at which the node sent this message. Unset in CANCELED messages, and while a resumed
+    /// watch hasn't caught up. Such messages say nothing about the age of the view.
+    #[prost(message, optional, tag = "11")]
+    pub clock: ::core::option::Option<StreamClock>,
 }
 /// Nested message and enum types in `WatchResponse`.
 pub mod watch_response {
@@ -5007,6 +5109,9 @@ pub mod leases_client {
         }
         /// Renews up to 10,000 leases, resetting each to its full TTL. Every lease has its own result, so a lease that can't
         /// be renewed doesn't affect the others.
+        ///
+        /// A client that renews in the background should send the metadata `roster-background: true`, also with KeepAlive. The
+        /// node then holds each renewal for up to 2 % of its TTL, and at most 250 ms, so that many share a log entry.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,

@@ -30,6 +30,10 @@ pub const CLUSTER_ID_KEY: &str = "roster-cluster-id";
 /// it, a node sends a reset if the cluster's disks have since been rolled back to before that position.
 pub const POSITION_AGE_KEY: &str = "roster-position-age-ms";
 
+/// The gRPC metadata key that marks renewals as background work, with the value `true`. A node holds such renewals
+/// briefly, so that many of them share a log entry.
+pub const BACKGROUND_KEY: &str = "roster-background";
+
 /// The gRPC metadata key in which an agent names the token of its own caller. See [`v1::Author`].
 pub const ON_BEHALF_OF_KEY: &str = "roster-on-behalf-of";
 /// Metadata that makes `List` return, under the same key, a revision after which no instance has changed.

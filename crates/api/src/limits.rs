@@ -85,7 +85,7 @@ pub const EXPLAIN_EVENTS_DEFAULT: usize = 100;
 pub const EXPLAIN_EVENTS_MAX: usize = 1_000;
 /// The maximum number of watches on a stream.
 pub const WATCHES_PER_STREAM_MAX: usize = 1_000;
-/// The maximum number of watches on a node.
+/// The number of watches that a node accepts by default. A node with more than 1.5 GiB of memory accepts more.
 pub const WATCHES_PER_NODE_MAX: usize = 50_000;
 /// The maximum number of changes in a node's watch history, from which watches resume.
 pub const HISTORY_MAX_CHANGES: usize = 100_000;

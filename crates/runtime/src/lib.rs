@@ -10,6 +10,6 @@ mod net;
 pub mod tls;
 
 pub use self::{
-    limits::{blocking, budget, fair_queue, quota, throttle},
+    limits::{blocking, budget, fair_queue, memory, quota, throttle},
     net::{allowed_hosts, file_limit, listen, query},
 };

@@ -167,7 +167,7 @@ pub(super) async fn call_etcd<R>(api: &Api, name: &str, request: &impl Message) 
 where
     R: Message + Default + 'static,
 {
-    let response = grpc::call_encoded(api, name, request.encode_to_vec().into(), None).await;
+    let response = grpc::call_encoded(api, name, request.encode_to_vec().into()).await;
     decode(response.map_err(|error| to_http_error(error.into_status()))?).await
 }
 

@@ -233,7 +233,9 @@ impl Update {
             *mirror.age.lock() = age;
         } else {
             let mirror = Mirror::new(remote.config.name.clone(), cluster_id, state.clone(), age);
-            remote.mirror.store(Some(Arc::new(mirror)));
+            if let Some(replaced) = remote.mirror.swap(Some(Arc::new(mirror))) {
+                replaced.retired.cancel();
+            }
         }
         report(remote, None);
         state

@@ -6,7 +6,7 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use roster_client::{Clock, ClockInstant};
 use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     config::RemoteConfig,
@@ -41,6 +41,8 @@ pub(crate) struct Mirror {
     pub(crate) cluster_id: ClusterId,
     pub(crate) hub: Arc<Hub>,
     pub(crate) pins: Arc<Pins>,
+    /// Cancelled once another mirror has replaced this one.
+    pub(crate) retired: CancellationToken,
     pub(super) age: Mutex<MeasuredAge>,
     /// The age and the revision of the first state.
     first: (MeasuredAge, Revision),
@@ -94,7 +96,7 @@ impl Remote {
         best_age.is_some_and(is_current) && self.assess(max_age).0 != Usability::Current
     }
 
-    pub(super) fn max_age(&self, of_reader: Option<Duration>) -> Duration {
+    pub(crate) fn max_age(&self, of_reader: Option<Duration>) -> Duration {
         of_reader.unwrap_or(Duration::MAX).min(self.config.max_age)
     }
 
@@ -114,6 +116,8 @@ impl Mirror {
         let hub = Hub::new(HubLimits {
             history_changes: HISTORY_CHANGES,
             history_bytes: HISTORY_BYTES,
+            // The node limits the watches of all its hubs together.
+            watches: usize::MAX,
             ..HubLimits::default()
         });
         let first = (age, state.revision());
@@ -124,6 +128,7 @@ impl Mirror {
             cluster_id,
             hub: Arc::clone(&hub),
             pins: Arc::clone(&pins),
+            retired: CancellationToken::new(),
             age: Mutex::new(age),
             first,
             _pin_eviction: AbortOnDropHandle::new(tokio::spawn(async move {

@@ -115,7 +115,11 @@ impl Caller {
 
     /// Counts a watch towards the share of the caller's token.
     pub(super) fn reserve_watch(&self) -> Result<Share, Box<ApiError>> {
-        self.limits().streams.reserve_watch(self.holder())
+        self.limits().streams.reserve_watch(self.holder(), self.watch_limit())
+    }
+
+    pub(super) fn watch_limit(&self) -> usize {
+        self.0.node.hub().watch_limit()
     }
 
     pub(super) fn token(&self) -> Option<&Token> {

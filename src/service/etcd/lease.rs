@@ -16,6 +16,7 @@ use crate::{
         Adapter,
         etcd::{lease_from_etcd, lease_to_etcd},
     },
+    node::RenewalPace,
     registry::{Format, Outcome, RenewalOutcome},
     service::{
         call::{RpcResult, deadline},
@@ -222,7 +223,7 @@ impl AuthorizedCall {
     /// client retries on another node.
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let mut ids = [lease_from_etcd(id)];
-        let result = renew_valid_ids(&self.caller, &mut ids, None).await;
+        let result = renew_valid_ids(&self.caller, &mut ids, RenewalPace::Prompt).await;
         let (revision, outcomes) = result.map_err(|error| error.into_status(|_| error::timed_out()))?;
         let outcomes = if ids == [None] { Some(Vec::new()) } else { outcomes };
         let ttl = match outcomes.ok_or_else(error::timed_out)?.first() {

@@ -9,7 +9,6 @@ use tonic::body::Body;
 use super::shares::{Holder, Share};
 use crate::{
     budget::{Budget, Exceeded, Rule},
-    model::limits::WATCHES_PER_NODE_MAX,
     service::{
         call_kind::{Method, Shape},
         status::with_quota,
@@ -17,8 +16,9 @@ use crate::{
     wire::{ApiError, Reason},
 };
 
-/// The maximum number of bidirectional streams. Server-streaming watches count towards the watch limit instead.
-const BIDIRECTIONAL_STREAMS_MAX: usize = 100_000;
+/// The limit on bidirectional streams is twice the limit on watches, but at least this. Server-streaming watches count
+/// towards the watch limit instead.
+const BIDIRECTIONAL_STREAMS_LIMIT_MIN: usize = 100_000;
 /// The maximum number of reflection streams. The limit is low because these streams require no token and use large
 /// buffers.
 const REFLECTION_STREAMS_MAX: usize = 32;
@@ -56,14 +56,15 @@ pub(in crate::service) struct StreamLimits {
 
 impl Default for StreamLimits {
     fn default() -> Self {
-        let shared = |capacity| Budget::new(capacity).with_rule(Rule::Remainder(capacity));
         Self {
-            bidirectional: shared(BIDIRECTIONAL_STREAMS_MAX),
             reflection: Budget::new(REFLECTION_STREAMS_MAX),
-            watches: Budget::per_holder(Rule::Remainder(WATCHES_PER_NODE_MAX)),
-            // The port sets the limit.
+            // The node's settings determine these three limits.
+            bidirectional: Budget::per_holder(Rule::None),
+            watches: Budget::per_holder(Rule::None),
             event_streams: Budget::per_holder(Rule::None),
-            subscription_bytes: shared(SUBSCRIPTIONS_MAX_BYTES).with_exempt_size(SMALL_SUBSCRIPTION_MAX_BYTES),
+            subscription_bytes: Budget::new(SUBSCRIPTIONS_MAX_BYTES)
+                .with_rule(Rule::Remainder(SUBSCRIPTIONS_MAX_BYTES))
+                .with_exempt_size(SMALL_SUBSCRIPTION_MAX_BYTES),
         }
     }
 }
@@ -92,23 +93,30 @@ impl StreamLimits {
         &self,
         method: &Method,
         holder: impl FnOnce() -> Option<Holder>,
+        watch_limit: usize,
     ) -> Result<Reservation, Box<ApiError>> {
         if !method.has_request_stream() {
             return Ok(Reservation::default());
         }
-        match self.bidirectional.try_acquire(holder(), 1) {
-            Ok(share) => Ok(Reservation(vec![share])),
-            Err(Exceeded::Capacity) => Err(limit_reached("node", format!("{BIDIRECTIONAL_STREAMS_MAX} streams"))),
-            Err(Exceeded::Rule) => Err(share_exceeded("streams")),
+        let limit = watch_limit.saturating_mul(2).max(BIDIRECTIONAL_STREAMS_LIMIT_MIN);
+        if self.bidirectional.used() >= limit {
+            return Err(limit_reached("node", format!("{limit} streams")));
         }
+        let share = self
+            .bidirectional
+            .try_acquire_under(Rule::Remainder(limit), holder(), 1);
+        Ok(Reservation(vec![share.map_err(|_| share_exceeded("streams"))?]))
     }
 
     /// Counts a watch towards its token's share of the node-wide watch limit. The watch hub enforces the node-wide
     /// limit itself.
-    pub(in crate::service) fn reserve_watch(&self, holder: Option<Holder>) -> Result<Share, Box<ApiError>> {
-        self.watches
-            .try_acquire(holder, 1)
-            .map_err(|_| share_exceeded("watches"))
+    pub(in crate::service) fn reserve_watch(
+        &self,
+        holder: Option<Holder>,
+        limit: usize,
+    ) -> Result<Share, Box<ApiError>> {
+        let share = self.watches.try_acquire_under(Rule::Remainder(limit), holder, 1);
+        share.map_err(|_| share_exceeded("watches"))
     }
 
     /// Counts an HTTP event stream towards its token's share of `limit`.

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::{
     model::{LeaseId, Revision, Role},
+    node::RenewalPace,
     registry::RenewalOutcome,
     service::{
         caller::{CallError, Caller},
@@ -24,14 +25,11 @@ const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(in crate::service) type RenewalOutcomes = Option<Vec<RenewalOutcome>>;
 
 /// Renews the leases in `ids`. An element that is `None` represents an invalid id and is skipped. If the authorization
-/// check finds that a lease doesn't exist, its id is also set to `None`. [`Node::renew`] applies its own timeout,
-/// unless the caller asks to `wait_until` another time.
-///
-/// [`Node::renew`]: crate::node::Node::renew
+/// check finds that a lease doesn't exist, its id is also set to `None`.
 pub(in crate::service) async fn renew_valid_ids(
     caller: &Caller,
     ids: &mut [Option<LeaseId>],
-    wait_until: Option<Instant>,
+    pace: RenewalPace,
 ) -> Result<(Revision, RenewalOutcomes), CallError> {
     let (node, deadline) = (
         caller.authorize_any(Role::Write)?,
@@ -73,7 +71,7 @@ pub(in crate::service) async fn renew_valid_ids(
     if valid.is_empty() {
         return Ok((node.revision(), None));
     }
-    let (revision, outcomes) = node.renew_with_permit(valid, share, wait_until).await?;
+    let (revision, outcomes) = node.renew_with_permit(valid, share, pace).await?;
     let results = ids.iter().flatten().zip(outcomes.iter().flatten());
     let renewed = results.filter_map(|(id, outcome)| (*outcome != RenewalOutcome::NotFound).then_some(*id));
     let lease_count = caller.limits().credited_leases.record(renewed);

@@ -81,6 +81,26 @@ impl Wanted {
         }
     }
 
+    /// Returns how long `source` is certain to remain the choice, unless the selected instances change in it, it is
+    /// a mirror that gets retired, or it is the local state and exceeds `max_age`.
+    pub(in crate::service) fn stable_for(&self, node: &Node, source: &Source, max_age: Option<Duration>) -> Duration {
+        let remotes = &node.datacenters().remotes;
+        match (&self.datacenter, source) {
+            (Datacenter::Any, Source::Mirror(_)) => Duration::ZERO,
+            (Datacenter::Any, Source::Local) if !remotes.is_empty() => {
+                let state = &node.hub().view().state;
+                let serves = (self.selector.matches.is_empty() || is_cheap_to_filter(state, &self.selector))
+                    && state.select(&self.selector, None).any(|record| record.is_serving());
+                if serves { Duration::MAX } else { Duration::ZERO }
+            }
+            (_, Source::Local) => Duration::MAX,
+            (_, Source::Mirror(mirror)) => {
+                let remote = remotes.iter().find(|remote| remote.config.name == mirror.name);
+                remote.map_or(Duration::ZERO, |it| it.max_age(max_age).saturating_sub(mirror.age()))
+            }
+        }
+    }
+
     /// Returns true if `any` may have chosen `state` only for instances that have changed since `revision`. A filter
     /// that is too costly to evaluate here counts as false.
     pub(in crate::service) fn depends_on_changes_after(&self, state: &State, revision: Revision) -> bool {

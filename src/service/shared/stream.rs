@@ -38,10 +38,18 @@ const REVOKED_READ_TIMEOUT: Duration = Duration::from_secs(20);
 pub(in crate::service) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Queues the messages of a stream.
-#[derive(Clone)]
 pub(in crate::service) struct Sender<T> {
     queue: mpsc::Sender<(T, Charge)>,
     pub(in crate::service) connection: Arc<Connection>,
+}
+
+impl<T> Clone for Sender<T> {
+    fn clone(&self) -> Self {
+        Self {
+            queue: self.queue.clone(),
+            connection: Arc::clone(&self.connection),
+        }
+    }
 }
 
 /// The space for one message in a stream's queue.

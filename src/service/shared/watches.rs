@@ -29,6 +29,9 @@ const BUSY_WATCH_MAX_INTERVAL: Duration = Duration::from_millis(2);
 const BUSY_BATCH_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
 pub(in crate::service) const MAX_BUSY_BATCH_WINDOW: Duration = Duration::from_millis(50);
 
+/// Progress messages are due at multiples of this, so that a node wakes up once for many of them.
+const PROGRESS_GRID: Duration = Duration::from_millis(25);
+
 pub(in crate::service) type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
 
 /// Fails with `NO_QUORUM` if the node's state is older than `max_age` and can't be refreshed.
@@ -54,6 +57,13 @@ pub(in crate::service) fn check_age(node: &Node, max_age: Option<Duration>) -> R
 /// Returns the delay before the next age check. The cap keeps a huge `max_age` from overflowing an `Instant`.
 pub(in crate::service) fn age_check_delay(remaining: Duration) -> Duration {
     remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::MAX_PROGRESS_INTERVAL)
+}
+
+/// Returns the time for the next progress message of a stream that sent its last message at `sent_at`.
+pub(in crate::service) fn progress_due_at(node: &Node, sent_at: Instant, interval: Duration) -> Instant {
+    let due_at = sent_at + interval;
+    let uptime = node.uptime() + due_at.saturating_duration_since(Instant::now());
+    due_at - Duration::from_nanos_u128(uptime.as_nanos() % PROGRESS_GRID.as_nanos())
 }
 
 /// Returns true if the rate of changes is high enough for the longer batching window. `changes` is the number of

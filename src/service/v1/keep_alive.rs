@@ -5,12 +5,16 @@ use std::{future::poll_fn, pin::pin, task::Poll};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
+use roster_api::BACKGROUND_KEY;
 use tokio::time::Instant;
-use tonic::{Response, Status, Streaming};
+use tonic::{
+    Response, Status, Streaming,
+    metadata::{MetadataMap, MetadataValue},
+};
 
 use crate::{
     model::{Revision, Role, limits::RENEWAL_IDS_MAX},
-    node::{Freshness, Node, NodeError},
+    node::{Freshness, Node, NodeError, RenewalPace},
     registry::RenewalOutcome,
     service::{
         call::{encode, header},
@@ -23,6 +27,7 @@ use crate::{
         status::{invalid_write_error, map_stream_error, write_error},
     },
     wire::{
+        FieldErrors, Path,
         lease::renewal_to_proto,
         raw,
         request::{self, Renew},
@@ -38,16 +43,28 @@ const MAX_IN_FLIGHT_LEASE_IDS: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
 
+/// Returns the pace that the metadata of a call asks for.
+pub(super) fn pace(metadata: &MetadataMap) -> Result<RenewalPace, FieldErrors> {
+    match metadata.get(BACKGROUND_KEY).map(MetadataValue::as_bytes) {
+        None | Some(b"false") => Ok(RenewalPace::Prompt),
+        Some(b"true") => Ok(RenewalPace::Background),
+        Some(_) => Err(FieldErrors::single(
+            &Path::Root.field(BACKGROUND_KEY),
+            "must be true or false",
+        )),
+    }
+}
+
 /// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
-/// `UNCONFIRMED`. On an error, no lease was renewed. Unless the caller `waits_for_commit`, that may happen earlier.
+/// `UNCONFIRMED`. On an error, no lease was renewed. Depending on the `pace`, that may happen earlier.
 pub(super) async fn renew(
     caller: &Caller,
     renew: Renew,
     deadline: Instant,
-    waits_for_commit: bool,
+    pace: RenewalPace,
 ) -> Result<raw::RenewResponse, Status> {
     let (node, mut renew) = (caller.authorize_any(Role::Write)?, renew);
-    let renewal = renew_valid_ids(caller, &mut renew.lease_ids, waits_for_commit.then_some(deadline));
+    let renewal = renew_valid_ids(caller, &mut renew.lease_ids, pace);
     let result = tokio::time::timeout_at(deadline, renewal).await;
     let result = result.unwrap_or_else(|_| Ok((node.revision(), None)));
     let (revision, outcomes) = result.map_err(|error| error.into_status(write_error))?;
@@ -98,11 +115,12 @@ fn response(
 pub(super) fn stream(
     caller: Caller,
     requests: Streaming<v1::RenewRequest>,
+    pace: RenewalPace,
 ) -> Result<Response<PlaceholderStream<raw::RenewResponse>>, Denied> {
     let node = caller.authorize_any(Role::Write)?.clone();
     let batches = spawn_stream(caller.clone(), MAX_BUFFERED_BATCHES, |responses| {
         let caller = caller.clone();
-        async move { serve(&node, &caller, requests, responses).await }
+        async move { serve(&node, &caller, requests, responses, pace).await }
     });
     Ok(respond_with(caller, batches, |batch, frame| frame.extend(batch)))
 }
@@ -113,6 +131,7 @@ async fn serve(
     caller: &Caller,
     mut requests: Streaming<v1::RenewRequest>,
     responses: Sender<Vec<u8>>,
+    pace: RenewalPace,
 ) -> Result<(), Status> {
     let stop = node.stopping();
     let mut shutdown = pin!(stop.cancelled());
@@ -153,7 +172,7 @@ async fn serve(
                     ids_in_flight += count;
                     let charge = charge_renewal(caller, count);
                     in_flight.push(async move {
-                        let result = renew_valid_ids(caller, &mut renew.lease_ids, None).await;
+                        let result = renew_valid_ids(caller, &mut renew.lease_ids, pace).await;
                         (count, (renew, result, charge))
                     });
                 }

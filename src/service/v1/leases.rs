@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::keep_alive;
 use crate::{
     model::Role,
-    node::Node,
+    node::{Node, RenewalPace},
     registry::{Outcome, Rejection},
     service::{
         call::{RpcResult, deadline},
@@ -141,9 +141,12 @@ impl Leases for LeasesService {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<raw::RenewResponse> {
         let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
-        let waits_for_commit = request.metadata().contains_key(WAIT_FOR_COMMIT_KEY);
+        let mut pace = keep_alive::pace(request.metadata()).map_err(invalid_write_error)?;
+        if request.metadata().contains_key(WAIT_FOR_COMMIT_KEY) {
+            pace = RenewalPace::WaitUntil(deadline);
+        }
         let renew = request::renew(request.into_inner()).map_err(invalid_write_error)?;
-        keep_alive::renew(&caller, renew, deadline, waits_for_commit)
+        keep_alive::renew(&caller, renew, deadline, pace)
             .await
             .map(Response::new)
     }
@@ -152,6 +155,7 @@ impl Leases for LeasesService {
 
     async fn keep_alive(&self, request: Request<Streaming<v1::RenewRequest>>) -> RpcResult<Self::KeepAliveStream> {
         let caller = Caller::of(&request);
-        Ok(keep_alive::stream(caller, request.into_inner())?)
+        let pace = keep_alive::pace(request.metadata()).map_err(invalid_write_error)?;
+        Ok(keep_alive::stream(caller, request.into_inner(), pace)?)
     }
 }

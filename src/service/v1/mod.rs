@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `registry`, `leases`, `cluster`, `datacenters`, `history`, `auth` | the services |
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
-//! | `watch`, `watch_feed`, `watch_many`, `watch_services`, `keep_alive` | long-lived streams |
+//! | `watch`, `watch_feed`, `watch_many`, `watch_progress`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
 //! | `failures` | failed instances in an older log format |
 //! | `explain` | the recent changes of an instance |
@@ -28,5 +28,6 @@ mod timeline;
 mod watch;
 mod watch_feed;
 mod watch_many;
+mod watch_progress;
 mod watch_services;
 pub(super) mod watchers;

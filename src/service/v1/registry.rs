@@ -12,6 +12,7 @@ use super::{
     ignored_field::IgnoredField,
     watch::serve_watch,
     watch_many::serve_watch_many,
+    watch_progress::WatchOutput,
     watch_services::{read_services, serve_watch_services, summary_to_proto},
 };
 use crate::{
@@ -25,7 +26,7 @@ use crate::{
             paging::{PAGE_MAX_BYTES, collect_instance_page, dispatch_page_request, serve_page, serve_page_from},
             reads::read,
             sources::Wanted,
-            stream_body::{PlaceholderStream, respond},
+            stream_body::{PlaceholderStream, respond, respond_with},
             writes::{execute, unexpected_outcome, validate_write, write},
         },
         status::{not_found, read_error, write_error},
@@ -254,7 +255,7 @@ impl Registry for RegistryService {
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let caller = Caller::of(&request);
         let responses = serve_watch(&caller, request).await?;
-        Ok(respond(caller, responses))
+        Ok(respond_with(caller, responses, WatchOutput::append_to))
     }
 
     type WatchManyStream = PlaceholderStream<raw::SharedWatchResponse>;
@@ -262,7 +263,7 @@ impl Registry for RegistryService {
     async fn watch_many(&self, request: Request<Streaming<v1::WatchManyRequest>>) -> RpcResult<Self::WatchManyStream> {
         let caller = Caller::of(&request);
         let responses = serve_watch_many(caller.clone(), request.into_inner())?;
-        Ok(respond(caller, responses))
+        Ok(respond_with(caller, responses, WatchOutput::append_to))
     }
 
     type WatchServicesStream = PlaceholderStream<v1::WatchServicesResponse>;

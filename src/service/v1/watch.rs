@@ -8,7 +8,7 @@
 //! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
 //! sends its first change immediately.
 
-use std::{convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, future, mem, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,7 +16,10 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 use tracing::Instrument as _;
 
-use super::watch_feed::Feed;
+use super::{
+    watch_feed::Feed,
+    watch_progress::{FeedSummary, Progress, WatchOutput, WatchProgress},
+};
 use crate::{
     model::{Position, Revision, Role, datacenter::Datacenter},
     node::{Activity, Node, NodeError, Source},
@@ -31,7 +34,7 @@ use crate::{
             stream::{self, Permit, ResponseStream, spawn_stream},
             watches::{
                 MIN_BATCH_WINDOW, Result, UNTHROTTLED_MESSAGE_MAX_BYTES, age_check_delay, api_error, batching_window,
-                check_age, is_busy,
+                check_age, is_busy, progress_due_at,
             },
         },
         status::{read_error, with_quota},
@@ -59,19 +62,19 @@ const MAX_INSTANCES_PER_SNAPSHOT_MESSAGE: usize = 500;
 /// was pinned. Watches share the old records, so this limit also bounds the total size retained by all watches.
 const REPLACED_MAX_BYTES: u64 = 512 << 20;
 const REPLACED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which a watch that names a datacenter checks whether it must switch or fail.
+/// The interval at which a watch checks whether it must switch datacenters or fail, while that may happen at any time.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node whose state is older than this can't tell whether `any` should be local. It ends such a watch, so that the
 /// client tries another node, but not before the watch has run for this long, because no node may have a quorum.
 const ANY_MAX_AGE: Duration = Duration::from_secs(5);
 
-pub(super) type Sender = stream::Sender<SharedWatchResponse>;
+pub(super) type Sender = stream::Sender<WatchOutput>;
 
 /// Serves one watch on its own stream. If the watch can't start, the call fails.
 pub(super) async fn serve_watch(
     caller: &Caller,
     request: Request<v1::WatchRequest>,
-) -> Result<ResponseStream<SharedWatchResponse>, Status> {
+) -> Result<ResponseStream<WatchOutput>, Status> {
     let deadline = deadline(request.metadata());
     let position_age = position_age(request.metadata()).map_err(read_error)?;
     let mut request = request.into_inner();
@@ -86,7 +89,7 @@ pub(super) async fn serve_watch(
         let error = tokio::select! {
             biased;
             () = stop.cancelled() => api_error(NodeError::ShuttingDown),
-            error = watch.run(&tx) => error,
+            error = watch.run(&tx, None) => error,
         };
         Err(error.into_status())
     }))
@@ -100,6 +103,8 @@ pub(super) struct RunningWatch {
     owner: WatchOwner,
     _limits: (Share, Share),
     progress_interval: Duration,
+    /// Set if the watch is part of a WatchMany stream, whose task sends the progress while the watch is idle.
+    progress: Option<WatchProgress>,
     max_age: Option<Duration>,
     opened_at: Instant,
     sent_at: Instant,
@@ -120,7 +125,7 @@ impl RunningWatch {
         let memory = limits
             .streams
             .reserve_memory(request.selector.estimated_bytes(), holder)?;
-        let share = limits.streams.reserve_watch(holder)?;
+        let share = caller.reserve_watch()?;
         let wanted = datacenter.map(|datacenter| Wanted {
             datacenter,
             selector: Arc::new(request.selector.clone()),
@@ -145,6 +150,7 @@ impl RunningWatch {
             node,
             watch_id,
             progress_interval: request.progress_interval,
+            progress: None,
             max_age: request.max_age,
             opened_at: Instant::now(),
             sent_at: Instant::now(),
@@ -166,8 +172,20 @@ impl RunningWatch {
         self.wanted.as_ref().is_some_and(|it| it.datacenter == Datacenter::Any)
     }
 
+    fn summarize_feed(&mut self) -> FeedSummary {
+        FeedSummary {
+            source: self.feed.source.clone(),
+            names_datacenter: self.wanted.is_some(),
+            idle_check: self.feed.watch.idle_check(),
+        }
+    }
+
     /// Sends messages until the watch fails. Dropping the future cancels the watch.
-    pub(super) async fn run(mut self, tx: &Sender) -> Box<ApiError> {
+    pub(super) async fn run(mut self, tx: &Sender, stream: Option<&Arc<Progress>>) -> Box<ApiError> {
+        if let Some(stream) = stream {
+            let feed = self.summarize_feed();
+            self.progress = Some(stream.add(&self.node, self.watch_id, self.progress_interval, feed));
+        }
         let span = tracing::debug_span!(target: "roster::service::watch", "watch", id = self.watch_id);
         let Err(error) = self.serve(tx).instrument(span).await;
         error
@@ -191,10 +209,17 @@ impl RunningWatch {
                 delivery = self.feed.watch.next() => {
                     self.deliver(tx, delivery).await?;
                     self.check_local_age()?;
+                    // The delivery may have removed the instances that kept the watch in its datacenter.
+                    if self.wants_any() {
+                        let deadline = timer.deadline().min(Instant::now() + SOURCE_CHECK_INTERVAL);
+                        timer.as_mut().reset(deadline);
+                    }
                 }
+                () = owes_message(self.progress.as_ref()) => self.send_progress(tx).await?,
+                () = self.feed.retirement.wait() => timer.as_mut().reset(Instant::now()),
                 () = &mut timer => {
                     self.switch_if_needed(tx, None).await?;
-                    if self.sent_at.elapsed() >= self.progress_interval {
+                    if self.progress.is_none() && self.sent_at.elapsed() >= self.progress_interval * 3 / 4 {
                         self.send_progress(tx).await?;
                     }
                     timer.as_mut().reset(self.next_deadline()?);
@@ -217,6 +242,10 @@ impl RunningWatch {
             // A drain waits for the old watch until the client has been sent other instances.
             let old = mem::replace(&mut self.feed, feed);
             self.name_owner();
+            let feed = self.summarize_feed();
+            if let Some(progress) = &self.progress {
+                progress.replace_feed(feed);
+            }
             let reset = if old.reads(&self.node, &self.feed.source) {
                 ResetReason::Lagged
             } else {
@@ -231,25 +260,31 @@ impl RunningWatch {
     /// Returns the time until the next check. Fails if the watch reads the local state, and that exceeds `max_age`.
     /// A watch of `any` also depends on the local state while it reads a mirror.
     fn check_local_age(&self) -> Result<Duration> {
-        if self.wants_any() && self.opened_at.elapsed() >= ANY_MAX_AGE {
-            check_age(&self.node, self.max_age.max(Some(ANY_MAX_AGE)))?;
-        }
+        let for_any = match ANY_MAX_AGE.checked_sub(self.opened_at.elapsed()) {
+            _ if !self.wants_any() => Duration::MAX,
+            Some(grace) => grace,
+            None => check_age(&self.node, self.max_age.max(Some(ANY_MAX_AGE)))?,
+        };
         let remaining = check_age(&self.node, self.max_age.filter(|_| self.feed.source.mirror().is_none()))?;
-        Ok(if self.wanted.is_some() {
-            remaining.min(SOURCE_CHECK_INTERVAL)
-        } else {
-            remaining
-        })
+        Ok(remaining.min(for_any))
     }
 
     fn position(&self, revision: Revision) -> Position {
         self.feed.source.position(&self.node, revision)
     }
 
-    /// Returns the time of the next progress message or age check. Fails if `max_age` is already exceeded.
+    /// Returns the time of the next progress message or check. Fails if `max_age` is already exceeded.
     fn next_deadline(&self) -> Result<Instant> {
-        let remaining = self.check_local_age()?;
-        Ok((Instant::now() + age_check_delay(remaining)).min(self.sent_at + self.progress_interval))
+        let mut remaining = self.check_local_age()?;
+        if let Some(wanted) = &self.wanted {
+            let stable_for = wanted.stable_for(&self.node, &self.feed.source, self.max_age);
+            remaining = remaining.min(stable_for.max(SOURCE_CHECK_INTERVAL));
+        }
+        let check_at = Instant::now() + age_check_delay(remaining);
+        Ok(match self.progress {
+            Some(_) => check_at,
+            None => check_at.min(progress_due_at(&self.node, self.sent_at, self.progress_interval)),
+        })
     }
 
     /// Sends a snapshot or a batch of changes. If no unread changes remain afterwards, sleeps until the end of the
@@ -320,7 +355,7 @@ impl RunningWatch {
 
     /// Waits for space in the stream's buffer. Fails if the watch retains too many old records in memory while it
     /// waits.
-    async fn reserve<'a>(&self, tx: &'a Sender, unsent: Option<&Changes>) -> Result<Permit<'a, SharedWatchResponse>> {
+    async fn reserve<'a>(&self, tx: &'a Sender, unsent: Option<&Changes>) -> Result<Permit<'a, WatchOutput>> {
         if let Some(permit) = tx.try_reserve() {
             return Ok(permit);
         }
@@ -353,14 +388,30 @@ impl RunningWatch {
 
     async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
         let permit = tx.reserve("watch").await?;
-        let position = self.position(self.feed.watch.position());
-        let response = new_response(Kind::Progress, Vec::new(), position, false);
-        self.send(permit, position.revision, response);
+        self.send_with(permit, |watch| {
+            let position = watch.position(watch.feed.watch.position());
+            let response = new_response(Kind::Progress, Vec::new(), position, false);
+            watch.complete(position.revision, response)
+        });
         Ok(())
     }
 
-    /// Fills in the watch id and the header of a response, and queues the response on the client's stream.
-    fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
+    /// Queues a response on the client's stream.
+    fn send(&mut self, permit: Permit<'_, WatchOutput>, revision: Revision, response: SharedWatchResponse) {
+        self.send_with(permit, |watch| watch.complete(revision, response));
+    }
+
+    fn send_with(&mut self, permit: Permit<'_, WatchOutput>, build: impl FnOnce(&mut Self) -> SharedWatchResponse) {
+        let progress = self.progress.take();
+        match &progress {
+            Some(progress) => progress.send(permit, || (build(self), self.feed.has_caught_up)),
+            None => WatchOutput::Response(build(self), None).send(permit),
+        }
+        self.progress = progress;
+    }
+
+    /// Fills in the watch id and the header of a response that is about to be sent.
+    fn complete(&mut self, revision: Revision, mut response: SharedWatchResponse) -> SharedWatchResponse {
         let now = Instant::now();
         self.feed.header.age = self.feed.age(&self.node, now).map(duration_to_proto);
         self.feed.header.revision = revision.as_i64();
@@ -374,8 +425,15 @@ impl RunningWatch {
         if self.wanted.is_some() {
             response.per_watcher.datacenter = self.feed.source.name(&self.node).as_str().into();
         }
-        permit.send(heap_bytes(&response), response);
         self.sent_at = now;
+        response
+    }
+}
+
+async fn owes_message(progress: Option<&WatchProgress>) {
+    match progress {
+        Some(progress) => progress.owes_message().await,
+        None => future::pending().await,
     }
 }
 
@@ -402,12 +460,6 @@ fn is_large(changes: &[WatchChange]) -> bool {
         bytes += encode_change(change).len();
         bytes > UNTHROTTLED_MESSAGE_MAX_BYTES
     })
-}
-
-/// Returns the memory that a queued response may hold. Shared records count in full, because the response may end up
-/// holding the last reference to them.
-pub(super) fn heap_bytes(response: &SharedWatchResponse) -> usize {
-    response.encoded_len() + size_of_val(response.per_watcher.changes.as_slice())
 }
 
 /// Builds a response without a watch id or header. If `more` is true, further responses follow, so the resume position

@@ -1,9 +1,10 @@
 //! Opens a watch on the node's own state or on a mirror.
 
-use std::{sync::Arc, time::Duration};
+use std::{future, pin::Pin, sync::Arc, time::Duration};
 
 use roster_api::is_same_lineage;
 use tokio::time::Instant;
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
     model::{Position, Revision, Selector},
@@ -24,6 +25,7 @@ const CONFIRMED_MAX_AGE: Duration = Duration::from_secs(2);
 pub(super) struct Feed {
     pub(super) source: Source,
     pub(super) watch: Watch,
+    pub(super) retirement: Retirement,
     /// The reason for the first snapshot, if the hub doesn't know it.
     pub(super) reset: Option<ResetReason>,
     /// The header of the last message, reused to avoid allocations.
@@ -32,6 +34,22 @@ pub(super) struct Feed {
     synced_at: Instant,
     /// The age of the source's state at `synced_at`.
     age_at_sync: Option<Duration>,
+    /// False until a resumed watch has first been up to date. Until then, its view may be older than [`Self::age`] says.
+    pub(super) has_caught_up: bool,
+}
+
+/// The end of the mirror that a feed reads.
+pub(super) struct Retirement(Option<Pin<Box<WaitForCancellationFutureOwned>>>);
+
+impl Retirement {
+    /// Completes once, when another mirror has replaced the feed's. Cancel-safe.
+    pub(super) async fn wait(&mut self) {
+        match &mut self.0 {
+            Some(retired) => retired.await,
+            None => future::pending().await,
+        }
+        self.0 = None;
+    }
 }
 
 impl Feed {
@@ -73,11 +91,13 @@ impl Feed {
         };
         Ok(Self {
             watch: watch.map_err(api_error)?,
+            retirement: Retirement(source.mirror().map(|it| Box::pin(it.retired.clone().cancelled_owned()))),
             header: source_header(node, &source, Revision(0), Freshness::Stale(None)),
             source,
             reset,
             synced_at,
             age_at_sync,
+            has_caught_up: !matches!(start, WatchStart::After(_)),
         })
     }
 
@@ -123,7 +143,7 @@ impl Feed {
         // to be overestimated, which is safe.
         let age = self.source.age(node);
         if self.watch.is_up_to_date() {
-            (self.synced_at, self.age_at_sync) = (now, age);
+            (self.synced_at, self.age_at_sync, self.has_caught_up) = (now, age, true);
         }
         self.age_at_sync.map(|age| age + (now - self.synced_at))
     }

@@ -1,17 +1,20 @@
 //! Implements the WatchMany call, which multiplexes many watches over one stream.
 //!
-//! One task reads the requests and owns a task for each watch. If the client half-closes the stream, the watches
-//! continue, and the stream closes when the last watch terminates.
+//! One task reads the requests, sends the progress of the idle watches, and owns a task for each watch. If the client
+//! half-closes the stream, the watches continue, and the stream closes when the last watch terminates.
 //!
 //! A watch id is released before its CANCELED message is sent, so the client can reuse the id immediately.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{AbortHandle, Abortable};
 use tokio::{task::JoinSet, time::Instant};
 use tonic::{Status, Streaming};
 
-use super::watch::{RunningWatch, Sender, heap_bytes};
+use super::{
+    watch::{RunningWatch, Sender},
+    watch_progress::{Progress, WatchOutput},
+};
 use crate::{
     fair_queue::for_client,
     model::{Role, datacenter::Datacenter, limits::WATCHES_PER_STREAM_MAX},
@@ -40,7 +43,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn serve_watch_many(
     caller: Caller,
     requests: Streaming<v1::WatchManyRequest>,
-) -> Result<ResponseStream<SharedWatchResponse>, Denied> {
+) -> Result<ResponseStream<WatchOutput>, Denied> {
     let node = caller.authorize_any(Role::Read)?.clone();
     Ok(spawn_stream(caller.clone(), STREAM_BUFFER_LEN, |tx| async move {
         let stop = node.stopping();
@@ -50,6 +53,7 @@ pub(super) fn serve_watch_many(
             tx,
             watches: BTreeMap::new(),
             tasks: JoinSet::new(),
+            progress: Arc::default(),
         };
         let timeout = async {
             stop.cancelled().await;
@@ -70,15 +74,27 @@ struct WatchManyStream {
     watches: BTreeMap<i64, AbortHandle>,
     /// One task per watch. Each returns the watch id and its error, which is `None` if the watch was canceled.
     tasks: JoinSet<(i64, Option<Box<ApiError>>)>,
+    progress: Arc<Progress>,
 }
 
 impl WatchManyStream {
     async fn serve(&mut self, mut requests: Streaming<v1::WatchManyRequest>) -> Result<(), Status> {
         let stop = self.node.stopping();
+        let mut stopped = pin!(stop.cancelled());
         let mut half_closed = false;
+        let (tx, progress) = (self.tx.clone(), Arc::clone(&self.progress));
         while !half_closed || !self.tasks.is_empty() {
+            let due_at = progress.due_at();
+            let progress_permit = async {
+                tokio::time::sleep_until(due_at?).await;
+                Some(tx.reserve("watch").await)
+            };
             tokio::select! {
-                () = stop.cancelled() => {
+                Some(permit) = progress_permit => {
+                    progress.send_due(&self.node, permit.map_err(|error| error.into_status())?);
+                }
+                () = progress.rescheduled.notified() => {}
+                () = &mut stopped => {
                     self.tasks.shutdown().await;
                     for &watch_id in self.watches.keys() {
                         self.send_canceled(watch_id, Some(api_error(NodeError::ShuttingDown))).await?;
@@ -100,12 +116,13 @@ impl WatchManyStream {
     }
 
     async fn handle(&mut self, mut request: v1::WatchManyRequest) -> Result<(), Status> {
-        let datacenter = match &mut request.request {
-            Some(v1::watch_many_request::Request::Create(create)) => {
-                create.watch.as_mut().map_or(Ok(None), request::take_watched_datacenter)
-            }
-            _ => Ok(None),
+        let create = match &mut request.request {
+            Some(v1::watch_many_request::Request::Create(create)) => Some(create),
+            Some(v1::watch_many_request::Request::Resume(resume)) => resume.create.as_mut(),
+            _ => None,
         };
+        let watch = create.and_then(|create| create.watch.as_mut());
+        let datacenter = watch.map_or(Ok(None), request::take_watched_datacenter);
         match request::watch_many(request).map_err(read_error)? {
             WatchMany::Create { watch_id, watch } => {
                 if let Err(error) = self.create(watch_id, watch.and_then(|watch| Ok((watch, datacenter?)))) {
@@ -118,6 +135,7 @@ impl WatchManyStream {
                     watch.abort();
                 }
             }
+            WatchMany::ShareProgress { interval, seq } => self.progress.share(interval, seq),
         }
         Ok(())
     }
@@ -140,7 +158,7 @@ impl WatchManyStream {
             let error = ApiError::new(Reason::TooManyWatches, message);
             return Err(with_quota(error, "stream", format!("{WATCHES_PER_STREAM_MAX} watches")).into());
         }
-        let (tx, caller) = (self.tx.clone(), self.caller.clone());
+        let (tx, caller, progress) = (self.tx.clone(), self.caller.clone(), Arc::clone(&self.progress));
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {
@@ -148,7 +166,7 @@ impl WatchManyStream {
                 let deadline = Instant::now() + CALL_TIMEOUT;
                 let open = RunningWatch::open(&caller, node, watch_id, request, datacenter, deadline);
                 match Box::pin(open).await {
-                    Ok(watch) => watch.run(&tx).await,
+                    Ok(watch) => watch.run(&tx, Some(&progress)).await,
                     Err(error) => error,
                 }
             });
@@ -165,6 +183,7 @@ impl WatchManyStream {
         response.per_watcher.header = encode(&stale_header(&self.node));
         response.per_watcher.kind = v1::watch_response::Kind::Canceled.into();
         response.per_watcher.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
-        self.tx.send("watch", heap_bytes(&response), response).await
+        let output = WatchOutput::Response(response, None);
+        self.tx.send("watch", output.heap_bytes(), output).await
     }
 }

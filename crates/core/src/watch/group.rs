@@ -307,6 +307,13 @@ impl WatcherGroup {
         self.watchers[id].unsent_after = position;
     }
 
+    /// Returns true if a watcher has no unread change, and no delivery that it is still sending.
+    pub(super) fn is_idle(&self, id: WatcherId) -> bool {
+        let watcher = &self.watchers[id];
+        watcher.unsent_after.is_none()
+            && matches!(watcher.state, WatcherState::Active(offset) if !self.has_changes_from(offset))
+    }
+
     pub(super) fn exclude_from_count(&mut self, id: WatcherId) {
         self.watchers[id].is_counted = false;
     }

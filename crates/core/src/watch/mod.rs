@@ -44,7 +44,7 @@ pub use deletions::Deletions;
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, View, WatchChange, WatchError};
 pub use deprecated::*;
 #[doc(hidden)]
-pub use hub::{ChangedSpan, KeySignal};
+pub use hub::{ChangedSpan, IdleCheck, KeySignal};
 pub use hub::{Hub, InstanceHistory, Watch};
 pub use key_history::{KeyCursor, KeyHistory};
 pub use limits::{HubLimits, QUEUE_MAX_CHANGES};

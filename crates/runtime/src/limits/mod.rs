@@ -3,5 +3,6 @@
 pub mod blocking;
 pub mod budget;
 pub mod fair_queue;
+pub mod memory;
 pub mod quota;
 pub mod throttle;

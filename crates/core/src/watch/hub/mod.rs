@@ -1,5 +1,6 @@
 //! The hub, which publishes each new state with its changes, and opens watches.
 
+mod idle_check;
 mod key_signal;
 mod owners;
 mod watch;
@@ -21,6 +22,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 pub use self::{
+    idle_check::IdleCheck,
     key_signal::{ChangedSpan, KeySignal},
     watch::Watch,
 };
@@ -396,6 +398,7 @@ impl Hub {
             coalesces: true,
             replacements: inner.replacements,
             unsent_after: Some(Revision(0)),
+            is_open: None,
         }
     }
 
@@ -493,6 +496,11 @@ impl Hub {
             0 => history.compacted_revision,
             _ => history.get(history.end - 1).revision,
         }
+    }
+
+    #[doc(hidden)]
+    pub fn watch_limit(&self) -> usize {
+        self.limits.watches
     }
 
     pub fn watch_count(&self) -> usize {

@@ -52,6 +52,8 @@ pub struct Watch {
     /// watcher group stores a copy of this value. The watch updates that copy only when it already holds the hub's lock
     /// for another reason.
     pub(super) unsent_after: Option<Revision>,
+    /// Only set if the watch has an [`IdleCheck`](super::IdleCheck).
+    pub(super) is_open: Option<Arc<AtomicBool>>,
 }
 
 impl Watch {
@@ -272,6 +274,9 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut inner = self.hub.lock();
+        if let Some(is_open) = &self.is_open {
+            is_open.store(false, Ordering::Relaxed);
+        }
         let Inner { groups, history, .. } = &mut *inner;
         let group = &mut groups[self.group_id];
         group.leave(self.id, history);

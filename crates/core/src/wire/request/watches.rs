@@ -7,12 +7,15 @@ use crate::{
     wire::{
         FieldErrors,
         field::{Path, Validator},
+        time::duration_to_proto,
         v1,
     },
 };
 
 /// The default interval between progress messages.
 pub const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The default interval between the progress messages that the watches of a stream share.
+const DEFAULT_SHARED_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The default `max_age` of a watch: the maximum staleness of the node's state before the watch fails.
@@ -35,7 +38,7 @@ pub enum WatchStart {
 pub struct Watch {
     pub selector: Selector,
     pub start: WatchStart,
-    /// The time since the client received the position in `start`, if the call's metadata has it.
+    /// The time since the client received the position in `start`, if the client has said so.
     #[doc(hidden)]
     pub position_age: Option<Duration>,
     /// The interval between progress messages on an idle watch.
@@ -79,28 +82,60 @@ pub enum WatchMany {
     Cancel {
         watch_id: i64,
     },
+    #[doc(hidden)]
+    ShareProgress {
+        interval: Duration,
+        seq: i64,
+    },
 }
 
-/// Validates a request on a WatchMany stream. Fails only if the request is neither a create nor a cancel. Such an error
-/// can't be attributed to a watch, so the caller closes the whole stream.
+/// Validates a request on a WatchMany stream. Fails only for an error that can't be attributed to a watch, so the
+/// caller closes the whole stream.
 pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldErrors> {
     use v1::watch_many_request::Request;
     let root = Path::Root;
     match request.request {
-        None => Err(FieldErrors::single(&root.field("request"), "must be create or cancel")),
+        None => Err(FieldErrors::single(
+            &root.field("request"),
+            "must be create, resume, cancel or share_progress",
+        )),
         Some(Request::Cancel(cancel)) => Ok(WatchMany::Cancel {
             watch_id: cancel.watch_id,
         }),
-        Some(Request::Create(create)) => {
-            let (watch_id, path) = (create.watch_id, root.field("create"));
-            let watch = match create.watch {
-                _ if watch_id <= 0 => Err(FieldErrors::single(&path.field("watch_id"), "must be positive")),
-                None => Err(FieldErrors::single(&path.field("watch"), "must be set")),
-                Some(request) => watch(request, &path.field("watch")),
+        Some(Request::Create(create)) => Ok(create_watch(&root.field("create"), create, Ok(None))),
+        Some(Request::Resume(resume)) => {
+            let path = root.field("resume");
+            let Some(create) = resume.create else {
+                return Err(FieldErrors::single(&path.field("create"), "must be set"));
             };
-            Ok(WatchMany::Create { watch_id, watch })
+            let age = Validator::run(|validator| validator.duration(&path.field("position_age"), resume.position_age));
+            Ok(create_watch(&path.field("create"), create, age))
         }
+        Some(Request::ShareProgress(v1::ShareProgress { interval, seq })) => Validator::run(|validator| {
+            let (path, default) = (root.field("share_progress"), DEFAULT_SHARED_PROGRESS_INTERVAL);
+            let interval = interval.unwrap_or(duration_to_proto(default));
+            let interval = validator.progress_interval(&path.field("interval"), Some(interval))?;
+            Some(WatchMany::ShareProgress { interval, seq })
+        }),
     }
+}
+
+fn create_watch(
+    path: &Path<'_>,
+    create: v1::CreateWatch,
+    position_age: Result<Option<Duration>, FieldErrors>,
+) -> WatchMany {
+    let watch_id = create.watch_id;
+    let watch = match create.watch {
+        _ if watch_id <= 0 => Err(FieldErrors::single(&path.field("watch_id"), "must be positive")),
+        None => Err(FieldErrors::single(&path.field("watch"), "must be set")),
+        Some(request) => watch(request, &path.field("watch")),
+    };
+    let watch = watch.and_then(|watch| {
+        let position_age = position_age?;
+        Ok(Watch { position_age, ..watch })
+    });
+    WatchMany::Create { watch_id, watch }
 }
 
 impl Validator {
