@@ -16,6 +16,8 @@ use axum::{BoxError, Router};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Request, Response, header::AUTHORIZATION};
+use prost::Message as _;
+use prost_types::FileDescriptorSet;
 use roster_api::{CLUSTER_ID_KEY, is_same_lineage};
 use tonic::{Status, body::Body, server::NamedService as _, service::Routes};
 use tonic_health::{
@@ -128,6 +130,18 @@ impl Services {
     }
 }
 
+/// Returns the descriptors of the details of errors, which no method's signature refers to.
+fn error_details() -> FileDescriptorSet {
+    let mut set =
+        FileDescriptorSet::decode(tonic_types::pb::FILE_DESCRIPTOR_SET).expect("tonic's descriptors are valid");
+    // The API's own descriptors have the other files.
+    set.file.retain(|file| file.name().ends_with("error_details.proto"));
+    for file in &mut set.file {
+        file.name = Some("google/rpc/error_details.proto".into());
+    }
+    set
+}
+
 impl Default for Api {
     /// Creates an `Api` that initially serves only health checks and reflection. API calls fail with `NOT_READY` until
     /// [`Api::start`] is called.
@@ -137,6 +151,7 @@ impl Default for Api {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+                .register_file_descriptor_set(error_details())
         };
         let routes = Routes::new(
             HealthServer::new(HealthService::from_health_reporter(health.clone()))

@@ -568,6 +568,11 @@ def every_rpc_works_on_every_node(harness):
     node = cluster.nodes[0]
     reflected = reflected_methods(node)
     assert_equal(reflected, proto_methods(), "methods reported by reflection")
+    # Tools such as grpcurl need these types to show the reason of an error.
+    details = ["ErrorInfo", "BadRequest", "QuotaFailure", "ResourceInfo", "RetryInfo"]
+    requests = [reflection_pb2.ServerReflectionRequest(file_containing_symbol=f"google.rpc.{it}") for it in details]
+    for response in call_reflection(node, requests):
+        require(response.HasField("file_descriptor_response"), f"reflection: {response.error_response}")
     missing = sorted(reflected.keys() - RPC_TESTS.keys())
     require(not missing, f"no test case for {missing}")
     unknown = sorted(RPC_TESTS.keys() - reflected.keys())
