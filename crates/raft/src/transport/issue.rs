@@ -20,7 +20,7 @@ use std::{
 use rcgen::{
     BasicConstraints, CertificateParams, DnType,
     ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth},
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _,
+    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _,
 };
 use roster_api::{input::text_file, tls::parse_certificates};
 use x509_parser::extensions::GeneralName;
@@ -158,7 +158,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         Ok((params.signed_by(&key, &self.issuer)?.pem(), key.serialize_pem()))
     }
 }
@@ -187,8 +187,13 @@ fn new_ca() -> Result<(String, String), rcgen::Error> {
     let mut params = new_params(&name, Vec::new(), CA_VALIDITY)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+}
+
+/// With rcgen's default, P-384, the arithmetic of a client's handshake would take four times as long.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 fn new_params(common_name: &str, hosts: Vec<String>, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
