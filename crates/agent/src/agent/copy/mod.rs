@@ -7,6 +7,7 @@ pub(super) mod node_index;
 pub(super) mod path_index;
 pub(super) mod shared_read;
 pub(super) mod snapshot;
+mod stale_start;
 mod subscription;
 pub(super) mod topics;
 pub(super) mod view;

@@ -98,6 +98,9 @@ pub struct Snapshot {
     emptied_at: Revision,
     /// The last time at which the snapshot is known to have been current.
     pub(in crate::agent) current_at: Option<Instant>,
+    /// True for a node's stale state, which may lack writes from before the agent's start. Readers get it, but the
+    /// agent's own services must not be reconciled with it.
+    pub(in crate::agent) is_provisional: bool,
     /// A counter that is incremented whenever the view changes. Unlike the revision, it keeps increasing when the agent
     /// switches to a different cluster.
     pub(in crate::agent) sequence: u64,

@@ -1,8 +1,9 @@
 //! The agent's copy of the registry, from which all adapters serve reads.
 //!
-//! A single watch keeps the copy current. The copy never reverts to an older revision: on startup, the agent performs a
-//! linearizable read and serves nothing until the copy has reached that read's revision, and an interrupted watch
-//! resumes where it stopped. If the cluster loses its quorum, the last known state remains readable.
+//! A single watch keeps the copy current. The copy never reverts to an older revision: it is *loaded* once it has reached
+//! the revision of a linearizable read, and an interrupted watch resumes where it stopped. If the cluster loses its
+//! quorum, the last known state remains readable. An agent that starts without a quorum serves a node's stale state
+//! until the copy is loaded.
 
 use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
@@ -15,6 +16,7 @@ use tokio::{
 use super::{
     shared_read::SharedRead,
     snapshot::{Change, Snapshot},
+    stale_start,
     subscription::{Latest, Subscription},
     topics::{Feeds, Transition},
 };
@@ -56,7 +58,7 @@ pub(in crate::agent) struct View {
     subscription: Subscription,
     /// A snapshot without instances, which determines the indexes.
     empty: Snapshot,
-    /// `None` until the agent has loaded the registry.
+    /// `None` until the agent has loaded the registry, or a node's stale state.
     current: watch::Sender<Option<Arc<Snapshot>>>,
     /// A change is in the feeds before `current` shows it.
     pub(in crate::agent) feeds: Feeds,
@@ -123,7 +125,8 @@ impl View {
 
     /// Fails unless the view is loaded and recent.
     pub(in crate::agent) fn ensure_recent(&self) -> Result<()> {
-        let is_recent = self.snapshot()?.age().is_some_and(|age| age <= VIEW_MAX_AGE);
+        let snapshot = self.snapshot()?;
+        let is_recent = !snapshot.is_provisional && snapshot.age().is_some_and(|age| age <= VIEW_MAX_AGE);
         if is_recent { Ok(()) } else { Err(Error::Outdated) }
     }
 
@@ -168,8 +171,9 @@ impl View {
         result.map_err(|_| Error::Behind)
     }
 
+    /// Waits for a state that a quorum has confirmed.
     pub(in crate::agent) async fn wait_until_loaded(&self) -> Arc<Snapshot> {
-        self.wait_for(|_| true).await
+        self.wait_for(|snapshot| !snapshot.is_provisional).await
     }
 
     async fn wait_for(&self, condition: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
@@ -180,6 +184,24 @@ impl View {
 
     /// Keeps the view current.
     pub(in crate::agent) async fn run(&self) -> Infallible {
+        let stale = async {
+            tokio::select! {
+                biased;
+                _ = self.wait_until_loaded() => None,
+                snapshot = stale_start::read(&self.subscription, &self.empty) => Some(snapshot),
+            }
+        };
+        tokio::select! {
+            biased;
+            never = self.keep_following() => match never {},
+            Some(snapshot) = stale, if self.subscription.remote.is_none() => {
+                self.publish(Arc::new(snapshot), None, History::Restarted);
+            }
+        }
+        self.keep_following().await
+    }
+
+    async fn keep_following(&self) -> Infallible {
         loop {
             let Err(error) = self.follow().await;
             self.warn_if_outdated(&error);
@@ -239,7 +261,7 @@ impl View {
             // The age is only known once the watch has caught up with a read from the same cluster.
             let now = Instant::now();
             if let Some(age) = watcher.age() {
-                next.current_at = now.checked_sub(age);
+                (next.current_at, next.is_provisional) = (now.checked_sub(age), false);
                 if let Some(old) = self.snapshot().ok().filter(|old| old.cluster_id != next.cluster_id)
                     && self.subscription.remote.is_none()
                 {

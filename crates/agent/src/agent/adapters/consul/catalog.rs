@@ -1,12 +1,15 @@
 //! Serves `/v1/health` and `/v1/catalog` from the agent's view. Supports blocking queries.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     cache::ResponseCache, output::JsonResponse, params::Params, query::Query, remote_read::RemoteRead,
     render::Renderer, scheduling::Cost, token::Access,
 };
 use crate::agent::{backend::Snapshot, error::Result, shared::context::Context};
+
+/// Consul's `X-Consul-LastContact` can't say "unknown". This is 24 days, which fits a signed 32-bit number.
+const UNKNOWN_AGE: Duration = Duration::from_millis(i32::MAX as u64);
 
 pub(super) async fn serve(
     context: &Arc<Context>,
@@ -42,7 +45,7 @@ pub(super) async fn serve(
         };
         Ok(JsonResponse {
             body: cache.render(&renderer)?,
-            index: Some((index, source.snapshot.age().unwrap_or_default())),
+            index: Some((index, source.snapshot.age().unwrap_or(UNKNOWN_AGE))),
             ..JsonResponse::default()
         })
     };

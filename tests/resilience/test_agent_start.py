@@ -1,0 +1,77 @@
+"""An agent that starts while the cluster has no quorum."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import dns.message
+import dns.query
+import pytest
+import redis
+
+from clients.agent import Agent
+from clients.consul import support as consul
+from clients.support import request
+from prove.checks import poll
+from prove.logs import AGENT_OUTAGE_LOGS, NO_QUORUM_LOGS
+
+pytestmark = pytest.mark.expected_logs(AGENT_OUTAGE_LOGS | NO_QUORUM_LOGS)
+
+TIMEOUT_S = 60
+UNKNOWN_AGE_MS = 2**31 - 1
+
+
+def first_answer(agent):
+    def answer():
+        try:
+            response = consul.call(agent, "GET", "health/service/web")
+        except ConnectionRefusedError:
+            return None
+        return response if response.status == 200 else None
+
+    return poll("the agent answers", answer, TIMEOUT_S)
+
+
+def addresses(response):
+    return [entry["Service"]["Address"] for entry in response.ok()]
+
+
+@pytest.mark.parametrize("is_restarted", [False, pytest.param(True, marks=pytest.mark.full)], ids=["known", "unknown"])
+def test_reads_are_stale_and_report_their_age(harness, is_restarted):
+    cluster = harness.new_cluster("minority").start()
+    survivor = cluster["n3"]
+    agent = Agent(harness, cluster.endpoints).start()
+    consul.register(agent, "own", ID="own")
+    consul.add_instance(cluster, "web/a", "10.0.0.1")
+    request(survivor, "GET", "/v1/services/web/a").ok()
+    agent.close()
+    for server in cluster.others("n3"):
+        server.kill()
+    lost_at = time.monotonic()
+    if is_restarted:
+        survivor.terminate()
+        survivor.start()
+
+    with closing(agent.start(wait=False)), ThreadPoolExecutor(1) as pool:
+        first_answer(agent)
+        lost_for_ms = (time.monotonic() - lost_at) * 1000
+        response = first_answer(agent)
+        assert addresses(response) == ["10.0.0.1"]
+        age_ms = int(response.headers["X-Consul-LastContact"])
+        assert age_ms >= lost_for_ms - 1
+        assert (age_ms == UNKNOWN_AGE_MS) == is_restarted
+        query = dns.message.make_query("web.service.consul", "A")
+        [records] = dns.query.udp(query, "127.0.0.1", TIMEOUT_S, agent.ports["dns"]).answer
+        assert [record.address for record in records] == ["10.0.0.1"]
+        with redis.Redis("127.0.0.1", agent.ports["redis"]) as client:
+            assert list(client.hgetall("service:web")) == [b"a"]
+        assert "starting without a quorum" in agent.process.output()
+
+        index = response.headers["X-Consul-Index"]
+        waiting = pool.submit(consul.call, agent, "GET", f"health/service/web?index={index}&wait=15s")
+        cluster.heal()
+        consul.add_instance(cluster, "web/b", "10.0.0.2")
+        consul.wait_for("the agent has caught up", lambda: addresses(first_answer(agent)), ["10.0.0.1", "10.0.0.2"])
+        assert int(waiting.result().headers["X-Consul-Index"]) >= int(index)
+        assert int(first_answer(agent).headers["X-Consul-LastContact"]) < age_ms
+        consul.wait_for_statuses(cluster, "own", {"own:host1": "UP"})
