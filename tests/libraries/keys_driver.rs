@@ -50,10 +50,15 @@ impl Driver {
             }
             "delete" => json!({ "existed": self.keys.delete_if(name, self.condition(request)).await? }),
             "watch" => {
-                self.watched.insert(name.into(), self.keys.watch(name).await?);
+                let watched = match request.text("cache_file") {
+                    Some(path) => self.keys.watch_with_cache(name, path).await?,
+                    None => self.keys.watch(name).await?,
+                };
+                self.watched.insert(name.into(), watched);
                 json!({})
             }
             "value" => json!({ "value": self.watched[name].get().map(|entry| text(&entry.value)) }),
+            "age" => json!({ "age_ms": self.watched[name].age().map(|age| age.as_secs_f64() * 1e3) }),
             "lock" => json!({ "token": self.lock(name, request).await? }),
             "held" => json!({ "held": self.locks.get(name).is_some_and(Lock::is_held) }),
             "unlock" => {

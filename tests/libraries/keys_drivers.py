@@ -5,8 +5,9 @@
     list    a prefix                                    {"entries": [[KEY, VALUE], …]}
     put     a key       value, revision?, fence?        {"revision": NUMBER}
     delete  a key       revision?, fence?               {"existed": BOOL}
-    watch   a key                                       {}, once it has been read
+    watch   a key       cache_file?                     {}, once it has been read
     value   a key                                       {"value": TEXT or null}, from the watch
+    age     a key                                       {"age_ms": NUMBER or null}, of the watch
     lock    a lock      ttl_ms?, wait_ms?, value?       {"token": NUMBER, or null if the lock stayed busy}
     held    a lock                                      {"held": BOOL}
     unlock  a lock                                      {}, also for a lost lock

@@ -178,6 +178,53 @@ def test_watched_value_outlasts_an_outage_and_compaction(driver, cluster, store,
 
 
 @full
+def test_watched_value_starts_without_a_quorum(start_driver, trio, name):
+    store = Store(trio["n3"])
+    store.put({name: "stale"})
+    for server in trio.others("n3"):
+        server.kill()
+    lost_at = time.monotonic()
+    driver = start_driver(trio.endpoints)
+    driver.watch(name)
+    driver.watch(f"{name}-absent")
+    elapsed_ms = (time.monotonic() - lost_at) * 1000
+    assert [driver.value(it)["value"] for it in (name, f"{name}-absent")] == ["stale", None]
+    assert driver.age(name)["age_ms"] >= elapsed_ms - 1
+    trio.heal()
+    store.put({name: "current"})
+    wait_for_value(driver, name, "current")
+    eventually(lambda: driver.age(name)["age_ms"] < elapsed_ms)
+
+
+def test_watched_value_starts_from_its_cache_file(start_driver, cluster, store, name, tmp_path):
+    cache_file, other_file = tmp_path / "value", tmp_path / "settings.toml"
+    store.put({name: "first"})
+    driver = start_driver(cluster.endpoints)
+    driver.watch(name, cache_file=str(cache_file))
+    first = cache_file.read_bytes()
+    store.put({name: "saved"})
+    eventually(lambda: cache_file.read_bytes() != first)
+    assert cache_file.stat().st_mode & 0o077 == 0
+    # The age of an idle value keeps falling back.
+    ages = []
+    eventually(lambda: ages.append(driver.age(name)["age_ms"]) or ages[-1] < max(ages))
+    other_file.write_text("port = 8080\n")
+    with pytest.raises(DriverError, match="cache"):
+        driver.watch(f"{name}-other", cache_file=str(other_file))
+    assert other_file.read_text() == "port = 8080\n"
+
+    driver.kill()
+    store.server.kill()
+    restarted = start_driver(cluster.endpoints)
+    restarted.watch(name, cache_file=str(cache_file))
+    assert (restarted.value(name), restarted.age(name)) == ({"value": "saved"}, {"age_ms": None})
+    cluster.heal()
+    store.put({name: "current"})
+    wait_for_value(restarted, name, "current")
+    eventually(lambda: restarted.age(name)["age_ms"] is not None)
+
+
+@full
 @pytest.mark.parametrize("is_restored", [True, False], ids=["restored", "empty"])
 def test_new_cluster_resets_values_and_locks(start_driver, harness, tmp_path, is_restored):
     old = harness.new_cluster("old", size=1).start()

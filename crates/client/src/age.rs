@@ -61,7 +61,9 @@ impl AgeTracker {
                 let sent_at = client.now();
                 match read(&client, &node, request.clone()).await {
                     Ok(response) => {
-                        if let Some((current_at, position)) = current_at(&response, sent_at).zip(response.position) {
+                        if let Some((current_at, position)) =
+                            current_at(response.header.as_ref(), sent_at).zip(response.position)
+                        {
                             lock(&round_trips).push(RoundTrip { current_at, position });
                         }
                     }
@@ -104,9 +106,9 @@ async fn read(client: &Client, node: &Node, request: v1::ListRequest) -> Result<
     Ok(response.into_inner())
 }
 
-/// Returns the time at which the response to a request of `sent_at` is known to have been current.
-pub(crate) fn current_at(response: &v1::ListResponse, sent_at: ClockInstant) -> Option<ClockInstant> {
-    match &response.header {
+/// Returns the time at which a response is known to have been current, if the node sent it after `sent_at`.
+pub(crate) fn current_at(header: Option<&v1::Header>, sent_at: ClockInstant) -> Option<ClockInstant> {
+    match header {
         Some(header) if header.stale => sent_at.checked_before(duration_from_proto(header.age?)?),
         _ => Some(sent_at),
     }

@@ -27,6 +27,7 @@ mod age;
 mod arrival;
 mod backup;
 mod balancer;
+mod cache_file;
 mod channel;
 mod client;
 mod clock;
@@ -35,6 +36,7 @@ mod drain;
 mod endpoints;
 mod environment;
 mod error;
+mod first_read;
 mod keep_alive;
 #[doc(hidden)]
 pub mod key_client;
@@ -53,6 +55,7 @@ mod rpc;
 mod stream;
 mod token;
 mod view;
+mod watch_stream;
 mod watcher;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -67,7 +70,7 @@ pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_
 pub use environment::EnvironmentError;
 pub use error::{Error, ErrorKind};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};
-pub use keys::{Condition, Entry, KeyError, Keys, Leader, Lock, LockRequest, WatchedKey};
+pub use keys::{Condition, Entry, KeyError, Keys, Leader, Lock, LockRequest, WatchKeyError, WatchedKey};
 #[doc(hidden)]
 pub use latest::Latest;
 #[doc(hidden)]

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use roster_api::{CLUSTER_ID_KEY, address_check::AddressCheck, error::Reason, resolver};
+use roster_api::{BACKGROUND_KEY, CLUSTER_ID_KEY, address_check::AddressCheck, error::Reason, resolver};
 use tokio::{
     runtime::{self, Handle},
     time::Instant,
@@ -14,7 +14,7 @@ use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
     Endpoint, Endpoints, Error, ErrorKind, Options, Token, known_cluster::KnownCluster, lock, names,
-    random::random_u64, renewal_stream::RenewalStream, retry::CommitSpeed,
+    random::random_u64, renewal_stream::RenewalStream, retry::CommitSpeed, watch_stream::WatchStream,
 };
 
 /// The interval at which a client looks for new members.
@@ -39,6 +39,8 @@ pub(crate) struct Node {
     channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
     /// The shared renewal stream of each channel, which is open while a lease uses it.
     renewal_streams: Mutex<Vec<(Option<runtime::Id>, Weak<RenewalStream>)>>,
+    /// The stream that the discoveries of each runtime share. A runtime that stands still would block the others.
+    watch_streams: Mutex<Vec<(runtime::Id, Weak<WatchStream>)>>,
 }
 
 impl Node {
@@ -60,6 +62,7 @@ impl Node {
             token: options.token.clone(),
             channels: Mutex::default(),
             renewal_streams: Mutex::default(),
+            watch_streams: Mutex::default(),
         })
     }
 
@@ -115,7 +118,28 @@ impl Node {
     pub(crate) fn new_renewal_stream(&self, options: &Options) -> Result<Arc<RenewalStream>, Error> {
         let channel = self.channel(options)?;
         let _entered = options.runtime.as_ref().map(Handle::enter);
-        Ok(Arc::new(RenewalStream::spawn(channel, self.request(()))))
+        let mut request = self.request(());
+        request
+            .metadata_mut()
+            .insert(BACKGROUND_KEY, AsciiMetadataValue::from_static("true"));
+        Ok(Arc::new(RenewalStream::spawn(channel, request)))
+    }
+
+    /// Returns the stream on which a discovery starts its watch.
+    pub(crate) fn shared_watch_stream(&self, options: &Options) -> Result<Arc<WatchStream>, Error> {
+        let runtime_id = Handle::current().id();
+        let mut streams = lock(&self.watch_streams);
+        let current = streams.iter().find(|(id, _)| *id == runtime_id);
+        if let Some(stream) = current
+            .and_then(|(_, stream)| stream.upgrade())
+            .filter(|it| it.has_room())
+        {
+            return Ok(stream);
+        }
+        let stream = WatchStream::spawn(self.channel(options)?, self.request(()), options.clock);
+        streams.retain(|(id, other)| *id != runtime_id && other.strong_count() > 0);
+        streams.push((runtime_id, Arc::downgrade(&stream)));
+        Ok(stream)
     }
 
     /// Builds a request for this node. A request to a discovered node carries the cluster id, so that it is rejected if

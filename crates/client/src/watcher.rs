@@ -11,11 +11,16 @@ use roster_api::{
     time::duration_from_proto,
     v1::{self, registry_client::RegistryClient, watch_request::Start, watch_response::Kind},
 };
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use crate::{
-    Client, ClockInstant, Endpoint, Error, ErrorKind, View, age::AgeTracker, arrival::ArrivalTime, nodes::Node,
-    retry::Backoff, stream::next_message,
+    Client, ClockInstant, Endpoint, Error, ErrorKind, View,
+    age::{self, AgeTracker},
+    arrival::ArrivalTime,
+    nodes::Node,
+    retry::Backoff,
+    stream::next_message,
+    watch_stream::{Received, Subscription},
 };
 
 /// The server's default interval between `PROGRESS` messages.
@@ -65,6 +70,25 @@ pub enum WatchEvent {
     Resumed(Endpoint),
 }
 
+/// The messages of a watch on one node.
+#[derive(Debug)]
+enum Messages {
+    Own(Box<Streaming<v1::WatchResponse>>),
+    Shared(Subscription),
+}
+
+impl Messages {
+    async fn next(&mut self) -> Result<Received, Status> {
+        match self {
+            Self::Own(stream) => Ok(Received {
+                message: next_message(stream).await?,
+                sent_after: None,
+            }),
+            Self::Shared(subscription) => subscription.next().await,
+        }
+    }
+}
+
 /// A watch of the instances that match a selector.
 #[derive(Debug)]
 pub struct Watcher {
@@ -78,13 +102,17 @@ pub struct Watcher {
     positioned_at: Option<ClockInstant>,
     arrival: ArrivalTime,
     age_tracker: Option<AgeTracker>,
+    /// True if the watch joins the client's shared stream, on nodes that can share progress.
+    shares_stream: bool,
+    /// The latest time at which the messages of a shared stream have shown the view to be current.
+    confirmed_at: Option<ClockInstant>,
     /// The messages received so far for an update that spans several messages. They are applied together.
     buffer: Vec<v1::WatchResponse>,
     /// A message that was received but not yet processed.
-    pending_message: Option<v1::WatchResponse>,
+    pending_message: Option<Received>,
     /// The node on which the current or most recent stream was opened.
     node: Arc<Node>,
-    stream: Option<Streaming<v1::WatchResponse>>,
+    stream: Option<Messages>,
     /// The time at which the stream will have been up long enough to reset the backoff. `None` until the stream's first
     /// message arrives.
     stable_at: Option<ClockInstant>,
@@ -109,6 +137,8 @@ impl Watcher {
             view: View::default(),
             positioned_at: None,
             age_tracker: None,
+            shares_stream: false,
+            confirmed_at: None,
             buffer: Vec::new(),
             pending_message: None,
             stream: None,
@@ -154,7 +184,14 @@ impl Watcher {
 
     /// Returns the time from which [`Watcher::age`] counts.
     pub(crate) fn current_at(&self) -> Option<ClockInstant> {
-        self.age_tracker.as_ref()?.current_at(self.position()?)
+        self.confirmed_at
+            .max(self.age_tracker.as_ref()?.current_at(self.position()?))
+    }
+
+    /// Puts the watch on the client's shared stream. The caller must keep reading, or the other watches stall too.
+    pub(crate) fn on_shared_stream(mut self) -> Self {
+        self.shares_stream = true;
+        self
     }
 
     /// Continues from `view` and its position.
@@ -207,17 +244,21 @@ impl Watcher {
 
     async fn next_event(&mut self, mut receive: impl FnMut(usize, &mut Vec<v1::Change>)) -> Result<WatchEvent, Error> {
         loop {
-            let message = match self.pending_message.take() {
-                Some(message) => message,
+            let received = match self.pending_message.take() {
+                Some(received) => received,
                 None => self.receive().await?,
             };
             if std::mem::take(&mut self.is_interrupted) {
-                self.pending_message = Some(message);
+                self.pending_message = Some(received);
                 return Ok(WatchEvent::Resumed(self.node.endpoint.clone()));
             }
+            let Received { message, sent_after } = received;
+            let current_at = sent_after.and_then(|sent_after| age::current_at(message.header.as_ref(), sent_after));
             match message.kind() {
                 Kind::Snapshot | Kind::Changes => {
                     if let Some(step) = self.add_to_step(message, &mut receive)? {
+                        let is_same_history = step.reset != Some(v1::reset::Reason::OtherCluster);
+                        self.confirmed_at = self.confirmed_at.filter(|_| is_same_history).max(current_at);
                         return Ok(WatchEvent::Step(step));
                     }
                     // Megabytes of a snapshot may already be buffered. Decoding them in one go would hold up the
@@ -230,6 +271,9 @@ impl Watcher {
                         self.view.position.clone_from(&message.position);
                         self.positioned_at = Some(self.arrival.get());
                     }
+                    if self.buffer.is_empty() {
+                        self.confirmed_at = self.confirmed_at.max(current_at);
+                    }
                     return Ok(WatchEvent::Progress(message));
                 }
                 // Only WatchMany streams carry CANCELED messages.
@@ -241,7 +285,7 @@ impl Watcher {
     }
 
     /// Waits for the next message. Opens a stream if there is none.
-    async fn receive(&mut self) -> Result<v1::WatchResponse, Error> {
+    async fn receive(&mut self) -> Result<Received, Error> {
         let mut timeout = self.idle_timeout.unwrap_or_else(|| self.progress_timeout());
         if self.stable_at.is_none() {
             timeout = timeout.max(self.first_message_timeout_min);
@@ -255,7 +299,8 @@ impl Watcher {
             }
         };
         let waiting_since = self.client.now();
-        let message = self.node.await_response(timeout, next_message(stream)).await?;
+        let received = self.node.await_response(timeout, stream.next()).await?;
+        let (message, has_own_stream) = (&received.message, matches!(stream, Messages::Own(_)));
         // After a pause of this process, a message may be of any age. Its position would pass for a recent one, and hide
         // a rollback of the cluster.
         if waiting_since.elapsed() > timeout {
@@ -265,7 +310,7 @@ impl Watcher {
         self.stable_at = self
             .stable_at
             .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));
-        if let Some(tracker) = &mut self.age_tracker {
+        if let Some(tracker) = self.age_tracker.as_mut().filter(|_| has_own_stream) {
             tracker.follow_datacenter(&message.datacenter, &self.client, &self.node);
         }
         // With a datacenter, the header may name a remote cluster.
@@ -273,10 +318,10 @@ impl Watcher {
             self.client.nodes.observe_cluster(&header.cluster_id);
         }
         self.client.discover_members(&self.node);
-        Ok(message)
+        Ok(received)
     }
 
-    async fn open(&mut self, timeout: Duration) -> Result<Streaming<v1::WatchResponse>, Error> {
+    async fn open(&mut self, timeout: Duration) -> Result<Messages, Error> {
         if let Some(retry_at) = self.retry_at {
             tokio::time::sleep(retry_at.remaining()).await;
         }
@@ -290,6 +335,19 @@ impl Watcher {
         {
             self.client.nodes.known_cluster.assume(&position.cluster_id);
         }
+        if self.shares_stream {
+            let stream = self.node.shared_watch_stream(&self.client.options)?;
+            let subscription = stream.subscribe(request.clone(), self.positioned_at.map(ClockInstant::elapsed));
+            let waiting_since = self.client.now();
+            let opened = self.node.await_response(timeout, subscription.opened()).await?;
+            // As in `receive`, the first message mustn't have waited through a pause of this process.
+            if waiting_since.elapsed() > timeout {
+                return Err(self.node.error(ErrorKind::Timeout(timeout)));
+            }
+            if let Some(subscription) = opened {
+                return Ok(Messages::Shared(subscription));
+            }
+        }
         let mut request = self.node.request(request);
         if let Some(age_ms) = self
             .positioned_at
@@ -302,7 +360,7 @@ impl Watcher {
         if let Some(tracker) = &mut self.age_tracker {
             tracker.start(self.client.clone(), Arc::clone(&self.node));
         }
-        Ok(response.into_inner())
+        Ok(Messages::Own(Box::new(response.into_inner())))
     }
 
     /// Buffers a message. If the message completes a step (an atomic update), updates the view and returns the step.
@@ -351,7 +409,9 @@ impl Watcher {
         if self.stable_at.take().is_some_and(ClockInstant::has_passed) {
             self.backoff = self.client.backoff(BACKOFF_MAX);
         }
-        self.stream = None;
+        if let Some(Messages::Shared(subscription)) = self.stream.take() {
+            subscription.retire_stream();
+        }
         if let Some(tracker) = &mut self.age_tracker {
             tracker.stop();
         }

@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher};
 
+/// Only nodes up to version 0.3 need the next two. Later ones send progress for all discoveries together, with its age.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between the linearizable reads that bound the age.
 const AGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -92,6 +93,7 @@ impl Follower {
         };
         let mut watcher = Watcher::new(self.client.clone(), request)
             .with_age_interval(AGE_INTERVAL)
+            .on_shared_stream()
             .with_view(listed.view);
         let mut listed_at = listed.origin.current_at;
         loop {
@@ -115,7 +117,7 @@ impl Follower {
             };
             let origin = Origin {
                 datacenter: message.datacenter,
-                current_at: watcher.current_at().or(listed_at),
+                current_at: watcher.current_at().max(listed_at),
             };
             self.publish(watcher.view(), is_changed, origin);
 

@@ -1,29 +1,18 @@
-//! Reads the list from which a discovery starts: a current one or, without a quorum, a stale one.
-
-use std::{pin::pin, time::Duration};
+//! Reads the list from which a discovery starts.
 
 use roster_api::v1::{self, read_options::Consistency};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep, timeout_at},
-};
 
 use super::list::Origin;
-use crate::{Client, Error, ErrorKind, View, age::current_at};
-
-/// The time that other nodes get to offer a newer stale list than the first.
-const NEWER_LIST_WAIT: Duration = Duration::from_millis(200);
+use crate::{
+    Client, ClockInstant, Error, View,
+    age::current_at,
+    first_read::{NotCurrent, Reading, read_first},
+};
 
 /// The result of a list.
 pub(super) struct Listed {
     pub(super) view: View,
     pub(super) origin: Origin,
-}
-
-/// The reason why there is no current list, and the best substitute.
-pub(super) struct NotCurrent {
-    pub(super) error: Error,
-    pub(super) stale: Option<Listed>,
 }
 
 impl Listed {
@@ -32,77 +21,19 @@ impl Listed {
     }
 
     /// Like [`Listed::read`], but also asks for a stale list if that fails, or takes half of the timeout.
-    pub(super) async fn read_first(client: &Client, selector: &v1::Selector) -> Result<Self, NotCurrent> {
-        let (started_at, timeout) = (Instant::now(), client.options.timeout);
-        let mut stale =
-            pin!(async { Self::read_stale(client, selector, timeout.saturating_sub(started_at.elapsed())).await });
-        let mut has_no_stale = false;
-        let stale_later = async {
-            sleep(timeout / 2).await;
-            let listed = stale.as_mut().await;
-            has_no_stale = listed.is_none();
-            listed
+    pub(super) async fn read_first(client: &Client, selector: &v1::Selector) -> Result<Self, NotCurrent<Self>> {
+        let read_stale = |node: Client| {
+            // The list of a datacenter is stale from the start.
+            let request = selector.datacenter().is_none().then(|| v1::ListRequest {
+                read: Some(v1::ReadOptions {
+                    consistency: Consistency::Stale.into(),
+                    ..Default::default()
+                }),
+                ..v1::ListRequest::latest(selector.clone())
+            });
+            async move { Self::request(&node, request?).await.ok() }
         };
-        let error = tokio::select! {
-            biased;
-            result = Self::read(client, selector) => match result {
-                Ok(listed) => return Ok(listed),
-                Err(error) => error,
-            },
-            Some(listed) = stale_later => {
-                let error = client.nodes.current().error(ErrorKind::Timeout(timeout / 2));
-                return Err(NotCurrent { error, stale: Some(listed) });
-            }
-        };
-        let stale = if has_no_stale || error.is_permanent() {
-            None
-        } else {
-            stale.await
-        };
-        Err(NotCurrent { error, stale })
-    }
-
-    /// Asks all nodes at once, because most of them may hang.
-    async fn read_stale(client: &Client, selector: &v1::Selector, timeout: Duration) -> Option<Self> {
-        // Such lists are stale from the start.
-        if selector.datacenter().is_some() {
-            return None;
-        }
-        let request = v1::ListRequest {
-            read: Some(v1::ReadOptions {
-                consistency: Consistency::Stale.into(),
-                ..Default::default()
-            }),
-            ..v1::ListRequest::latest(selector.clone())
-        };
-        let mut calls = JoinSet::new();
-        for node in client.with_timeout(timeout).for_each_node() {
-            let request = request.clone();
-            calls.spawn(async move { Self::request(&node, request).await.ok().filter(Self::is_informative) });
-        }
-        let mut best = loop {
-            if let Ok(Some(listed)) = calls.join_next().await? {
-                break listed;
-            }
-        };
-        let deadline = Instant::now() + NEWER_LIST_WAIT.min(timeout / 4);
-        while let Ok(Some(result)) = timeout_at(deadline, calls.join_next()).await {
-            if let Ok(Some(listed)) = result
-                && listed.origin.current_at > best.origin.current_at
-            {
-                best = listed;
-            }
-        }
-        Some(best)
-    }
-
-    pub(super) fn is_younger_than(&self, age: Duration) -> bool {
-        self.origin.current_at.is_some_and(|at| at.elapsed() < age)
-    }
-
-    /// A node that has never reached a quorum may have no data at all.
-    fn is_informative(&self) -> bool {
-        self.origin.current_at.is_some() || !self.view.is_empty()
+        read_first(client, Self::read(client, selector), read_stale).await
     }
 
     async fn request(client: &Client, request: v1::ListRequest) -> Result<Self, Error> {
@@ -110,11 +41,21 @@ impl Listed {
         let response = client.list_all(request).await?;
         let origin = Origin {
             datacenter: response.datacenter.clone(),
-            current_at: current_at(&response, sent_at),
+            current_at: current_at(response.header.as_ref(), sent_at),
         };
         Ok(Self {
             view: View::from_list(response),
             origin,
         })
+    }
+}
+
+impl Reading for Listed {
+    fn current_at(&self) -> Option<ClockInstant> {
+        self.origin.current_at
+    }
+
+    fn is_empty(&self) -> bool {
+        self.view.is_empty()
     }
 }

@@ -13,12 +13,15 @@ use tokio_util::task::AbortOnDropHandle;
 pub use self::list::Instances;
 pub(crate) use self::list::Subscriber;
 use self::{
-    cache::Cache,
+    cache::{Cache, ListFormat},
     follow::Follower,
     list::SharedList,
-    listed::{Listed, NotCurrent},
+    listed::Listed,
 };
-use crate::{Client, ClockInstant, Error};
+use crate::{
+    Client, ClockInstant, Error,
+    first_read::{NotCurrent, Reading as _},
+};
 
 /// The optional behaviour of a [`Discovery`].
 #[derive(Clone, Debug, Default)]
@@ -92,7 +95,10 @@ impl Discovery {
         selector: v1::Selector,
         options: DiscoveryOptions,
     ) -> Result<Self, DiscoveryError> {
-        let cache = options.cache_file.map(|path| Cache::new(path, selector.clone()));
+        let format = ListFormat {
+            selector: selector.clone(),
+        };
+        let cache = options.cache_file.map(|path| Cache::new(path, format));
         let cached = match &cache {
             Some(cache) => cache.load().await?,
             None => None,

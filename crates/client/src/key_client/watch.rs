@@ -57,6 +57,7 @@ pub struct KeyWatch {
     cluster_id: u64,
     stream: Option<(Stream, Endpoint)>,
     wants_progress: Arc<Notify>,
+    progress_interval: Duration,
     stale: bool,
 }
 
@@ -90,12 +91,21 @@ impl KeyWatch {
             cluster_id: stream.cluster_id,
             stream: Some((stream, endpoint)),
             wants_progress: Arc::default(),
+            progress_interval: PROGRESS_INTERVAL,
         })
     }
 
     /// Makes the watch also ask for the node's progress whenever `wants_progress` is notified.
     pub fn with_progress_on_demand(self, wants_progress: Arc<Notify>) -> Self {
         Self { wants_progress, ..self }
+    }
+
+    /// Stops the regular progress requests, for a caller that never resumes the watch.
+    pub(crate) fn without_progress(self) -> Self {
+        Self {
+            progress_interval: Duration::MAX,
+            ..self
+        }
     }
 
     /// Returns the first revision whose events haven't been returned yet.
@@ -107,7 +117,7 @@ impl KeyWatch {
         let Some((stream, endpoint)) = &mut self.stream else {
             return self.resume().await;
         };
-        match stream.receive(&self.wants_progress).await {
+        match stream.receive(&self.wants_progress, self.progress_interval).await {
             Ok(response) => self.on_response(response),
             Err(status) => {
                 let error = Error::new(endpoint, ErrorKind::from_status(&status, Duration::ZERO));
@@ -219,13 +229,13 @@ impl Stream {
         })
     }
 
-    async fn receive(&mut self, wants_progress: &Notify) -> Result<WatchResponse, Status> {
+    async fn receive(&mut self, wants_progress: &Notify, interval: Duration) -> Result<WatchResponse, Status> {
         loop {
             tokio::select! {
                 message = mark_definite_errors(self.responses.message()) => {
                     return message?.ok_or_else(|| Status::from_error("the node closed the stream".into()));
                 }
-                () = sleep(PROGRESS_INTERVAL) => {}
+                () = sleep(interval) => {}
                 () = wants_progress.notified() => {}
             }
             if let Err(error) = self.requests.try_send(wrap(progress_request())) {

@@ -1,5 +1,6 @@
 //! Stored keys, and the configuration values, locks and elections that are made of them.
 
+mod first_value;
 mod lock;
 mod watched;
 
@@ -11,7 +12,7 @@ use roster_api::etcd::rpc::{
 
 pub use self::{
     lock::{Leader, Lock, LockRequest},
-    watched::WatchedKey,
+    watched::{WatchKeyError, WatchedKey},
 };
 use crate::{
     Client, Error, ErrorKind,

@@ -1,0 +1,154 @@
+"""Counts the messages of idle clients, and checks that the age is still an upper bound without probes."""
+
+import queue
+import re
+import socket
+import subprocess
+import threading
+import time
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from clients.support import request
+from programs.links import Link
+from prove.ports import free_port
+from prove.runner import REPO_ROOT
+
+from .support import Service, eventually
+
+DISCOVERIES = 5
+
+
+class Tap(Link):
+    """A proxy that keeps what the node sends, and can delay it."""
+
+    def __init__(self, listener, target_port):
+        super().__init__(listener, target_port)
+        self.received = b""
+        self.delay_s = 0.0
+
+    def serve(self, client):
+        with suppress(OSError), client, socket.create_connection(("127.0.0.1", self.target_port)) as node:
+            threading.Thread(target=self.forward, args=(client, node), daemon=True).start()
+            in_transit = queue.SimpleQueue()
+            threading.Thread(target=self.record, args=(node, in_transit), daemon=True).start()
+            for due_at, data in iter(in_transit.get, None):
+                time.sleep(max(0.0, due_at - time.monotonic()))
+                client.sendall(data)
+            client.shutdown(socket.SHUT_RDWR)
+
+    def record(self, node, in_transit):
+        with suppress(OSError):
+            while data := node.recv(1 << 16):
+                self.received += data
+                in_transit.put((time.monotonic() + self.delay_s, data))
+        in_transit.put(None)
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(module_harness):
+    return module_harness.new_cluster("single", size=1).start()
+
+
+@pytest.fixture
+def start_tapped(start_driver, cluster):
+    """Starts a driver behind a tap of its own."""
+    with ExitStack() as cleanup:
+
+        def start():
+            listener = cleanup.enter_context(socket.create_server(("127.0.0.1", free_port())))
+            cleanup.callback(listener.shutdown, socket.SHUT_RDWR)
+            tap = Tap(listener, cluster["n1"].client_port)
+            threading.Thread(target=tap.accept, daemon=True).start()
+            return start_driver(f"127.0.0.1:{tap.port}"), tap
+
+        yield start
+
+
+def list_calls(server) -> int:
+    page = request(server, "GET", "/metrics").body.decode()
+    return sum(map(int, re.findall(r'^roster_requests_total\{method="[\w./]*List",.*\} (\d+)$', page, re.MULTILINE)))
+
+
+def test_idle_discoveries_share_their_messages_and_make_no_calls(start_tapped, cluster, service):
+    (single, single_tap), (several, several_tap) = start_tapped(), start_tapped()
+    single.discover("d", service=service.name)
+    for number in range(DISCOVERIES):
+        several.discover(f"d{number}", service=f"{service.name}-{number}")
+    cluster_id = request(cluster["n1"], "GET", "/v1/node").ok()["header"]["clusterId"].encode()
+
+    def counts():
+        # A message of a watch names the cluster in its header and in its position.
+        return [tap.received.count(cluster_id) // 2 for tap in (single_tap, several_tap)]
+
+    def wait_for_messages(count):
+        before = counts()
+        eventually(lambda: counts()[0] >= before[0] + count)
+        return [later - earlier for earlier, later in zip(before, counts(), strict=True)]
+
+    wait_for_messages(3)
+    calls = list_calls(cluster["n1"])
+    assert calls > DISCOVERIES
+    for_one, for_several = wait_for_messages(4)
+    assert for_several <= for_one + 2
+    assert list_calls(cluster["n1"]) == calls
+    assert all(several.view(f"d{number}")["age_ms"] is not None for number in range(DISCOVERIES))
+
+
+def test_closed_discovery_leaves_the_others_running(driver, cluster, service):
+    other = Service(cluster, f"{service.name}-other")
+    driver.discover("closed", service=other.name)
+    driver.discover("open", service=service.name)
+    eventually(other.watchers, {"n1": 1})
+    driver.close("closed")
+    eventually(other.watchers, {})
+    service.add("a", 1)
+    eventually(lambda: driver.ids("open"), ["a"])
+
+
+@pytest.mark.full
+def test_age_includes_the_time_in_transit(start_tapped, service):
+    driver, tap = start_tapped()
+    driver.discover("d", service=service.name)
+    service.watched_server()
+    for number, delay_s in enumerate([0.5, 1.0, 1.5, 1.5, 1.5]):
+        tap.delay_s = delay_s
+        service.add(str(number), 1)
+        acknowledged_at = time.monotonic()
+
+        def has_arrived(id=str(number), acknowledged_at=acknowledged_at):
+            # An age that was read before the list also holds for the list.
+            asked_at = time.monotonic()
+            age_ms = driver.view("d")["age_ms"]
+            if id in driver.ids("d"):
+                return True
+            assert age_ms is None or age_ms + 1 >= (asked_at - acknowledged_at) * 1000
+            return False
+
+        eventually(has_arrived)
+
+
+@pytest.mark.full
+def test_libraries_work_with_a_node_of_the_last_release(start_driver, harness):
+    cluster = harness.new_cluster("old", size=1)
+    current = cluster.binary
+    cluster.binary = subprocess.check_output([REPO_ROOT / "scripts/build-release", "18740b0c"], text=True).strip()
+    cluster.start()
+    driver, service = start_driver(cluster.endpoints), Service(cluster, "web")
+    driver.register("r", service="web", port=1, id="own", ttl_ms=6000)
+    for name in ("first", "second"):
+        driver.discover(name, service="web")
+    eventually(service.watchers, {"n1": 2})
+    service.add("a", 2)
+    eventually(lambda: [driver.ids("first"), driver.ids("second")], [["a", "own"]] * 2)
+    service.wait_for_renewals("own", 1)
+    # Such a node can't date its messages, so the libraries measure the age with reads.
+    calls = list_calls(cluster["n1"])
+    eventually(lambda: list_calls(cluster["n1"]) >= calls + 2)
+
+    cluster["n1"].terminate()
+    cluster.binary = current
+    cluster.heal()
+    service.add("b", 3)
+    eventually(lambda: ["b" in driver.ids(name) for name in ("first", "second")], [True, True])
