@@ -3,6 +3,7 @@
 //! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. Both are built on
 //!   `roster-bench` and print the same JSON object.
 //! - `fleet`, `lookup` and `zookeeper` are workloads that call Roster and the other systems with the same code.
+//! - `libraries` runs a fleet of programs that use `roster-client` or `etcd-client`.
 //! - `compare` starts clusters of three nodes, runs those commands in turn, and prints one table.
 //! - `flood` measures Roster with ever more callers, beside short leases.
 //! - `echo` measures gRPC overhead against a no-op server.
@@ -45,6 +46,7 @@ struct Arguments {
 enum Command {
     Etcd(etcd::EtcdArgs),
     Fleet(fleet::FleetArgs),
+    Libraries(fleet::LibrariesArgs),
     Lookup(lookup::LookupArgs),
     Zookeeper(zookeeper::ZookeeperArgs),
     Compare(compare::CompareArgs),
@@ -63,6 +65,7 @@ async fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Etcd(args) => args.run().await,
         Command::Fleet(args) => args.run().await,
+        Command::Libraries(args) => args.run().await,
         Command::Lookup(args) => args.run().await,
         Command::Zookeeper(args) => args.run().await,
         Command::Compare(args) => args.run().await,

@@ -6,6 +6,18 @@ use roster_bench::measure::{Measurements, Metric, OperationStats, Report, Server
 use serde_json::Map;
 
 pub(crate) fn print(workload: &'static str, measurements: Measurements, duration: Duration, server: ServerUsage) {
+    print_with(workload, measurements, duration, server, Vec::new());
+}
+
+/// Like [`print`], with further metrics.
+pub(crate) fn print_with(
+    workload: &'static str,
+    measurements: Measurements,
+    duration: Duration,
+    server: ServerUsage,
+    mut metrics: Vec<Metric>,
+) {
+    metrics.push(Metric::new("duration_us", micros(duration), ""));
     let report = Report {
         workload,
         parameters: Map::new(),
@@ -16,7 +28,7 @@ pub(crate) fn print(workload: &'static str, measurements: Measurements, duration
             duration,
         },
         secondary: Vec::new(),
-        metrics: vec![Metric::new("duration_us", micros(duration), "")],
+        metrics,
         server,
         violation: None,
     };

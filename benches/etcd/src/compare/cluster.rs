@@ -304,17 +304,27 @@ impl Cluster {
 
     /// Returns the index of a follower.
     pub(super) async fn find_follower(&self) -> Result<usize, Error> {
+        self.find_node(false).await?.ok_or_else(|| "no follower found".into())
+    }
+
+    pub(super) async fn find_leader_pid(&self) -> Result<u32, Error> {
+        let leader = self.find_node(true).await?.and_then(|index| self.nodes().nth(index));
+        Ok(leader.ok_or("no leader found")?.1)
+    }
+
+    async fn find_node(&self, is_leader: bool) -> Result<Option<usize>, Error> {
         let token = self.credentials.as_ref().map(|(_, token)| token.as_str());
         for (index, node) in self.nodes.iter().enumerate() {
-            if !self
+            if self
                 .system
                 .is_leader(&node.client_address, &self.connector, token)
                 .await?
+                == is_leader
             {
-                return Ok(index);
+                return Ok(Some(index));
             }
         }
-        Err(Error("no follower found".into()))
+        Ok(None)
     }
 
     /// Returns the total disk usage of all nodes, in bytes.

@@ -157,6 +157,12 @@ impl CompareArgs {
         let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;
         let command = match arguments.first().copied() {
             Some("fleet") => fleet_command(system, &cluster, setup, arguments).await?,
+            Some("libraries") => {
+                let mut command = own_command(&cluster, setup, arguments)?;
+                command.args(["--library", &system.name().to_lowercase()]);
+                command.args(["--leader-pid", &cluster.find_leader_pid().await?.to_string()]);
+                command
+            }
             Some("lookup") => self.lookup_command(&cluster, setup, arguments)?,
             Some("zookeeper") => {
                 let mut command = own_command(&cluster, setup, arguments)?;

@@ -150,6 +150,36 @@ macro_rules! fleet {
     };
 }
 
+const LIBRARY_METRICS: &[Metric] = &[
+    metric("all views complete", Unit::Micros, "/duration_us", Target::None),
+    metric(
+        "server CPU per idle client and second",
+        Unit::Micros,
+        "/idle_cpu_us",
+        Target::MaxRatio(1.0),
+    ),
+    metric("server memory per client", Unit::Bytes, "/memory_bytes", Target::None),
+    metric(
+        "all recovered from a killed leader",
+        Unit::Micros,
+        "/recovery_us",
+        Target::None,
+    ),
+    metric("lost leases", Unit::Count, "/lost_leases", Target::AbsoluteMax(0.0)),
+];
+
+macro_rules! libraries {
+    ($clients:literal) => {
+        WorkloadSpec {
+            id: concat!("libraries-", $clients),
+            description: concat!("a fleet that uses the Rust library; clients: ", $clients),
+            arguments: &["libraries", "--clients", $clients],
+            baseline: Baseline::Etcd,
+            metrics: LIBRARY_METRICS,
+        }
+    };
+}
+
 /// Describes a workload on plain keys. `$callers` is appended to the arguments, so the last argument must be the option
 /// that sets the number of clients, writers or watchers.
 macro_rules! keys {
@@ -583,6 +613,8 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         Target::None,
         ["--protocol", "consul"]
     ),
+    libraries!("2000"),
+    libraries!("5000"),
     WorkloadSpec {
         id: "list-20",
         description: "list of 20, linearizable, 16 clients",

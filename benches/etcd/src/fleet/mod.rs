@@ -3,6 +3,7 @@
 
 mod consul;
 mod etcd;
+mod libraries;
 mod member;
 mod roster;
 
@@ -20,6 +21,7 @@ use roster_client::{Endpoint, Endpoints};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::libraries::LibrariesArgs;
 use self::member::{CLIENTS_MIN, INSTANCES_PER_SERVICE, Member};
 use crate::{
     compare::process,
@@ -89,10 +91,7 @@ struct Joined {
 
 impl FleetArgs {
     pub(crate) async fn run(self) -> Result<(), Error> {
-        if self.clients < CLIENTS_MIN || !self.clients.is_multiple_of(INSTANCES_PER_SERVICE) {
-            let expected = format!("a multiple of {INSTANCES_PER_SERVICE} from {CLIENTS_MIN}");
-            return Err(Error(format!("--clients: expected {expected}")));
-        }
+        check_size(self.clients)?;
         let fleet = Arc::new(self.fleet()?);
         let (mut endpoints, mut pids) = (self.endpoints.as_slice().to_vec(), self.server_pids);
         let members = (0..self.clients).map(|number| Member::new(number, self.clients, self.separate_calls));
@@ -143,6 +142,14 @@ impl FleetArgs {
             token,
         })
     }
+}
+
+fn check_size(clients: usize) -> Result<(), Error> {
+    if clients < CLIENTS_MIN || !clients.is_multiple_of(INSTANCES_PER_SERVICE) {
+        let expected = format!("a multiple of {INSTANCES_PER_SERVICE} from {CLIENTS_MIN}");
+        return Err(Error(format!("--clients: expected {expected}")));
+    }
+    Ok(())
 }
 
 /// Spreads the clients over `endpoints`, and waits until all their views are complete. A client that still has watches
