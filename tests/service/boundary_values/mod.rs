@@ -119,8 +119,12 @@ impl Fixture {
     }
 
     async fn reset_settings(&mut self) {
+        let prefixes = vec!["config/".into()];
         let request = v1::ChangeSettingsRequest {
-            settings: Some(default_settings()),
+            settings: Some(v1::Settings {
+                versioned_keys: Some(v1::KeyPrefixes { prefixes }),
+                ..default_settings()
+            }),
             ..Default::default()
         };
         let mut cluster = ClusterClient::new(self.channel.clone());
@@ -171,7 +175,7 @@ fn to_dynamic(descriptor: &MessageDescriptor, message: &impl Message) -> Dynamic
 
 /// Returns a valid request for a method. All interdependent fields are set, so that mutating one field leaves the
 /// others valid.
-fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
+fn valid_request(method: &MethodDescriptor, current_revision: i64) -> DynamicMessage {
     let input = method.input();
     match method.name() {
         "Get" => to_dynamic(
@@ -238,7 +242,7 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
         "ListKeyVersions" => with_field(input, "key", Value::Bytes("config/a".into())),
         "ListKeysAt" => {
             let mut request = with_field(input, "prefix", Value::Bytes("config/".into()));
-            request.set_field_by_name("revision", Value::I64(1));
+            request.set_field_by_name("revision", Value::I64(current_revision));
             request
         }
         "ListTimeline" | "ListLostServices" | "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices"
@@ -312,6 +316,7 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
             &input,
             &v1::DeregisterRequest {
                 key: Some(key("existing", ID_PLACEHOLDER)),
+                failure: "exit status 1".into(),
                 ..v1::DeregisterRequest::default()
             },
         ),
@@ -404,6 +409,7 @@ const DEPENDENT_FIELDS: &[(&str, &str)] = &[
     ("lease_id", "hold"),
     ("create", "request"),
     ("cancel", "request"),
+    ("revision", "at"),
 ];
 
 /// Returns true if mutating `mutated_field` can explain an error about `reported_field`. The reported field must be the
@@ -486,7 +492,7 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let mutates_state = is_write(method.name());
     let mut count = MethodStats::default();
-    for variant in variants(&valid_request(method)) {
+    for variant in variants(&valid_request(method, fixture.revision)) {
         // This request is valid, and would remove a node.
         if method.name() == "RemoveMember" && variant.description == "I64(1)" {
             continue;
@@ -582,7 +588,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 46, "unexpected number of API methods");
+    assert_eq!(counts.len(), 49, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"
