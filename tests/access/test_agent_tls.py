@@ -154,6 +154,14 @@ def test_metrics_are_documented(agent):
     assert served == documented
 
 
+def test_issued_keys_use_the_curve_with_cheap_handshakes(cluster, tmp_path):
+    cluster.cli("cert", tmp_path, "n1", "--client", "app")
+    p256 = bytes.fromhex("06082a8648ce3d030107")
+    certificates = sorted(tmp_path.glob("**/tls.crt")) + [tmp_path / "ca.crt"]
+    assert len(certificates) >= 2
+    assert [it for it in certificates if p256 not in ssl.PEM_cert_to_DER_cert(it.read_text())] == []
+
+
 def test_optional_tls_counts_plain_text(harness, cluster, tmp_path):
     directory = json.loads(cluster.cli("cert", tmp_path, "--agent", "a1", "-o", "json"))["directory"]
     agent = TlsAgent(harness, cluster, directory, tmp_path / "ca.crt", "--tls-optional")
