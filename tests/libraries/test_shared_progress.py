@@ -3,6 +3,7 @@
 import json
 import queue
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
@@ -17,7 +18,6 @@ from prove.stubs import pb
 
 from .support import TIMEOUT_S, Service, eventually
 
-PROGRESS, CHANGES, CANCELED = pb.WatchResponse.PROGRESS, pb.WatchResponse.CHANGES, pb.WatchResponse.CANCELED
 FAST = {"nanos": 100_000_000}
 
 
@@ -57,7 +57,7 @@ def test_one_message_covers_the_idle_watches(cluster, service):
     creates = [create(id, f"{service.name}-{id}", progress_interval={"seconds": 3600}) for id in (1, 2, 3)]
     with watch_many(cluster["n1"], share(), *creates) as (send, messages):
         message = first(messages, lambda it: it.watch_ids == [1, 2, 3])
-        assert (message.kind, message.watch_id, message.clock.seq) == (PROGRESS, 0, 1)
+        assert (message.kind, message.watch_id, message.clock.seq) == (pb.WatchResponse.PROGRESS, 0, 1)
         assert message.header.HasField("age")
 
         service.add("unwatched", 1)
@@ -67,7 +67,7 @@ def test_one_message_covers_the_idle_watches(cluster, service):
         assert later.clock.elapsed.ToNanoseconds() > message.clock.elapsed.ToNanoseconds()
 
         send(pb.WatchManyRequest(cancel={"watch_id": 2}))
-        first(messages, lambda it: it.kind == CANCELED)
+        first(messages, lambda it: it.kind == pb.WatchResponse.CANCELED)
         send(share(seq=2))
         assert first(messages, lambda it: it.clock.seq == 2).watch_ids == [1, 3]
 
@@ -95,10 +95,10 @@ def test_progress_never_passes_an_unsent_change(cluster, service, is_shared):
         expected = {**dict.fromkeys(services, rounds), 1: rounds + 3 * 199}
         while counts != expected or not progress_count:
             message = next(messages)
-            progress_count += message.kind == PROGRESS
+            progress_count += message.kind == pb.WatchResponse.PROGRESS
             for id in message.watch_ids or [message.watch_id]:
                 assert all(change.revision > positions[id] for change in message.changes)
-                assert message.kind == CHANGES or id not in in_step
+                assert message.kind == pb.WatchResponse.CHANGES or id not in in_step
                 counts[id] += len(message.changes)
                 (in_step.add if message.more else in_step.discard)(id)
                 if not message.more:
@@ -114,7 +114,7 @@ def test_resumed_watch_has_no_clock_until_it_has_caught_up(cluster, service):
         service.add("a", port)
     resume = pb.WatchManyRequest(resume={"create": create(1, service.name, after=start).create, "position_age": {}})
     with watch_many(cluster["n1"], share(), resume) as (_, messages):
-        steps = [first(messages, lambda it: it.kind == CHANGES) for _ in range(3)]
+        steps = [first(messages, lambda it: it.kind == pb.WatchResponse.CHANGES) for _ in range(3)]
     assert [it.HasField("clock") for it in steps] == [False, False, True]
 
 
@@ -154,24 +154,21 @@ def test_watches_share_a_stream_of_events(cluster, service):
 
 def test_background_renewals_share_log_entries(cluster):
     server, background = cluster["n1"], [("roster-background", "true")]
-    leases = server.node.leases
+    leases = pb.LeasesStub(server.node.channel)
     lease_id = leases.GrantLease(pb.GrantLeaseRequest(ttl={"seconds": 3600})).lease.lease_id
     renewal = pb.RenewRequest(lease_ids=[lease_id])
 
     def applied():
         return int(request(server, "GET", "/v1/node").ok()["appliedIndex"])
 
-    def renew_in_turn(metadata, count):
-        """Each renewal waits for a round trip of another call, so that a prompt one is on its way before the next."""
-        calls = []
-        for _ in range(count):
-            calls.append(leases.Renew.future(renewal, metadata=metadata))
-            leases.GetLease(pb.GetLeaseRequest(lease_id=lease_id, read={"consistency": "STALE"}))
-        assert {call.result().results[0].outcome for call in calls} == {pb.RenewResult.RENEWED}
-
-    before = applied()
-    renew_in_turn(background, 100)
-    assert applied() - before < 25
+    before, started_at, calls = applied(), time.monotonic(), []
+    for _ in range(100):
+        calls.append(leases.Renew.future(renewal, timeout=TIMEOUT_S, metadata=background))
+        # A renewal that isn't held is on its way before the next one.
+        leases.GetLease(pb.GetLeaseRequest(lease_id=lease_id))
+    assert {call.result().results[0].outcome for call in calls} == {pb.RenewResult.RENEWED}
+    # The node holds each batch for 250 ms, and its lease clock needs entries too.
+    assert applied() - before <= 10 * (time.monotonic() - started_at) + 2
     with pytest.raises(grpc.RpcError, match="roster-background: must be true or false"):
         leases.Renew(renewal, metadata=[("roster-background", "yes")])
     refused = request(server, "POST", "/roster.v1.Leases/Renew", {"leaseIds": [1]}, headers={"Roster-Background": "1"})
@@ -186,7 +183,7 @@ def test_limits_are_settings(harness):
     server.flags.update(watches=2, client_connections=50)
     cluster.start()
     with watch_many(server, *(create(id, "web") for id in (1, 2, 3))) as (_, messages):
-        status = first(messages, lambda it: it.kind == CANCELED).status
+        status = first(messages, lambda it: it.kind == pb.WatchResponse.CANCELED).status
     info = error_details_pb2.ErrorInfo()
     assert any(detail.Unpack(info) for detail in status.details)
     assert info.reason == "TOO_MANY_WATCHES"
