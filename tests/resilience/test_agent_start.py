@@ -64,7 +64,7 @@ def test_reads_are_stale_and_report_their_age(harness, is_restarted):
         [records] = dns.query.udp(query, "127.0.0.1", TIMEOUT_S, agent.ports["dns"]).answer
         assert [record.address for record in records] == ["10.0.0.1"]
         with redis.Redis("127.0.0.1", agent.ports["redis"]) as client:
-            assert list(client.hgetall("service:web")) == [b"a"]
+            assert list(client.hgetall("service:web")) == [b"10.0.0.1:8080"]
         assert "starting without a quorum" in agent.process.output()
 
         index = response.headers["X-Consul-Index"]
