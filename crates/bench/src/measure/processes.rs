@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use procfs::{
+use procfs_core::{
     FromRead as _,
     process::{Stat, Status},
-    ticks_per_second,
 };
+use rustix::param::clock_ticks_per_second;
 
 /// The server processes on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Processes {
         for id in &self.0 {
             let describe = |error| format!("process {id}: {error}");
             let stat = Stat::from_file(format!("/proc/{id}/stat")).map_err(describe)?;
-            usage.cpu += Duration::from_millis((stat.utime + stat.stime) * 1_000 / ticks_per_second());
+            usage.cpu += Duration::from_millis((stat.utime + stat.stime) * 1_000 / clock_ticks_per_second());
             let status = Status::from_file(format!("/proc/{id}/status")).map_err(describe)?;
             // A zombie has no resident memory.
             let resident_kib = status.vmrss.ok_or_else(|| format!("process {id} has exited"))?;

@@ -14,7 +14,7 @@ use std::{
     process::{ExitCode, ExitStatus},
 };
 
-use procfs::{FromRead as _, process::Stat};
+use procfs_core::{FromRead as _, process::Stat};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 

@@ -2,11 +2,11 @@
 
 use std::{fs, path::Path};
 
-use procfs::{Current as _, Meminfo};
+use procfs_core::{FromRead as _, Meminfo};
 
 /// Returns the size of the machine's memory, or the limit of the process's container or systemd unit if that is lower.
 pub fn available_bytes() -> Option<u64> {
-    let physical = Meminfo::current().ok()?.mem_total;
+    let physical = Meminfo::from_file("/proc/meminfo").ok()?.mem_total;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let allowed = cgroup_limit(Path::new("/sys/fs/cgroup"), &groups);
     Some(physical.min(allowed.unwrap_or(u64::MAX)))

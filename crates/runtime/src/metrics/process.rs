@@ -5,9 +5,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use procfs::{FromRead as _, page_size, process::Stat};
+use procfs_core::{FromRead as _, process::Stat};
 use prometheus_client::metrics::{counter::ConstCounter, gauge::ConstGauge};
 use rustix::{
+    param::page_size,
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
@@ -27,7 +28,7 @@ pub fn add_process_metrics(page: &mut Page, started_at: SystemTime) {
     let start_time = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
     #[rustfmt::skip] // a table is easiest to read with one row per line
     let gauges = [
-        ("process_resident_memory_bytes", "Resident memory", stat.map(|stat| stat.rss * page_size())),
+        ("process_resident_memory_bytes", "Resident memory", stat.map(|stat| stat.rss * page_size() as u64)),
         ("process_virtual_memory_bytes", "Virtual memory", stat.map(|stat| stat.vsize)),
         ("process_threads", "The number of threads", stat.map(|stat| stat.num_threads.unsigned_abs())),
         ("process_open_fds", "Open file descriptors", open_fds),

@@ -28,6 +28,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time after which the kernel checks that the client still exists.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// The maximum time that transmitted data may remain unacknowledged (`TCP_USER_TIMEOUT`).
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 300_000;
 /// The default of `--max-connections`.
 const CONNECTIONS_DEFAULT: usize = 4_096;
@@ -222,6 +223,7 @@ fn configure(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE_IDLE)?;
+    #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS)?;
     Ok(stream)
 }

@@ -10,7 +10,7 @@ mod watchdog;
 use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 use clap::{Args, builder::NonEmptyStringValueParser};
-use procfs::{FromRead as _, process::Stat};
+use procfs_core::{FromRead as _, process::Stat};
 use roster_api::time::format_duration;
 use roster_client::DEFAULT_TTL;
 use rustix::process::Signal;
@@ -168,6 +168,10 @@ impl HolderArgs {
         noun: &str,
         wait: Option<Duration>,
     ) -> Result<ExitCode, Failure> {
+        if cfg!(not(target_os = "linux")) {
+            let reason = "needs Linux, where a watchdog can stop the command in time";
+            return Err(Failure::Usage(format!("running a command under this {noun} {reason}")));
+        }
         session.reject_namespace_flag(super::etcd::NAMESPACE_FLAG_ERROR)?;
         // SIGTERM is sent one grace period before the lease's deadline. With a longer grace period, that could happen
         // between two successful renewals.

@@ -16,6 +16,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
+#[cfg(target_os = "linux")]
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use crate::cli::{
@@ -33,6 +34,7 @@ impl Starter {
     pub(super) fn new() -> io::Result<Self> {
         // The starter can open the pipe through `/proc` only if this process is dumpable. The kernel clears the
         // dumpable flag if the binary has file capabilities or isn't readable, so set the flag explicitly.
+        #[cfg(target_os = "linux")]
         set_dumpable_behavior(DumpableBehavior::Dumpable)?;
         io::pipe().map(|(reader, writer)| Self(reader, writer))
     }

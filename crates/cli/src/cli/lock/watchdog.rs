@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use procfs::{FromRead as _, process::Stat};
+use procfs_core::{FromRead as _, process::Stat};
 use roster_client::ClockInstant;
 use rustix::{
     process::{Pid, Signal, getpgrp, getpid, getppid, kill_current_process_group, kill_process, kill_process_group},
@@ -335,7 +335,11 @@ fn wait_for_deadline(command: &OnceLock<Pid>) -> io::Result<()> {
 /// Returns the time since boot, from the clock that the client library uses for lease deadlines. All processes on a
 /// host share this clock.
 fn since_boot() -> Duration {
-    clock_gettime(ClockId::Boottime)
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::Boottime;
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::Monotonic;
+    clock_gettime(clock)
         .try_into()
         .expect("the time since boot is positive")
 }
