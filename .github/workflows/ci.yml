@@ -70,6 +70,38 @@ jobs:
           name: dist
           path: dist
 
+  # Only the packages' own tests run on this architecture.
+  arm64:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Build the binary on Debian 12
+        run: |
+          docker run --rm --volume "$PWD:/source" --workdir /source rust:1-bookworm sh -ec '
+            scripts/setup
+            scripts/build --portable
+            install -D bin/roster dist/roster'
+      - run: sudo chown -R "$USER" .
+      - run: ROSTER_BIN="$PWD/dist/roster" scripts/package --portable
+      - name: Build and test the image
+        run: |
+          docker build --file cluster/Dockerfile --target runtime --tag roster:arm64 .
+          docker run --rm --tmpfs /tmp:exec --volume "$PWD/cluster/package/smoke-test:/smoke-test:ro" \
+            --entrypoint /smoke-test roster:arm64 roster
+          docker save --output dist/image-arm64.tar roster:arm64
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist-arm64
+          path: |
+            dist/*.tar.xz
+            dist/*.deb
+            dist/roster_bin-*.whl
+            dist/image-arm64.tar
+
   dependencies:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
@@ -101,7 +133,7 @@ jobs:
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')
-    needs: [test, behaviour, shipping, dependencies]
+    needs: [test, behaviour, shipping, arm64, dependencies]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
@@ -119,15 +151,60 @@ jobs:
           path: dist
       - uses: actions/download-artifact@v4
         with:
+          name: dist-arm64
+          path: dist
+      - uses: actions/download-artifact@v4
+        with:
           name: sbom
           path: dist
-      - name: Publish the image and the packages
+      - name: Publish the image, the chart and the packages
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           chmod +x dist/roster
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
-          docker build --file cluster/Dockerfile --target runtime --tag "$image" .
+          repository=ghcr.io/${GITHUB_REPOSITORY,,} version=${GITHUB_REF_NAME#v}
+          image=$repository:$version
+          docker build --file cluster/Dockerfile --target runtime --tag "$image-amd64" .
+          docker load --input dist/image-arm64.tar
+          docker tag roster:arm64 "$image-arm64"
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          docker push "$image"
+          docker push "$image-amd64"
+          docker push "$image-arm64"
+          docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
+
+          sed -i "s|^  repository: roster$|  repository: $repository|" cluster/helm/roster/values.yaml
+          helm package cluster/helm/roster
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          helm push "roster-$version.tgz" "oci://$repository/charts"
+
+          (cd dist && sha256sum -- *.{tar.xz,deb,whl} >SHA256SUMS)
           gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*.{tar.xz,deb,whl,cdx.json} dist/SHA256SUMS
+
+  # Each step is skipped until the owner has set its secret. See docs/publishing.md.
+  publish-libraries:
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      HAS_CARGO_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN != '' }}
+      HAS_PYPI_TOKEN: ${{ secrets.PYPI_TOKEN != '' }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - name: Publish the crates
+        if: env.HAS_CARGO_TOKEN == 'true'
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+        run: cargo publish --locked --package roster-api --package roster-client
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+          path: dist
+      - name: Publish the Python library
+        if: env.HAS_PYPI_TOKEN == 'true'
+        env:
+          TWINE_USERNAME: __token__
+          TWINE_PASSWORD: ${{ secrets.PYPI_TOKEN }}
+        run: pipx run twine==6.1.0 upload --non-interactive dist/roster_registry-*.whl

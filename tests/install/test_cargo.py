@@ -1,4 +1,4 @@
-"""Installs the binary and uses the client library from a git URL.
+"""Installs the binary from a git URL, and uses the client library from there and from its packages.
 
 The builds are unoptimized, and link the RocksDB library in ROCKSDB_LIB_DIR if that is set. They share a target
 directory of their own, because they lack the flags of .cargo/config.toml.
@@ -6,6 +6,7 @@ directory of their own, because they lack the flags of .cargo/config.toml.
 
 import os
 import shutil
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -90,4 +91,28 @@ def test_outside_project_uses_client_from_git(git_url, tmp_path, start_cluster):
 
     (project / "src" / "main.rs").write_text(examples("crates/client/README.md")["rust"])
     run("cargo", "build", *BUILD_OPTIONS, cwd=project)
+    assert run(CACHE / "target" / "quick" / "outside", ROSTER_ENDPOINTS=cluster.endpoints) == "http://127.0.0.1:8080/"
+
+
+def test_outside_project_uses_the_packaged_crates(tmp_path, start_cluster):
+    """Stands in for crates.io, from which a project gets only the files of the packages."""
+    crates, checkout, project = ["roster-api", "roster-client"], tmp_path / "checkout", tmp_path / "outside"
+    copy_checkout(checkout)
+    options = ["--no-verify", "--target-dir", tmp_path / "target", *(f"--package={it}" for it in crates)]
+    run("cargo", "package", "--locked", *options, cwd=checkout)
+    shutil.rmtree(checkout)
+    patches = ""
+    for crate in crates:
+        [package] = (tmp_path / "target/package").glob(f"{crate}-*.crate")
+        with tarfile.open(package) as archive:
+            archive.extractall(tmp_path, filter="data")
+        assert (tmp_path / package.stem / "LICENSE").read_text().lstrip().startswith("Apache License")
+        patches += f'{crate} = {{ path = "../{package.stem}" }}\n'
+
+    (project / "src").mkdir(parents=True)
+    manifest = MANIFEST.replace("[dependencies]\n", '[dependencies]\nroster-client = "*"\n')
+    (project / "Cargo.toml").write_text(f"{manifest}\n[patch.crates-io]\n{patches}")
+    (project / "src" / "main.rs").write_text(examples("crates/client/README.md")["rust"])
+    run("cargo", "build", *BUILD_OPTIONS, cwd=project)
+    cluster = start_cluster(os.environ["ROSTER_BIN"])
     assert run(CACHE / "target" / "quick" / "outside", ROSTER_ENDPOINTS=cluster.endpoints) == "http://127.0.0.1:8080/"
