@@ -75,3 +75,37 @@ def test_reads_are_stale_and_report_their_age(harness, is_restarted):
         assert int(waiting.result().headers["X-Consul-Index"]) >= int(index)
         assert int(first_answer(agent).headers["X-Consul-LastContact"]) < age_ms
         consul.wait_for_statuses(cluster, "own", {"own:host1": "UP"})
+
+
+@pytest.mark.full
+def test_newest_state_is_served_but_not_written_back(harness):
+    cluster = harness.new_cluster("split", proxied=True).start()
+    agent = Agent(harness, cluster.endpoints).start()
+    consul.register(agent, "own", ID="own", Checks=[{"CheckID": it, "TTL": "10m"} for it in ("kept", "silent")])
+    for check in ("kept", "silent"):
+        consul.put(agent, f"agent/check/pass/{check}")
+    consul.wait_for_statuses(cluster, "own", {"own:host1": "UP"})
+    agent.close()
+    consul.wait_for("the record has expired", lambda: consul.statuses(cluster, "own"), {}, TIMEOUT_S)
+    cluster.proxy.isolate("n1", ["n2", "n3"])
+    instance = {"address": "10.0.0.1"}
+    consul.wait_for(
+        "the majority has an instance",
+        lambda: request(cluster["n2"], "PUT", "/v1/services/web/a?permanent=true", instance).status,
+        200,
+        TIMEOUT_S,
+    )
+    request(cluster["n2"], "GET", "/v1/services/web/a").ok()
+    cluster["n3"].kill()
+
+    def pass_check():
+        return consul.call(agent, "PUT", "agent/check/pass/kept").status == 200
+
+    with closing(agent.start(wait=False)), ThreadPoolExecutor(1) as pool:
+        assert addresses(first_answer(agent)) == ["10.0.0.1"]
+        assert not pass_check()
+        passing = pool.submit(poll, "a heartbeat succeeds", pass_check, TIMEOUT_S, 0.01)
+        cluster.heal()
+        passing.result()
+        # The saved status of the other check is older than the expiry.
+        consul.wait_for_statuses(cluster, "own", {"own:host1": "DOWN"})

@@ -17,6 +17,11 @@ impl Backend {
         self.view.snapshot()
     }
 
+    /// Like [`Self::snapshot`], but fails while the agent only has a node's stale state.
+    pub(in crate::agent) fn loaded_snapshot(&self) -> Result<Arc<Snapshot>> {
+        self.view.loaded_snapshot()
+    }
+
     /// Returns the changes of the view. Subscribe before reading the state, so that no later change is missed.
     pub(in crate::agent) fn feeds(&self) -> &Feeds {
         &self.view.feeds

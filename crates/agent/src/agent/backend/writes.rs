@@ -157,7 +157,7 @@ impl Backend {
 
     /// Removes the record of a failed write, if a node of an earlier release has stored it without its annotation.
     pub(in crate::agent) async fn remove_unannotated(&self, key: &InstanceKey) -> Result<()> {
-        let snapshot = self.view.snapshot()?;
+        let snapshot = self.view.loaded_snapshot()?;
         let record = snapshot
             .instance(key)
             .filter(|record| record.spec.annotations.is_empty());

@@ -2,8 +2,9 @@
 
 use std::{mem::take, time::Duration};
 
+use futures_util::future::join_all;
 use roster_api::time::duration_from_proto;
-use roster_client::WatchEvent;
+use roster_client::{Client, WatchEvent};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -13,6 +14,8 @@ use super::{
 
 /// Most agents have loaded the registry by then, and make no further call.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
+/// The time that each node gets to name its revision. Most of them may hang.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a provisional snapshot once a linearizable read has failed, and a node has a state to offer.
 pub(super) async fn read(subscription: &Subscription, empty: &Snapshot) -> Snapshot {
@@ -33,23 +36,24 @@ pub(super) async fn read(subscription: &Subscription, empty: &Snapshot) -> Snaps
     }
 }
 
+/// Returns a client for the responding node that has the highest revision.
+async fn find_best_node(client: &Client) -> Option<Client> {
+    let ask = async |node: Client| Some((node.local_header().await.ok()?.revision, node));
+    let nodes = client.with_timeout(SURVEY_TIMEOUT).for_each_node();
+    let answers = join_all(nodes.into_iter().map(ask)).await;
+    let (_, best) = answers.into_iter().flatten().max_by_key(|(revision, _)| *revision)?;
+    Some(best)
+}
+
 async fn read_from_node(subscription: &Subscription, empty: &Snapshot) -> Option<Snapshot> {
-    let (mut watcher, opened_at) = (subscription.watch_stale(), Instant::now());
+    let node = find_best_node(&subscription.client).await?;
+    let (mut watcher, opened_at) = (subscription.watch_stale(node), Instant::now());
     let mut changes = Vec::new();
-    // A node that is down costs one attempt. After more, the cluster may have a quorum again.
-    let mut attempts_left = subscription.client.endpoints().as_slice().len();
-    let step = loop {
-        let event = watcher.next_with(|index, received| {
-            if index == 0 {
-                changes.clear();
-            }
-            changes.extend(take(received).into_iter().filter_map(Change::from_proto));
-        });
-        match event.await.ok()? {
-            WatchEvent::Step(step) => break step,
-            WatchEvent::Interrupted(_) => attempts_left = attempts_left.checked_sub(1)?,
-            WatchEvent::Progress(_) | WatchEvent::Resumed(_) => {}
-        }
+    let event = watcher.next_with(|_, received| {
+        changes.extend(take(received).into_iter().filter_map(Change::from_proto));
+    });
+    let WatchEvent::Step(step) = event.await.ok()? else {
+        return None;
     };
     let header = step.messages.last()?.header.as_ref()?;
     let age = header.age.and_then(duration_from_proto);

@@ -89,14 +89,14 @@ impl Subscription {
         watcher.without_view().with_idle_timeout(FAILOVER_TIMEOUT)
     }
 
-    /// Returns a watch that starts with a node's state, however old that is.
-    pub(super) fn watch_stale(&self) -> Watcher {
+    /// Returns a watch that starts with the state of `node`, however old that is.
+    pub(super) fn watch_stale(&self, node: Client) -> Watcher {
         let request = v1::WatchRequest {
             selector: Some(self.encode(&self.import.0.selector())),
             max_age: Some(duration_to_proto(Duration::ZERO)),
             ..Default::default()
         };
-        Watcher::new(self.client.clone(), request).without_view()
+        Watcher::new(node, request).without_view()
     }
 
     /// Makes a minimal linearizable read to learn the cluster id and the current revision.

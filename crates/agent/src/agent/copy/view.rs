@@ -117,6 +117,12 @@ impl View {
         self.current.borrow().clone().ok_or(Error::NotLoaded)
     }
 
+    /// Like [`Self::snapshot`], for a caller that derives writes from the state.
+    pub(in crate::agent) fn loaded_snapshot(&self) -> Result<Arc<Snapshot>> {
+        let snapshot = self.snapshot().ok().filter(|snapshot| !snapshot.is_provisional);
+        snapshot.ok_or(Error::NotLoaded)
+    }
+
     /// Returns the time at which this cluster or a mirrored one was last found to be replaced, restored or rolled back.
     /// It changes after the view shows the new state.
     pub(in crate::agent) fn replacements(&self) -> watch::Receiver<Option<Instant>> {
@@ -125,8 +131,7 @@ impl View {
 
     /// Fails unless the view is loaded and recent.
     pub(in crate::agent) fn ensure_recent(&self) -> Result<()> {
-        let snapshot = self.snapshot()?;
-        let is_recent = !snapshot.is_provisional && snapshot.age().is_some_and(|age| age <= VIEW_MAX_AGE);
+        let is_recent = self.loaded_snapshot()?.age().is_some_and(|age| age <= VIEW_MAX_AGE);
         if is_recent { Ok(()) } else { Err(Error::Outdated) }
     }
 
@@ -173,12 +178,13 @@ impl View {
 
     /// Waits for a state that a quorum has confirmed.
     pub(in crate::agent) async fn wait_until_loaded(&self) -> Arc<Snapshot> {
-        self.wait_for(|snapshot| !snapshot.is_provisional).await
+        self.wait_for(|_| true).await
     }
 
     async fn wait_for(&self, condition: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
         let mut current = self.current.subscribe();
-        let result = current.wait_for(|view| view.as_deref().is_some_and(&condition)).await;
+        let is_met = |view: &Snapshot| !view.is_provisional && condition(view);
+        let result = current.wait_for(|view| view.as_deref().is_some_and(is_met)).await;
         (result.ok().and_then(|view| view.clone())).expect("`self` holds the sender, and the condition excludes `None`")
     }
 

@@ -198,7 +198,7 @@ impl LocalState {
         let id = definition.id.clone();
         let old = self.with_host(host, |host| host.services.get(&id).cloned());
         let reservation = self.reserve(usize::from(old.is_none()), checks.len())?;
-        if let Ok(snapshot) = self.backend.snapshot()
+        if let Ok(snapshot) = self.backend.loaded_snapshot()
             && let Some(copy) = snapshot.consul_entry(&key).filter(|entry| entry.is_imported())
         {
             takeover::inherit_statuses(copy, &mut checks);

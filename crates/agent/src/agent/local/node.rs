@@ -39,7 +39,7 @@ impl LocalState {
     }
 
     pub(super) fn node_lease(&self) -> Option<LeaseId> {
-        let snapshot = self.backend.snapshot().ok().filter(|_| self.lists_node)?;
+        let snapshot = self.backend.loaded_snapshot().ok().filter(|_| self.lists_node)?;
         self.live_node(&snapshot)?.instance.lease_id()
     }
 

@@ -130,7 +130,7 @@ impl LocalState {
         for (name, host) in self.hosts.lock().iter() {
             alias::update_local(name, host, &mut remote);
         }
-        if let Ok(snapshot) = self.backend.snapshot() {
+        if let Ok(snapshot) = self.backend.loaded_snapshot() {
             alias::update_remote(&snapshot, &self.namespace, remote);
         }
     }
@@ -153,7 +153,7 @@ impl LocalState {
         &self,
         visit: impl Fn(&Snapshot, &str, &Host, &LocalService, &InstanceKey) -> Option<T>,
     ) -> Vec<T> {
-        let Ok(snapshot) = self.backend.snapshot() else {
+        let Ok(snapshot) = self.backend.loaded_snapshot() else {
             return Vec::new();
         };
         let mut results = Vec::new();
@@ -181,7 +181,7 @@ impl LocalState {
 
     /// Writes the record of a service if it is outdated.
     async fn reconcile(&self, host: &str, id: &str) -> Result<()> {
-        if self.plan(&*self.backend.snapshot()?, host, id).is_none() {
+        if self.plan(&*self.backend.loaded_snapshot()?, host, id).is_none() {
             return Ok(());
         }
         let _guard = self.lock(host, id).await?;
