@@ -177,6 +177,19 @@ def test_watched_value_outlasts_an_outage_and_compaction(driver, cluster, store,
     wait_for_value(driver, name, "newer")
 
 
+@pytest.mark.timed
+def test_free_lock_waits_for_no_held_renewal(driver, name):
+    def time_to_lock():
+        started_at = time.monotonic()
+        driver.lock(name, ttl_ms=LONG_TTL_MS)
+        elapsed_s = time.monotonic() - started_at
+        driver.unlock(name)
+        return elapsed_s
+
+    # A node holds a background renewal for 250 ms.
+    assert min(time_to_lock() for _ in range(5)) < 0.2
+
+
 @full
 def test_watched_value_starts_without_a_quorum(start_driver, trio, name):
     store = Store(trio["n3"])

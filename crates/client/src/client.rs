@@ -214,7 +214,9 @@ impl Client {
     }
 
     /// Returns a client like that of [`Client::for_node`] for each known node, with this client's connections.
-    pub(crate) fn for_each_node(&self) -> Vec<Self> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_each_node(&self) -> Vec<Self> {
         let for_node = |nodes| Self {
             nodes: Arc::new(nodes),
             options: self.options.clone().for_one_node(),

@@ -17,7 +17,10 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    Client, ClockInstant, Error, ErrorKind, nodes::Node, renewal_stream::RenewalStream, retry::ATTEMPT_TIMEOUT_MIN,
+    Client, ClockInstant, Error, ErrorKind,
+    nodes::Node,
+    renewal_stream::{RenewalStream, Urgency},
+    retry::ATTEMPT_TIMEOUT_MIN,
 };
 
 /// The maximum time that a node waits for a renewal to commit before it responds with `UNCONFIRMED`. For short leases,
@@ -70,6 +73,7 @@ pub(crate) struct LeaseRenewer {
     /// True once a node has rejected a shared stream. It does so if the token may not renew one of the leases, and only
     /// a stream for each lease shows which one.
     pub(crate) needs_own_stream: bool,
+    pub(crate) urgency: Urgency,
 }
 
 /// Limits a backoff delay, so that one more attempt fits into the lease's `remaining` time. If it is too late for that,
@@ -122,13 +126,13 @@ impl LeaseRenewer {
         emit: &mut impl FnMut(KeepAliveEvent),
     ) -> Result<StopReason, Error> {
         if !self.needs_own_stream {
-            let stream = node.shared_renewal_stream(&self.client.options)?;
+            let stream = node.shared_renewal_stream(&self.client.options, self.urgency)?;
             match self.renew_on_stream(node, &stream, is_slow, emit).await {
                 Err(error) if stream.is_shared() && is_fatal_renewal_error(&error) => self.needs_own_stream = true,
                 result => return result,
             }
         }
-        let stream = node.new_renewal_stream(&self.client.options)?;
+        let stream = node.new_renewal_stream(&self.client.options, self.urgency)?;
         self.renew_on_stream(node, &stream, is_slow, emit).await
     }
 
@@ -262,6 +266,7 @@ impl KeepAlive {
             renew_after: Duration::ZERO,
             min_instances: 0,
             needs_own_stream: false,
+            urgency: Urgency::Prompt,
             cluster_id: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(keep_alive(renewer, tx)));

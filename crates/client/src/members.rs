@@ -62,6 +62,16 @@ impl Client {
     }
 
     /// Fetches the cluster id and the member list from `node`'s local state.
+    /// Returns the revision and the age of a node's own state. Needs no quorum, and no grant for a service.
+    #[doc(hidden)]
+    pub async fn local_header(&self) -> Result<v1::Header, Error> {
+        let send = |channel, request| async move { ClusterClient::new(channel).list_members(request).await };
+        let (response, _) = self
+            .call_idempotent(v1::ListMembersRequest { local: true }, send)
+            .await?;
+        Ok(response.header.unwrap_or_default())
+    }
+
     async fn local_members(&self, node: &Node) -> Result<(String, Vec<v1::Member>), Error> {
         let mut stub = ClusterClient::new(node.channel(&self.options)?);
         let call = stub.list_members(node.request(v1::ListMembersRequest { local: true }));

@@ -13,8 +13,13 @@ use tokio::{
 use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
-    Endpoint, Endpoints, Error, ErrorKind, Options, Token, known_cluster::KnownCluster, lock, names,
-    random::random_u64, renewal_stream::RenewalStream, retry::CommitSpeed, watch_stream::WatchStream,
+    Endpoint, Endpoints, Error, ErrorKind, Options, Token,
+    known_cluster::KnownCluster,
+    lock, names,
+    random::random_u64,
+    renewal_stream::{RenewalStream, Urgency},
+    retry::CommitSpeed,
+    watch_stream::WatchStream,
 };
 
 /// The interval at which a client looks for new members.
@@ -22,6 +27,8 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// The time that a client waits before discovering members, measured from its creation or from a failover. Short-lived
 /// clients exit during this delay, so they make no discovery calls.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
+
+type RenewalStreamKey = (Option<runtime::Id>, Urgency);
 
 /// A node of the cluster and the connection to it.
 #[derive(Debug)]
@@ -37,8 +44,8 @@ pub(crate) struct Node {
     known_cluster: Arc<KnownCluster>,
     /// One channel for each value of [`Options::runtime`].
     channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
-    /// The shared renewal stream of each channel, which is open while a lease uses it.
-    renewal_streams: Mutex<Vec<(Option<runtime::Id>, Weak<RenewalStream>)>>,
+    /// The shared renewal streams of each channel, which are open while a lease uses them.
+    renewal_streams: Mutex<Vec<(RenewalStreamKey, Weak<RenewalStream>)>>,
     /// The stream that the discoveries of each runtime share. A runtime that stands still would block the others.
     watch_streams: Mutex<Vec<(runtime::Id, Weak<WatchStream>)>>,
 }
@@ -100,28 +107,34 @@ impl Node {
     }
 
     /// Returns the renewal stream that the client's leases share.
-    pub(crate) fn shared_renewal_stream(&self, options: &Options) -> Result<Arc<RenewalStream>, Error> {
-        let runtime_id = options.runtime.as_ref().map(Handle::id);
+    pub(crate) fn shared_renewal_stream(
+        &self,
+        options: &Options,
+        urgency: Urgency,
+    ) -> Result<Arc<RenewalStream>, Error> {
+        let key = (options.runtime.as_ref().map(Handle::id), urgency);
         let mut streams = lock(&self.renewal_streams);
-        let current = streams.iter().find(|(id, _)| *id == runtime_id);
+        let current = streams.iter().find(|(other, _)| *other == key);
         if let Some(stream) = current.and_then(|(_, stream)| stream.upgrade())
             && stream.try_share()
         {
             return Ok(stream);
         }
-        let stream = self.new_renewal_stream(options)?;
-        streams.retain(|(id, _)| *id != runtime_id);
-        streams.push((runtime_id, Arc::downgrade(&stream)));
+        let stream = self.new_renewal_stream(options, urgency)?;
+        streams.retain(|(other, _)| *other != key);
+        streams.push((key, Arc::downgrade(&stream)));
         Ok(stream)
     }
 
-    pub(crate) fn new_renewal_stream(&self, options: &Options) -> Result<Arc<RenewalStream>, Error> {
+    pub(crate) fn new_renewal_stream(&self, options: &Options, urgency: Urgency) -> Result<Arc<RenewalStream>, Error> {
         let channel = self.channel(options)?;
         let _entered = options.runtime.as_ref().map(Handle::enter);
         let mut request = self.request(());
-        request
-            .metadata_mut()
-            .insert(BACKGROUND_KEY, AsciiMetadataValue::from_static("true"));
+        if urgency == Urgency::Background {
+            request
+                .metadata_mut()
+                .insert(BACKGROUND_KEY, AsciiMetadataValue::from_static("true"));
+        }
         Ok(Arc::new(RenewalStream::spawn(channel, request)))
     }
 

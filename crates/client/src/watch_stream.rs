@@ -209,7 +209,7 @@ impl Reader {
         loop {
             let mut message = next_message(&mut responses).await?;
             let sent_after = message.clock.and_then(|reading| self.clock.sent_after(reading));
-            if sent_after.is_some_and(|it| self.clock.restart_if_lagging(it)) {
+            if message.clock.is_some() && self.clock.restart_if_off(sent_after) {
                 send(&self.requests, self.clock.request());
             }
             let mut watch_ids = std::mem::take(&mut message.watch_ids);
@@ -266,14 +266,17 @@ impl StreamClock {
         } else {
             self.previous_start.filter(|_| reading.seq == self.seq - 1)?
         };
-        Some(started_at.after(duration_from_proto(reading.elapsed?)?.min(started_at.elapsed())))
+        // A reading from the future shows that the client's clock has stood still, as in a paused virtual machine.
+        let elapsed = duration_from_proto(reading.elapsed?).filter(|it| *it <= started_at.elapsed())?;
+        Some(started_at.after(elapsed))
     }
 
     /// Returns true if the caller must send a new [`Self::request`].
-    fn restart_if_lagging(&mut self, sent_after: ClockInstant) -> bool {
+    fn restart_if_off(&mut self, sent_after: Option<ClockInstant>) -> bool {
         // The first start includes the time to connect.
         let may_restart = self.seq == 1 || self.started_at.elapsed() >= CLOCK_RESTART_INTERVAL_MIN;
-        let restarts = may_restart && self.previous_start.is_none() && sent_after.elapsed() > CLOCK_LAG_MAX;
+        let is_off = sent_after.is_none_or(|it| it.elapsed() > CLOCK_LAG_MAX);
+        let restarts = may_restart && self.previous_start.is_none() && is_off;
         if restarts {
             self.seq += 1;
             self.previous_start = Some(std::mem::replace(&mut self.started_at, self.clock.now()));
@@ -296,7 +299,7 @@ mod tests {
     fn receive(clock: &mut StreamClock, seq: i64, elapsed: Duration) -> Option<(Duration, bool)> {
         let elapsed = Some(duration_to_proto(elapsed));
         let sent_after = clock.sent_after(v1::StreamClock { seq, elapsed })?;
-        Some((sent_after.elapsed(), clock.restart_if_lagging(sent_after)))
+        Some((sent_after.elapsed(), clock.restart_if_off(Some(sent_after))))
     }
 
     #[tokio::test(start_paused = true)]
@@ -304,7 +307,6 @@ mod tests {
         let mut clock = StreamClock::start(Clock::Runtime);
         advance(ms(1_000)).await;
         assert_eq!(receive(&mut clock, 1, ms(900)), Some((ms(100), false)));
-        assert_eq!(receive(&mut clock, 1, Duration::MAX), Some((ms(0), false)));
         advance(ms(5_000)).await;
         assert_eq!(receive(&mut clock, 1, ms(2_000)), Some((ms(4_000), true)));
 
@@ -316,5 +318,15 @@ mod tests {
         let too_soon = receive(&mut clock, 3, ms(1_000));
         assert_eq!(too_soon, Some((ms(1_000), false)));
         assert_eq!(receive(&mut clock, 2, ms(1_000)), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reading_from_the_future_dates_nothing() {
+        let mut clock = StreamClock::start(Clock::Runtime);
+        advance(ms(1_000)).await;
+        assert_eq!(receive(&mut clock, 1, ms(6_000)), None);
+        assert!(clock.restart_if_off(None));
+        advance(ms(1_000)).await;
+        assert_eq!(receive(&mut clock, 2, ms(900)), Some((ms(100), false)));
     }
 }

@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use roster_api::{
-    etcd::rpc::{KeyValue, RangeRequest, RangeResponse},
-    v1::{self, cluster_client::ClusterClient},
-};
+use roster_api::etcd::rpc::{KeyValue, RangeRequest, RangeResponse};
 
 use super::{Entry, Keys, WatchKeyError};
 use crate::{
@@ -79,18 +76,14 @@ impl FirstValue {
     async fn read_stale(node: Client, key: Vec<u8>) -> Option<Self> {
         // etcd's header has no age, but the age of an earlier state of the node also bounds that of the value.
         let sent_at = node.now();
-        let members = |channel, request| async move { ClusterClient::new(channel).list_members(request).await };
-        let (members, _) = node
-            .call_idempotent(v1::ListMembersRequest { local: true }, members)
-            .await
-            .ok()?;
+        let earlier = node.local_header().await.ok()?;
         let request = RangeRequest {
             serializable: true,
             ..range_request(&key.as_slice())
         };
         let mut read = KeyClient::new(&node).range(request).await.ok()?;
         // Behind a proxy, the two calls may reach different nodes.
-        let (earlier, later) = (members.header?, read.header.unwrap_or_default());
+        let later = read.header.unwrap_or_default();
         let is_later = format!("{:016x}", later.cluster_id) == earlier.cluster_id && later.revision >= earlier.revision;
         let current_at = current_at(Some(&earlier), sent_at).filter(|_| is_later);
         Some(Self::new(read.kvs.pop().map(Entry::new).map(Arc::new), current_at))

@@ -25,6 +25,7 @@ use crate::{
     client::TimedResponse,
     keep_alive::{LeaseRenewer, StopReason, valid_until},
     random::random_u64,
+    renewal_stream::Urgency,
     request_id,
 };
 
@@ -315,6 +316,7 @@ impl RegistrationTask {
             renew_after,
             min_instances: 1,
             needs_own_stream: false,
+            urgency: Urgency::Background,
         };
         let on_event = |event| match event {
             KeepAliveEvent::Renewed { response, valid_until } => {
