@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"runtime"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -57,23 +59,43 @@ func TestFiltersApplyToChanges(t *testing.T) {
 	}
 }
 
-func TestCallsEndWithTheirContext(t *testing.T) {
-	silent, err := net.Listen("tcp", "127.0.0.1:0")
+// checkTimeouts makes each kind of call to an endpoint that doesn't serve it, and expects the cause in its error.
+func checkTimeouts(t *testing.T, endpoint string, timeout time.Duration, cause string) {
+	client, err := roster.NewClient(roster.Config{Endpoints: endpoint})
 	Check(t, err)
-	client, err := roster.NewClient(roster.Config{Endpoints: silent.Addr().String()})
+	t.Cleanup(func() { client.Close() })
+	transport, err := client.NewTransport(roster.TransportOptions{})
 	Check(t, err)
-	defer client.Close()
-	defer silent.Close()
-	brief, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+	waiting := Register(t, client, roster.RegisterOptions{NoWait: true})
+	brief, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_, registerErr := client.Register(brief, "web", roster.RegisterOptions{})
-	_, discoverErr := client.Discover(brief, "web", roster.DiscoverOptions{})
-	updateErr := Register(t, client, roster.RegisterOptions{NoWait: true}).Update(brief, roster.Update{Status: "down"})
-	for _, err := range []error{registerErr, discoverErr, updateErr} {
-		if !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, roster.ErrUnavailable) {
+	request, err := http.NewRequestWithContext(brief, http.MethodGet, "http://web/", nil)
+	Check(t, err)
+	results := make(chan error)
+	go func() { results <- errorOf(client.Register(brief, "web", roster.RegisterOptions{})) }()
+	go func() { results <- errorOf(client.Discover(brief, "web", roster.DiscoverOptions{})) }()
+	go func() { results <- errorOf(transport.RoundTrip(request)) }()
+	go func() { results <- waiting.Update(brief, roster.Update{Status: "down"}) }()
+	for i := 0; i < 4; i++ {
+		err := <-results
+		isTimeout := errors.Is(err, context.DeadlineExceeded) && errors.Is(err, roster.ErrUnavailable)
+		if !isTimeout || !strings.Contains(err.Error(), endpoint) || !strings.Contains(err.Error(), cause) {
 			t.Errorf("got %v", err)
 		}
 	}
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+func TestTimeoutNamesTheSilentNode(t *testing.T) {
+	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	Check(t, err)
+	defer silent.Close()
+	checkTimeouts(t, silent.Addr().String(), 50*time.Millisecond, "no response from")
+}
+
+func TestTimeoutNamesTheNodeThatRefused(t *testing.T) {
+	checkTimeouts(t, ClosedAddress(t), 2*time.Second, "connection refused")
 }
 
 func TestCloseEndsConcurrentCallsAndAllGoroutines(t *testing.T) {

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"roster.invalid/roster/internal/observe"
 )
 
 // DiscoverOptions configures a discovery. All fields are optional.
@@ -47,7 +49,7 @@ func (c *Client) Discover(ctx context.Context, service string, options DiscoverO
 	if err != nil {
 		return nil, err
 	}
-	start := newStartup(d)
+	start := newStartup(d, observe.From(ctx))
 	_, listed := d.view.read()
 	follower := &follower{nodes: c.nodes, selector: d.selector, view: d.view, onError: start.onError}
 	tasks := []func(context.Context){follower.run}

@@ -21,6 +21,7 @@ func (r *Registration) Drain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, drainTimeout)
 	defer cancel()
 	startedAt := now()
+	defer r.locked(func() { r.drainTime += since(startedAt) })
 	draining := r.submit(Update{Status: StatusDraining})
 	if !r.hasRegistered() && !isClosed(r.done) {
 		// The cluster has never responded, so waiting would only delay the exit.
@@ -38,23 +39,32 @@ func (r *Registration) Drain(ctx context.Context) error {
 
 func (r *Registration) waitForWatchers(ctx context.Context, revision int64, startedAt time.Time) error {
 	req := rpc("Registry/CountWatchers", object{"key": r.current().Key, "revision": fmt.Sprint(revision)})
+	var unconfirmed error
 	for {
 		var result struct {
 			envelope
 			Nodes []struct {
 				Watchers, Seen int
-				Error          string
+				Node, Error    string
 			}
 		}
 		if err := r.client.nodes.call(ctx, req, &result, isTemporary); err != nil {
+			if unconfirmed != nil && ctx.Err() != nil {
+				return gaveUp(ctx.Err(), unconfirmed)
+			}
 			return err
 		}
-		isSeen, mayBeWatched := true, false
+		unconfirmed = nil
+		mayBeWatched := false
 		for _, count := range result.Nodes {
-			isSeen = isSeen && count.Seen >= count.Watchers && (count.Error == "" || since(startedAt) >= failoverTime)
+			if count.Seen < count.Watchers {
+				unconfirmed = fmt.Errorf("only %d of %d watchers on node %s know", count.Seen, count.Watchers, count.Node)
+			} else if count.Error != "" && since(startedAt) < failoverTime {
+				unconfirmed = fmt.Errorf("cannot count the watchers on node %s: %s", count.Node, count.Error)
+			}
 			mayBeWatched = mayBeWatched || count.Watchers > 0 || count.Error != ""
 		}
-		if isSeen {
+		if unconfirmed == nil {
 			if mayBeWatched {
 				sleep(ctx, transitTime, nil)
 			}

@@ -57,11 +57,8 @@ func details(err error) *callError {
 	return found
 }
 
-// gaveUp combines the error of a context with that of the last attempt, which may be nil.
+// gaveUp combines the error of a context with that of the last attempt.
 func gaveUp(contextErr, last error) error {
-	if last == nil {
-		last = errors.New("no response")
-	}
 	return &callError{reason: Reason(last), cause: fmt.Errorf("%w: %v", contextErr, last)}
 }
 

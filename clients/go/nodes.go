@@ -90,6 +90,16 @@ func (all *nodes) disconnect() {
 	}
 }
 
+// cause returns the last error of a call, or names the node that it waits for if no attempt has ended yet.
+func (all *nodes) cause(last error) error {
+	if last != nil {
+		return last
+	}
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	return newError(slow, "no response from %s", all.selected.endpoint)
+}
+
 func isTemporary(err error) bool { return errors.Is(err, ErrUnavailable) }
 
 // isCorrectable reports whether an operator can end an error by replacing the token file.
@@ -105,7 +115,7 @@ func (all *nodes) call(ctx context.Context, req request, result response, should
 		n := all.current()
 		err := n.call(ctx, req, tried.patience(all.count()), result)
 		if err != nil && ctx.Err() != nil {
-			return gaveUp(ctx.Err(), last)
+			return gaveUp(ctx.Err(), all.cause(last))
 		}
 		if err == nil || !shouldRetry(err) {
 			return err

@@ -12,6 +12,9 @@ import (
 const (
 	defaultTTL   = 15 * time.Second
 	closeTimeout = 5 * time.Second
+	// A drain uses up the time of Close, except for this much. Docker kills a process 10 s after asking it to stop, and
+	// the calls in flight need some of that time.
+	closeTimeoutMin = time.Second
 )
 
 // State is the state of a registration.
@@ -52,6 +55,8 @@ type Registration struct {
 	isWaiting bool
 	// sent is the last record that was sent, for as long as the cluster may have it.
 	sent *record
+	// drainTime is the time that Drain has taken since the last Update of the status.
+	drainTime time.Duration
 }
 
 // change is an update on its way to the cluster.
@@ -91,7 +96,7 @@ func (c *Client) Register(ctx context.Context, service string, options RegisterO
 	case <-ctx.Done():
 		// The record may exist, but the caller has no time left to wait for its removal.
 		go r.Close()
-		return nil, fmt.Errorf("cannot register %s: %w", r, gaveUp(ctx.Err(), r.Err()))
+		return nil, fmt.Errorf("cannot register %s: %w", r, gaveUp(ctx.Err(), c.nodes.cause(r.Err())))
 	}
 }
 
@@ -166,6 +171,9 @@ func (r *Registration) Update(ctx context.Context, update Update) error {
 	if err != nil {
 		return err
 	}
+	if update.Status != "" {
+		r.locked(func() { r.drainTime = 0 })
+	}
 	ctx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
 	if _, err := r.await(ctx, r.submit(update)); err != nil {
@@ -174,8 +182,9 @@ func (r *Registration) Update(ctx context.Context, update Update) error {
 	return nil
 }
 
-// Close deregisters the instance. Without a cluster, it returns an error within 5 s, and the lease expires. If
-// it was deferred and a panic runs it, the history shows a failure, as after [Registration.Fail].
+// Close deregisters the instance. Without a cluster, it returns an error within 5 s, and the lease expires. Together
+// with [Registration.Drain], it takes at most 6 s. If it was deferred and a panic runs it, the history shows a failure,
+// as after [Registration.Fail].
 func (r *Registration) Close() error { return r.close(panicCause()) }
 
 func (r *Registration) close(failure string) error {
@@ -186,8 +195,9 @@ func (r *Registration) close(failure string) error {
 		r.mu.Lock()
 		r.state = StateClosed
 		sent := r.sent
+		timeout := closeTimeout - lesser(r.drainTime, closeTimeout-closeTimeoutMin)
 		r.mu.Unlock()
-		if err := r.deregister(sent, failure); err != nil && r.hasRegistered() {
+		if err := r.deregister(sent, failure, timeout); err != nil && r.hasRegistered() {
 			r.closeErr = fmt.Errorf("cannot deregister %s; its lease will expire: %w", r, err)
 		}
 		r.cleanup.Wait()
@@ -231,7 +241,7 @@ func (r *Registration) await(ctx context.Context, c *change) (revision int64, er
 	case <-r.done:
 		err = r.finalError()
 	case <-ctx.Done():
-		err = gaveUp(ctx.Err(), r.Err())
+		err = gaveUp(ctx.Err(), r.client.nodes.cause(r.Err()))
 	}
 	if isClosed(c.done) {
 		return c.revision, c.err

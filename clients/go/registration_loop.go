@@ -113,7 +113,7 @@ func (r *Registration) moveTo(address string) {
 		go func(old *record) {
 			defer r.cleanup.Done()
 			// If this fails, the old record expires.
-			_ = r.deregister(old, "")
+			_ = r.deregister(old, "", closeTimeout)
 		}(r.sent)
 		r.sent = nil
 	}
@@ -250,11 +250,11 @@ func (r *Registration) shouldRetry(err error) bool {
 }
 
 // deregister removes a record, which may be nil. It gives up at once if no node accepts connections.
-func (r *Registration) deregister(sent *record, failure string) error {
+func (r *Registration) deregister(sent *record, failure string, timeout time.Duration) error {
 	if sent == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	refusals := 0
 	shouldRetry := func(err error) bool {

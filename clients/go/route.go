@@ -20,6 +20,14 @@ type route struct {
 	started   chan struct{} // Closed once discovery or err is set.
 	discovery *Discovery
 	err       error
+	lastErr   atomic.Pointer[error] // The reason why the start hasn't ended yet.
+}
+
+func (r *route) startError() error {
+	if err := r.lastErr.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
 func (r *route) roundTrip(req *http.Request) (*http.Response, error) {

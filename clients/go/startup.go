@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"sync"
 	"time"
+
+	"roster.invalid/roster/internal/observe"
 )
 
 const (
@@ -18,6 +20,7 @@ const (
 // startup chooses the first list of a discovery: the follower's, or else a node's stale one, or else the cached one.
 type startup struct {
 	*Discovery
+	observer  observe.Func
 	cached    *snapshot
 	cachedAt  time.Time
 	rejection chan error
@@ -25,12 +28,13 @@ type startup struct {
 
 	mu           sync.Mutex
 	lastErr      error
+	refusals     int // The number of consecutive attempts that have failed to connect.
 	hasEnded     bool
 	loggedReason string
 }
 
-func newStartup(d *Discovery) *startup {
-	return &startup{Discovery: d, rejection: make(chan error, 1), outage: make(chan struct{}, 1)}
+func newStartup(d *Discovery, observer observe.Func) *startup {
+	return &startup{Discovery: d, observer: observer, rejection: make(chan error, 1), outage: make(chan struct{}, 1)}
 }
 
 // onError receives the follower's errors. A rejection fails the start, and is logged after that.
@@ -38,6 +42,12 @@ func (s *startup) onError(err error, failures int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.lastErr = moreUseful(s.lastErr, err)
+	if s.refusals++; details(err).kind != unreachable {
+		s.refusals = 0
+	}
+	if !s.hasEnded {
+		s.observer(s.lastErr, s.cached == nil && s.refusals >= s.client.nodes.count())
+	}
 	switch {
 	case isTemporary(err):
 		if s.cached != nil && failures >= s.client.nodes.count() {
@@ -56,10 +66,7 @@ func (s *startup) end() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.hasEnded = true
-	if s.lastErr == nil {
-		return newError(slow, "no response")
-	}
-	return s.lastErr
+	return s.client.nodes.cause(s.lastErr)
 }
 
 func (s *startup) wait(ctx context.Context, listed, stopped <-chan struct{}) error {

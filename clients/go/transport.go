@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"sync"
 	"time"
+
+	"roster.invalid/roster/internal/observe"
 )
 
 const connectTimeout = 2 * time.Second
@@ -134,7 +136,7 @@ func (t *Transport) route(ctx context.Context, service string) (*route, error) {
 	case <-r.started:
 		return r, r.err
 	case <-ctx.Done():
-		return nil, fmt.Errorf("cannot discover %s: %w", service, ctx.Err())
+		return nil, fmt.Errorf("cannot discover %s: %w", service, gaveUp(ctx.Err(), t.client.nodes.cause(r.startError())))
 	}
 }
 
@@ -153,7 +155,8 @@ func (t *Transport) discover(service string, r *route) {
 	if t.options.CacheDir != "" {
 		options.CacheFile = filepath.Join(t.options.CacheDir, service+".json")
 	}
-	if r.discovery, r.err = t.client.Discover(t.ctx, service, options); r.err != nil {
+	ctx := observe.With(t.ctx, func(err error, _ bool) { r.lastErr.Store(&err) })
+	if r.discovery, r.err = t.client.Discover(ctx, service, options); r.err != nil {
 		// The next request tries again.
 		t.mu.Lock()
 		defer t.mu.Unlock()

@@ -1,6 +1,7 @@
 """The Go modules pass Go's own tools, and the manual's examples run in a module outside the checkout."""
 
 import signal
+import time
 
 import pytest
 
@@ -18,6 +19,8 @@ from .support import TIMEOUT_S, Service, eventually
 pytestmark = pytest.mark.full
 
 PAGE = "docs/use/go.md"
+# Drain and Close take 6 s together, and Docker kills a process after 10 s.
+SHUTDOWN_MAX_S = 7.5
 
 
 @pytest.fixture(scope="module")
@@ -77,18 +80,38 @@ def program(snippet, *imports):
     return f"{head}{start[1]}{body}\t_, _ = ctx, fmt.Print\n}}\n"
 
 
+def start_server_example(harness, cluster, module, port):
+    code = program(examples(PAGE, port)["go-server"], '"net"', '"net/http"', '"os"', '"os/signal"', '"syscall"')
+    server = harness.new_process("server")
+    server.spawn([build_example(module, code).rename(module / "server")], child_env(ROSTER_ENDPOINTS=cluster.endpoints))
+    eventually(Service(cluster, "web").statuses, {f"127.0.0.1:{port}": "UP"})
+    return server
+
+
 def test_http_examples_call_each_other(harness, cluster, module):
     port, web = free_port(), Service(cluster, "web")
     blocks = examples(PAGE, port)
-    code = program(blocks["go-server"], '"net"', '"net/http"', '"os"', '"os/signal"', '"syscall"')
-    server = harness.new_process("server")
-    server.spawn([build_example(module, code).rename(module / "server")], child_env(ROSTER_ENDPOINTS=cluster.endpoints))
-    eventually(web.statuses, {f"127.0.0.1:{port}": "UP"})
+    server = start_server_example(harness, cluster, module, port)
     assert get(port) == "hello\n"
     caller = build_example(module, program(blocks["go-transport"], '"net/http"'))
     assert run(caller, ROSTER_ENDPOINTS=cluster.endpoints) == "200 OK"
     server.signal(signal.SIGTERM)
     assert (server.wait(TIMEOUT_S), server.output(), web.records()) == (0, "", {})
+
+
+@pytest.mark.timed
+def test_shutdown_without_a_quorum_fits_dockers_grace_period(harness, module):
+    cluster = harness.new_cluster("cluster").start()
+    port = free_port()
+    server = start_server_example(harness, cluster, module, port)
+    Service(cluster, "web").wait_for_renewals(f"127.0.0.1:{port}", 1)
+    for node in cluster.others("n1"):
+        node.kill()
+    started_at = time.monotonic()
+    server.signal(signal.SIGTERM)
+    assert server.wait(TIMEOUT_S) == 0
+    assert time.monotonic() - started_at < SHUTDOWN_MAX_S
+    assert "cannot confirm the drain" in server.output()
 
 
 def test_grpc_example_builds_in_a_module(cluster, module, tmp_path):

@@ -13,15 +13,34 @@ import (
 )
 
 // NewClient returns a client with a namespace of its own, or skips the test.
-func NewClient(t *testing.T) *roster.Client {
+func NewClient(t *testing.T) *roster.Client { return newClient(t, endpoints(t), newNamespace()) }
+
+func endpoints(t *testing.T) string {
 	endpoints := os.Getenv("ROSTER_TEST_ENDPOINTS")
 	if endpoints == "" {
 		t.Skip("ROSTER_TEST_ENDPOINTS is not set")
 	}
-	client, err := roster.NewClient(roster.Config{Endpoints: endpoints, Namespace: fmt.Sprint("go-", time.Now().UnixNano())})
+	return endpoints
+}
+
+func newNamespace() string { return fmt.Sprint("go-", time.Now().UnixNano()) }
+
+func newClient(t *testing.T, endpoints, namespace string) *roster.Client {
+	client, err := roster.NewClient(roster.Config{Endpoints: endpoints, Namespace: namespace})
 	Check(t, err)
 	t.Cleanup(func() { Check(t, client.Close()) })
 	return client
+}
+
+// ClosedAddress returns an address that refuses connections. The local end of a connection keeps its port reserved.
+func ClosedAddress(t *testing.T) string {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	Check(t, err)
+	t.Cleanup(func() { listener.Close() })
+	conn, err := net.Dial("tcp", listener.Addr().String())
+	Check(t, err)
+	t.Cleanup(func() { conn.Close() })
+	return conn.LocalAddr().String()
 }
 
 // Register registers an instance of the service web.
