@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"net/url"
+	"os"
 	"reflect"
 	"strings"
 	"time"
@@ -14,8 +15,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/attributes"
 	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/serviceconfig"
 
 	"roster.invalid/roster"
+	"roster.invalid/roster/internal/observe"
 )
 
 const (
@@ -24,6 +27,8 @@ const (
 
 	serviceConfig = `{"loadBalancingConfig": [{"` + BalancerName + `": {}}]}`
 	retryInterval = time.Second
+	// A new resolver waits this long for a current list, because the last one may name servers that have gone.
+	lastListDelay = 500 * time.Millisecond
 )
 
 func init() { resolver.Register(&resolverBuilder{}) }
@@ -31,12 +36,13 @@ func init() { resolver.Register(&resolverBuilder{}) }
 // WithClient makes a channel discover its service with this client and these options. Without a PortName, calls go to
 // the port named "grpc", or else to the first one. The only Policy is Weighted. Close the channel before the client.
 func WithClient(client *roster.Client, options roster.DiscoverOptions) grpc.DialOption {
-	return grpc.WithResolvers(&resolverBuilder{client, options})
+	return grpc.WithResolvers(&resolverBuilder{client: client, options: options})
 }
 
 type resolverBuilder struct {
-	client  *roster.Client // If nil, each channel has its own.
-	options roster.DiscoverOptions
+	client    *roster.Client // If nil, each channel has its own.
+	options   roster.DiscoverOptions
+	lastLists lastLists
 }
 
 func (*resolverBuilder) Scheme() string { return Scheme }
@@ -49,16 +55,18 @@ func (b *resolverBuilder) Build(target resolver.Target, cc resolver.ClientConn, 
 	if policy := b.options.Policy; policy != "" && policy != roster.Weighted {
 		return nil, fmt.Errorf("invalid policy %q: a gRPC channel only supports %s", policy, roster.Weighted)
 	}
-	client := b.client
+	client, key := b.client, listKey{service: service}
 	if client == nil {
+		key.endpoints, key.namespace = os.Getenv("ROSTER_ENDPOINTS"), os.Getenv("ROSTER_NAMESPACE")
 		var err error
 		if client, err = roster.NewClient(roster.Config{}); err != nil {
 			return nil, err
 		}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	r := &serviceResolver{cc: cc, service: service, options: b.options, cancel: cancel}
+	r := &serviceResolver{cc: cc, key: key, options: b.options, lastLists: &b.lastLists, cancel: cancel}
 	go func() {
+		r.config = cc.ParseServiceConfig(serviceConfig)
 		r.run(ctx, client)
 		if b.client == nil {
 			client.Close()
@@ -79,10 +87,12 @@ func splitTarget(target resolver.Target) (authority, endpoint string) {
 }
 
 type serviceResolver struct {
-	cc      resolver.ClientConn
-	service string
-	options roster.DiscoverOptions
-	cancel  context.CancelFunc
+	cc        resolver.ClientConn
+	key       listKey
+	options   roster.DiscoverOptions
+	config    *serviceconfig.ParseResult
+	lastLists *lastLists
+	cancel    context.CancelFunc
 	// addresses holds the last ones that were sent. Old versions of grpc-go compare their attributes by pointer.
 	addresses map[process]resolver.Address
 }
@@ -101,34 +111,105 @@ func (r *serviceResolver) ResolveNow(resolver.ResolveNowOptions) {}
 func (r *serviceResolver) Close() { r.cancel() }
 
 func (r *serviceResolver) run(ctx context.Context, client *roster.Client) {
-	for ctx.Err() == nil {
-		discovery, err := client.Discover(ctx, r.service, r.options)
-		if err == nil {
-			r.follow(ctx, discovery)
-		} else if ctx.Err() == nil {
+	last := r.lastLists.load(r.key)
+	failures := make(chan error, 1)
+	started := make(chan *roster.Discovery)
+	go func() { started <- r.discover(ctx, client, failures) }()
+	timer := time.NewTimer(lastListDelay)
+	defer timer.Stop()
+	for unsent := last.serverList; ; unsent = nil {
+		var err error
+		select {
+		case discovery := <-started:
+			if discovery != nil {
+				r.follow(ctx, discovery, last)
+			}
+			return
+		case <-timer.C:
+		case err = <-failures:
+		}
+		if unsent != nil {
+			r.send(unsent)
+		}
+		// This fails calls only while the channel has no server to connect to.
+		if err != nil {
 			r.cc.ReportError(err)
+		}
+	}
+}
+
+// discover keeps trying, and returns nil when ctx ends. It reports an outage without waiting for Discover to give up,
+// because grpc-go names no cause if a call's deadline comes first.
+func (r *serviceResolver) discover(ctx context.Context, client *roster.Client, failures chan<- error) *roster.Discovery {
+	report := func(err error) {
+		select {
+		case failures <- err:
+		default:
+		}
+	}
+	observed := observe.With(ctx, func(err error, isOutage bool) {
+		if isOutage {
+			report(fmt.Errorf("cannot discover %s: %w", r.key.service, err))
+		}
+	})
+	for ctx.Err() == nil {
+		discovery, err := client.Discover(observed, r.key.service, r.options)
+		if err == nil {
+			return discovery
+		}
+		if ctx.Err() == nil {
+			report(err)
 		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(retryInterval):
 		}
 	}
+	return nil
 }
 
-func (r *serviceResolver) follow(ctx context.Context, discovery *roster.Discovery) {
+func (r *serviceResolver) follow(ctx context.Context, discovery *roster.Discovery, last lastList) {
 	defer discovery.Close()
-	config := r.cc.ParseServiceConfig(serviceConfig)
-	for ctx.Err() == nil {
+	// Without a quorum, a discovery starts from a node's stale list, which may be older than the last one.
+	for at := currentAt(discovery); !at.IsZero() && at.Before(last.currentAt); at = currentAt(discovery) {
+		r.send(last.serverList)
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(lastListDelay):
+		}
+	}
+	for {
 		changed := discovery.Changed()
-		list := newServerList(r.service, discovery.Instances(), r.options)
-		state := resolver.State{ServiceConfig: config, Attributes: attributes.New(serverListKey{}, list)}
-		state.Addresses = r.updateAddresses(list)
-		r.cc.UpdateState(state)
+		at := currentAt(discovery)
+		list := newServerList(r.key.service, discovery.Instances(), r.options)
+		r.lastLists.store(r.key, list, at)
+		if ctx.Err() != nil {
+			return
+		}
+		r.send(list)
 		select {
 		case <-ctx.Done():
 		case <-changed:
 		}
 	}
+}
+
+// currentAt returns a time at which a discovery's list was current, or zero if there is no bound.
+func currentAt(discovery *roster.Discovery) time.Time {
+	at := time.Now()
+	if age, known := discovery.Age(); known {
+		return at.Add(-age)
+	}
+	return time.Time{}
+}
+
+func (r *serviceResolver) send(list *serverList) {
+	r.cc.UpdateState(resolver.State{
+		Addresses:     r.updateAddresses(list),
+		ServiceConfig: r.config,
+		Attributes:    attributes.New(serverListKey{}, list),
+	})
 }
 
 func (r *serviceResolver) updateAddresses(list *serverList) (addresses []resolver.Address) {

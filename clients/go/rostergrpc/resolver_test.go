@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -34,7 +35,11 @@ func serve(t *testing.T, port int) (*grpc.Server, int) {
 type channel struct{ *grpc.ClientConn }
 
 func dial(t *testing.T, client *roster.Client, options roster.DiscoverOptions, more ...grpc.DialOption) channel {
-	conn, err := grpc.Dial("roster:///web", append(more, grpc.WithInsecure(), rostergrpc.WithClient(client, options))...)
+	return dialWith(t, append(more, rostergrpc.WithClient(client, options))...)
+}
+
+func dialWith(t *testing.T, options ...grpc.DialOption) channel {
+	conn, err := grpc.Dial("roster:///web", append(options, grpc.WithInsecure())...)
 	Check(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return channel{conn}
@@ -123,6 +128,50 @@ func TestProgramCanUseItsOwnServiceConfig(t *testing.T) {
 		"methodConfig": [{"name": [{"service": "Greeter"}], "waitForReady": true, "timeout": "0.1s"}]}`
 	c := dial(t, NewClient(t), roster.DiscoverOptions{}, grpc.WithDisableServiceConfig(), grpc.WithDefaultServiceConfig(config))
 	Eventually(t, true, c.failsWith("DeadlineExceeded"))
+}
+
+// A second channel with the same options makes the same calls as one that leaves its idle mode, which old versions of
+// grpc-go don't have.
+func TestLastListOutlastsTheResolver(t *testing.T) {
+	for _, source := range []string{"option", "variables"} {
+		t.Run(source, func(t *testing.T) {
+			proxy := NewProxy(t)
+			var options []grpc.DialOption
+			if source == "option" {
+				options = append(options, rostergrpc.WithClient(proxy.Client, roster.DiscoverOptions{}))
+			}
+			t.Setenv("ROSTER_ENDPOINTS", proxy.Address)
+			t.Setenv("ROSTER_NAMESPACE", proxy.Namespace)
+			_, old := serve(t, 0)
+			_, current := serve(t, 0)
+			r := Register(t, proxy.Direct, roster.RegisterOptions{Port: old})
+			first := dialWith(t, options...)
+			Eventually(t, old, first.port)
+			first.Close()
+
+			proxy.Intercept(func(string, *string) int { return http.StatusServiceUnavailable })
+			second := dialWith(t, options...)
+			Check(t, second.call())
+			Check(t, r.Close())
+			Register(t, proxy.Direct, roster.RegisterOptions{Port: current})
+			proxy.Intercept(nil)
+			Eventually(t, 200, func() int { return second.share(current) })
+		})
+	}
+}
+
+func TestCallNamesTheNodeThatRefused(t *testing.T) {
+	address := ClosedAddress(t)
+	t.Setenv("ROSTER_ENDPOINTS", address)
+	c := dialWith(t)
+	for _, waits := range []bool{false, true} {
+		brief, cancel := context.WithTimeout(ctx, 2*time.Second)
+		err := c.Invoke(brief, "/Greeter/Hello", &anypb.Any{}, &anypb.Any{}, grpc.WaitForReady(waits))
+		cancel()
+		if text := fmt.Sprint(err); !strings.Contains(text, address) || strings.Contains(text, "DeadlineExceeded") != waits {
+			t.Errorf("got %v", err)
+		}
+	}
 }
 
 func TestInvalidTargetOrOptionNamesTheCause(t *testing.T) {
