@@ -51,7 +51,9 @@ func (r *route) roundTrip(req *http.Request) (*http.Response, error) {
 		if os.IsTimeout(err) {
 			timeouts++
 		}
-		mayRetry := isConnectFailure(err) && req.Context().Err() == nil && timeouts < connectTimeoutsMax
+		// After the deadline, the next dial would fail too, and a healthy instance would be skipped.
+		hasTime := req.Context().Err() == nil && !hasExpired(req.Context())
+		mayRetry := isConnectFailure(err) && hasTime && timeouts < connectTimeoutsMax
 		if try.hasConnected.Load() && hasBody(req) {
 			// A failed dial now means that net/http has lost an idle connection, and found the request safe to repeat.
 			if body = nil; mayRetry {

@@ -1,9 +1,11 @@
 package roster_test
 
 import (
+	"context"
 	"net"
 	"net/http"
 	"os"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -26,6 +28,31 @@ func silentPort(t *testing.T, hasFullBacklog bool) int {
 		t.Cleanup(func() { conn.Close() })
 	}
 	return Port(listener)
+}
+
+// lateContext has a deadline, but hasn't noticed it yet, like any context for a moment.
+type lateContext struct {
+	context.Context
+	deadline time.Time
+}
+
+func (c lateContext) Deadline() (time.Time, bool) { return c.deadline, true }
+
+func TestExpiredRequestTriesNoOtherInstance(t *testing.T) {
+	client := NewClient(t)
+	serve(t, client, echo)
+	Register(t, client, roster.RegisterOptions{Address: "127.0.0.1", Port: silentPort(t, true), Zone: "a"})
+	var dials atomic.Int32
+	base := &http.Transport{DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+		dials.Add(1)
+		return (&net.Dialer{Timeout: 100 * time.Millisecond}).DialContext(ctx, network, address)
+	}}
+	request, err := http.NewRequestWithContext(lateContext{ctx, time.Now()}, http.MethodHead, "http://web/", nil)
+	Check(t, err)
+	_, err = newHTTPClient(t, client, roster.DiscoverOptions{Zone: "a"}, base).Do(request)
+	if !os.IsTimeout(err) || dials.Load() != 1 {
+		t.Errorf("got %v after %d dials", err, dials.Load())
+	}
 }
 
 func TestOnlyATimeoutBeforeConnectingSkips(t *testing.T) {
