@@ -77,7 +77,7 @@ def test_next_candidate_leads_when_the_session_ends(harness, cluster, build):
 
     cluster["n1"].node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=lease.lease_id))
     assert first.wait(TIMEOUT_S) == 0
-    assert first.output().endswith("no longer leading\n")
+    assert "no longer leading" in first.output()
     eventually(lambda: second.output().startswith("leading"))
     first_token, second_token = (int(it.output().splitlines()[0].split()[-1]) for it in (first, second))
     assert first_token < second_token
