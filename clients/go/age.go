@@ -13,7 +13,7 @@ const (
 	roundTripsMax = 256
 )
 
-// ageProbe measures the age of a view with round trips, because the age in a watch message omits its time in transit.
+// ageProbe measures the age of a view with round trips, because a private stream doesn't show the time in transit.
 // Once the view has reached the position of a read, it is no older than that read.
 type ageProbe struct {
 	stop context.CancelFunc

@@ -2,6 +2,7 @@ package roster
 
 import (
 	"context"
+	"net/http"
 	"time"
 )
 
@@ -26,12 +27,23 @@ type event struct {
 	}
 	Position *position
 	Reset    struct{ Reason string }
+
+	// Only a shared stream sets the remaining fields.
+	WatchID  integer
+	WatchIDs []integer
+	Clock    struct {
+		Seq     integer
+		Elapsed string
+	}
+	currentAt time.Time // A time at which Position was current, or zero.
 }
+
+func (e *event) isStep() bool { return e.Kind == "SNAPSHOT" || e.Kind == "CHANGES" }
 
 // follower keeps a view up to date, on one node after another.
 //
-// It lists before each watch. Over HTTP, a node doesn't learn the age of a position, so it would resume a watch in
-// the wrong history after its disks have been rolled back.
+// It lists before each watch. A private stream doesn't tell the node the age of a position, so it would resume in the
+// wrong history after the disks have been rolled back.
 type follower struct {
 	nodes    *nodes
 	selector selector
@@ -90,23 +102,34 @@ func (f *follower) load(ctx context.Context, n *node) error {
 type stream struct {
 	*follower
 	node                               *node
-	probe                              *ageProbe
+	probe                              *ageProbe // Nil on a shared stream.
 	step                               []*event
 	openedAt, receivedAt, healthySince time.Time
 }
 
 func (f *follower) watch(ctx context.Context, n *node) error {
 	s := &stream{follower: f, node: n, openedAt: now()}
-	s.startProbe(ctx)
-	defer func() { s.probe.stop() }()
-	return n.watch(ctx, f.selector.watchPath(f.list.position), f.patience, func(message *event) error {
+	receive := func(message *event) error {
 		if message.Reset.Reason == "OTHER_CLUSTER" && message.Datacenter == "" {
 			// Only a linearizable list shows which cluster is the current one.
 			return newError(unavailable, "%s belongs to another cluster", n.endpoint)
 		}
 		s.receive(ctx, message)
 		return s.checkHealth(message.Header)
-	})
+	}
+	// After a failure, the node may have been upgraded.
+	if !n.lacksSharedStreams.Load() || f.tried.failures > 0 {
+		n.lacksSharedStreams.Store(false)
+		err := n.shared.watch(ctx, f.selector.message(), newCursor(f.list.position, f.positionedAt), f.patience, receive)
+		// Nodes before release 0.4.0 don't have the route.
+		if details(err).status != http.StatusNotFound {
+			return err
+		}
+		n.lacksSharedStreams.Store(true)
+	}
+	s.startProbe(ctx)
+	defer func() { s.probe.stop() }()
+	return n.watch(ctx, f.selector.watchPath(f.list.position), f.patience, receive)
 }
 
 func (s *stream) startProbe(ctx context.Context) {
@@ -114,7 +137,7 @@ func (s *stream) startProbe(ctx context.Context) {
 }
 
 func (s *stream) receive(ctx context.Context, message *event) {
-	if message.Kind == "SNAPSHOT" || message.Kind == "CHANGES" {
+	if message.isStep() {
 		if message.Reset.Reason != "" || len(s.step) > 0 && s.step[0].Kind != message.Kind {
 			s.step = nil
 		}
@@ -125,7 +148,11 @@ func (s *stream) receive(ctx context.Context, message *event) {
 	}
 	if len(s.step) == 0 && message.Position != nil {
 		s.list.position, s.positionedAt = *message.Position, now()
-		if currentAt := s.probe.advance(s.list.position); currentAt.After(s.list.currentAt) {
+		currentAt := message.currentAt
+		if s.probe != nil {
+			currentAt = s.probe.advance(s.list.position)
+		}
+		if currentAt.After(s.list.currentAt) {
 			s.list.currentAt = currentAt
 			s.view.confirm(currentAt)
 		}
@@ -136,8 +163,10 @@ func (s *stream) applyStep(ctx context.Context) {
 	first := s.step[0]
 	if first.Reset.Reason == "OTHER_CLUSTER" {
 		s.list.datacenter, s.list.currentAt = first.Datacenter, time.Time{}
-		s.probe.stop()
-		s.startProbe(ctx)
+		if s.probe != nil {
+			s.probe.stop()
+			s.startProbe(ctx)
+		}
 	}
 	if first.Kind == "SNAPSHOT" {
 		s.list.instances = map[string]*Instance{}

@@ -3,8 +3,10 @@ package roster
 // This file has the parts of the JSON API that several calls share.
 
 import (
+	"bytes"
 	"crypto/rand"
 	"encoding/hex"
+	"encoding/json"
 	"net/http"
 	"time"
 )
@@ -72,6 +74,13 @@ type position struct {
 
 func (p position) hasReached(other position) bool {
 	return p.ClusterID == other.ClusterID && p.Revision >= other.Revision
+}
+
+// integer is a 64-bit integer, which JSON may have as a number or as a string.
+type integer int64
+
+func (i *integer) UnmarshalJSON(data []byte) error {
+	return json.Unmarshal(bytes.Trim(data, `"`), (*int64)(i))
 }
 
 type instanceKey struct {

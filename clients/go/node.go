@@ -20,6 +20,8 @@ const (
 	idleTimeout        = 90 * time.Second
 )
 
+var acceptEvents = http.Header{"Accept": {"text/event-stream"}}
+
 // node calls one node over HTTP/1.1. Each call has a connection to itself, which a timeout closes.
 type node struct {
 	all       *nodes
@@ -27,9 +29,11 @@ type node struct {
 	name      *hostName // Nil unless the endpoint has a host name.
 	clusterID string    // Set for a learned member, whose address may later belong to an unrelated cluster.
 	transport *http.Transport
+	shared    *multiplexer
 
 	failedAt           atomic.Pointer[time.Time]
 	needsAddressAsHost atomic.Bool
+	lacksSharedStreams atomic.Bool
 }
 
 func newNode(all *nodes, at endpoint, clusterID string) *node {
@@ -43,6 +47,7 @@ func newNode(all *nodes, at endpoint, clusterID string) *node {
 		MaxIdleConnsPerHost: idleConnectionsMax,
 		IdleConnTimeout:     idleTimeout,
 	}
+	n.shared = newMultiplexer(n)
 	return n
 }
 
@@ -61,17 +66,17 @@ func (n *node) call(ctx context.Context, req request, timeout time.Duration, res
 	return n.explain(ctx, attempt, timeout, err)
 }
 
-// watch passes the messages of an event stream to receive, until that fails or the node is silent for too long.
+// watch passes the messages of a private stream to receive, until that fails or the node is silent for too long.
 func (n *node) watch(ctx context.Context, path string, patience func() time.Duration, receive func(*event) error) error {
 	attempt, cancel := context.WithCancel(ctx)
 	defer cancel()
 	silence := time.AfterFunc(patience(), cancel)
 	defer silence.Stop()
-	body, err := n.open(attempt, request{http.MethodGet, path, http.Header{"Accept": {"text/event-stream"}}, nil})
+	body, err := n.open(attempt, request{http.MethodGet, path, acceptEvents, nil})
 	if err == nil {
 		defer body.Close()
 		// Any byte counts as a sign of life, so a large message gets through a slow link.
-		err = n.readEvents(observedReader{body, func() { silence.Reset(patience()) }}, receive)
+		err = n.readEvents(observedReader{body, func() { silence.Reset(patience()) }}, receive, func([]byte, error) {})
 	}
 	return n.explain(ctx, attempt, patience(), err)
 }
@@ -86,19 +91,26 @@ func (r observedReader) Read(buffer []byte) (int, error) {
 	return r.Reader.Read(buffer)
 }
 
-func (n *node) readEvents(body io.Reader, receive func(*event) error) error {
+// readEvents returns the error that ends a stream. If only one of its watches ends, it calls onCanceled.
+func (n *node) readEvents(body io.Reader, receive func(*event) error, onCanceled func(data []byte, err error)) error {
 	token := n.all.credentials.token(tokenReloadInterval)
 	lines := bufio.NewScanner(body)
 	lines.Buffer(nil, messageMaxBytes)
-	hasFailed := false
+	name := ""
 	for lines.Scan() && lines.Err() == nil {
 		field, value, _ := bytes.Cut(lines.Bytes(), []byte(": "))
 		switch string(field) {
+		case "":
+			name = ""
 		case "event":
-			hasFailed = string(value) == "failed"
+			name = string(value)
 		case "data":
-			if hasFailed {
+			if name == "failed" {
 				return n.parseError(http.StatusServiceUnavailable, value, token)
+			}
+			if name == "canceled" {
+				onCanceled(value, n.parseError(http.StatusServiceUnavailable, value, token))
+				continue
 			}
 			var message event
 			if err := n.decode(value, &message); err != nil {
@@ -206,10 +218,11 @@ func (n *node) parseError(status int, data []byte, sentToken string) error {
 		if contains([]int{http.StatusUnauthorized, http.StatusForbidden, http.StatusNotImplemented}, status) {
 			err.kind = rejected
 		}
+		err.status = status
 		return err
 	}
 	err := newError(rejected, "%s: %s", body.Reason, body.Message)
-	err.reason = body.Reason
+	err.reason, err.status = body.Reason, status
 	err.incarnation, _ = body.Details.Metadata.Incarnation.Int64()
 	hasNewToken := isAboutToken(err) && n.all.credentials.token(0) != sentToken
 	if contains(temporaryCodes, strings.ToUpper(body.Code)) || body.Reason == "FORMAT_NOT_ACTIVE" || hasNewToken {
@@ -230,9 +243,14 @@ func (n *node) explain(ctx, attempt context.Context, timeout time.Duration, err 
 		return err
 	}
 	if ctx.Err() == nil && attempt.Err() != nil {
-		// The idle connections may be dead too, and TCP would take minutes to notice.
-		n.transport.CloseIdleConnections()
-		return newError(slow, "no response from %s within %s", n.endpoint, timeout)
+		return n.giveUp(timeout)
 	}
 	return newError(unreachable, "connection to %s failed: %w", n.endpoint, err)
+}
+
+// giveUp returns the error for a node that has been silent for too long.
+func (n *node) giveUp(timeout time.Duration) error {
+	// The idle connections may be dead too, and TCP would take minutes to notice.
+	n.transport.CloseIdleConnections()
+	return newError(slow, "no response from %s within %s", n.endpoint, timeout)
 }

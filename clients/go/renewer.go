@@ -2,6 +2,7 @@ package roster
 
 import (
 	"context"
+	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -98,7 +99,9 @@ func (r *renewer) run(key groupKey) {
 			continue
 		}
 		n, sentAt := r.nodes.current(), now()
-		err := r.renew(n, batch, renewalTimeout(key.ttl, isSlow))
+		// A node may delay a background renewal briefly, to commit it with others.
+		isBackground := tried.failures == 0 && -dueIn < key.ttl/6
+		err := r.renew(n, batch, renewalTimeout(key.ttl, isSlow), isBackground)
 		if err == nil {
 			tried, isSlow = attempts{}, since(sentAt) > renewalTimeout(key.ttl, false)/2
 			continue
@@ -146,7 +149,7 @@ type renewal struct {
 }
 
 // renew returns an error if some leases should be tried on the next node.
-func (r *renewer) renew(n *node, batch []*lease, timeout time.Duration) error {
+func (r *renewer) renew(n *node, batch []*lease, timeout time.Duration, isBackground bool) error {
 	ids := make([]string, len(batch))
 	for i, l := range batch {
 		ids[i] = l.id
@@ -155,8 +158,12 @@ func (r *renewer) renew(n *node, batch []*lease, timeout time.Duration) error {
 		envelope
 		Results []renewal
 	}
+	req := rpc("Leases/Renew", object{"leaseIds": ids})
+	if isBackground {
+		req.header = http.Header{"Roster-Background": {"true"}}
+	}
 	sentAt := now()
-	err := n.call(r.ctx, rpc("Leases/Renew", object{"leaseIds": ids}), timeout, &result)
+	err := n.call(r.ctx, req, timeout, &result)
 	switch {
 	case Reason(err) == "NOT_ALLOWED" && len(batch) > 1:
 		r.separate(batch)

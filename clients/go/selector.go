@@ -45,7 +45,7 @@ func newSelector(namespace, service string, o DiscoverOptions) (selector, error)
 // fitsURL reports whether a metadata key is free of the separators of the parameter meta.
 func fitsURL(key string) bool { return !strings.ContainsAny(key, ":=") }
 
-// watchPath has all filters that a URL can express. The method accepts applies the others.
+// watchPath is the path of a private stream. It has all filters that a URL can express. The method accepts applies the others.
 func (s selector) watchPath(after position) string {
 	query := url.Values{
 		"namespace":         {s.Namespace},
@@ -80,8 +80,8 @@ func match(field, operator, value string) object {
 	return object{"field": field, "op": operator, "values": []string{value}}
 }
 
-// listRequest asks for a linearizable list unless stale is set. The list of a datacenter is always stale.
-func (s selector) listRequest(stale bool, pageToken string, further ...object) request {
+// message returns the selector of a list or of a shared watch.
+func (s selector) message(further ...object) object {
 	matches := append([]object{}, further...)
 	if s.Datacenter != "" {
 		matches = append(matches, match("datacenter", "IN", s.Datacenter))
@@ -96,11 +96,12 @@ func (s selector) listRequest(stale bool, pageToken string, further ...object) r
 		matches = append(matches, match("metadata."+key, "IN", s.Metadata[key]))
 	}
 	services := object{"names": []string{s.Service}}
-	body := object{
-		"selector":  object{"namespace": s.Namespace, "services": services, "serving": true, "matches": matches},
-		"pageSize":  pageSize,
-		"pageToken": pageToken,
-	}
+	return object{"namespace": s.Namespace, "services": services, "serving": true, "matches": matches}
+}
+
+// listRequest asks for a linearizable list unless stale is set. The list of a datacenter is always stale.
+func (s selector) listRequest(stale bool, pageToken string, further ...object) request {
+	body := object{"selector": s.message(further...), "pageSize": pageSize, "pageToken": pageToken}
 	if stale || s.Datacenter != "" {
 		body["read"] = object{"consistency": "STALE"}
 	}
