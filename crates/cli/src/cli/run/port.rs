@@ -1,14 +1,6 @@
 //! The first TCP port of an instance: it must be free before the command starts, and open before the instance is UP.
 
-use std::{
-    io,
-    net::Ipv4Addr,
-    os::{
-        linux::net::SocketAddrExt as _,
-        unix::net::{SocketAddr, UnixDatagram},
-    },
-    time::Duration,
-};
+use std::{io, net::Ipv4Addr, os::unix::net::UnixDatagram, time::Duration};
 
 use roster_api::v1;
 use tokio::{
@@ -36,9 +28,7 @@ pub(super) async fn claim(instance: &v1::Instance) -> Result<Option<UnixDatagram
         "" => has_local_listener(*port),
         _ => accepts_connections(tcp_port).await,
     };
-    // The kernel releases an abstract socket's name when the owning process exits, even if it crashes or is killed.
-    let name = SocketAddr::from_abstract_name(format!("roster-run/{host}:{port}"));
-    let lock = name.and_then(|name| UnixDatagram::bind_addr(&name));
+    let lock = lock_name(&format!("roster-run/{host}:{port}"));
     if is_in_use
         || lock
             .as_ref()
@@ -50,6 +40,20 @@ pub(super) async fn claim(instance: &v1::Instance) -> Result<Option<UnixDatagram
         )));
     }
     Ok(lock.ok())
+}
+
+/// The kernel releases an abstract socket's name when the owning process exits, even if it crashes or is killed.
+#[cfg(target_os = "linux")]
+fn lock_name(name: &str) -> io::Result<UnixDatagram> {
+    use std::os::{linux::net::SocketAddrExt as _, unix::net::SocketAddr};
+
+    UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)
+}
+
+/// Only Linux has abstract sockets. Elsewhere, a port is only claimed once the command has opened it.
+#[cfg(not(target_os = "linux"))]
+fn lock_name(_: &str) -> io::Result<UnixDatagram> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Returns the host and number of the first port that isn't UDP.
