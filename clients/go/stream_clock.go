@@ -28,7 +28,11 @@ func (c *streamClock) read(message *event, receivedAt time.Time) time.Time {
 	}
 	sentAt := c.requestedAt.Add(elapsed)
 	if sentAt.After(receivedAt) {
-		sentAt = receivedAt
+		// The client's clock has stood still, as in a paused virtual machine, so it would hide the time in transit.
+		if c.lateSince.IsZero() {
+			c.lateSince = receivedAt
+		}
+		return time.Time{}
 	}
 	// Changes may be late because of their size, but the drift also affects a stream that is never idle.
 	if receivedAt.Sub(sentAt) <= lagMax {

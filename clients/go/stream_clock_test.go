@@ -20,7 +20,7 @@ func readClock(t *testing.T, clock *streamClock, receivedAfter time.Duration, te
 func TestClockBoundsTheAge(t *testing.T) {
 	for text, want := range map[string]time.Time{
 		`{"clock": {"seq": "1", "elapsed": "3s"}, "header": {"age": "1s"}}`: requestedAt.Add(2 * time.Second),
-		`{"clock": {"seq": 1, "elapsed": "60s"}, "header": {"age": "1s"}}`:  requestedAt.Add(9 * time.Second),
+		`{"clock": {"seq": 1, "elapsed": "60s"}, "header": {"age": "1s"}}`:  {},
 		`{"clock": {"seq": "1", "elapsed": "3s"}, "header": {}}`:            {},
 		`{"clock": {"seq": "2", "elapsed": "3s"}, "header": {"age": "1s"}}`: {},
 		`{"header": {"age": "1s"}}`:                                         {},
