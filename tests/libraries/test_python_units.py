@@ -14,7 +14,7 @@ from prove.runner import REPO_ROOT
 from roster import _api as pb
 from roster._age import RoundTrips
 from roster._balancer import Balancer
-from roster._cache import CacheFile
+from roster._cache import ListCache
 from roster._clock import backoff, patience
 from roster._config import load_config
 
@@ -197,7 +197,7 @@ def test_pick_runs_no_more_lines_with_more_instances(policy):
 @pytest.mark.parametrize("content", ["", '{"selector": {}, "inst', '{"selector": {}, "instances": [{}]}'])
 def test_damaged_cache_file_is_ignored_with_a_warning(tmp_path, caplog, content):
     (tmp_path / "cache").write_text(content)
-    assert CacheFile(tmp_path / "cache", pb.Selector()).read() is None
+    assert ListCache(tmp_path / "cache", pb.Selector()).read() is None
     assert "ignoring the cache file" in caplog.text
 
 

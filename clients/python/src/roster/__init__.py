@@ -18,7 +18,7 @@ from ._errors import Error, NoInstanceError, RejectedError, UnavailableError
 from ._instance import Instance, Port
 from ._keys.entry import Entry, Leader
 from ._keys.errors import ConflictError, LockBusyError, LockLostError
-from ._keys.options import KeyOptions, LockOptions
+from ._keys.options import KeyOptions, LockOptions, WatchOptions
 from ._keys.sync import Keys, Lock, WatchedValue, keys, lock, watch
 from ._options import ClusterOptions, DiscoverOptions, RegisterOptions, Status, UpdateOptions
 from ._registration import State
@@ -50,6 +50,7 @@ __all__ = [
     "Status",
     "UnavailableError",
     "UpdateOptions",
+    "WatchOptions",
     "WatchedValue",
     "aio",
     "asgi",

@@ -5,13 +5,15 @@ import os
 import weakref
 from collections.abc import Generator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
 from . import _api as pb
 from . import _fork, _options
 from ._balancer import Balancer, Pick, Policy
-from ._cache import CacheFile
+from ._cache import ListCache
+from ._cache_file import START_TIMEOUT_S
 from ._clock import now
 from ._config import load_config
 from ._datacenter import in_datacenter
@@ -20,12 +22,10 @@ from ._follower import Follower
 from ._instance import Instance
 from ._options import DiscoverOptions
 from ._session import use_session
-from ._stale import StaleList, read_stale
+from ._stale import StaleList, read_list, read_stale
 from ._tasks import ignore_result, log, spawn, stop, wait_for
 from ._view import View
 
-# With a cache file, the start waits only long enough to get past one hung node.
-_CACHE_TIMEOUT_S = 3.0
 _REJECTION_DELAY_S = 1.0
 _RACE_INTERVAL_S = 0.05
 
@@ -67,7 +67,7 @@ class Worker:
             None if port is None else _options.text("port name", port),
         )
         self.view = View(balancer, _options.seconds("empty_grace", options.get("empty_grace", 0)))
-        self._cache = None if cache_file is None else CacheFile(Path(cache_file), self._selector)
+        self._cache = None if cache_file is None else ListCache(Path(cache_file), self._selector)
         self._starting: asyncio.Task[None] | None = None
         self._running: asyncio.Task[None] | None = None
         self._error: Error | None = None
@@ -94,7 +94,7 @@ class Worker:
         if self._running is None:
             self._resumed = asyncio.Event()
             self._running = spawn(self._run(self._resumed, settle_on_outage=True))
-        await wait_for(self._resumed, min(self.timeout_s, _CACHE_TIMEOUT_S))
+        await wait_for(self._resumed, min(self.timeout_s, START_TIMEOUT_S))
 
     async def load_once(self) -> None:
         """Reads the current list, and leaves nothing running."""
@@ -119,7 +119,7 @@ class Worker:
 
     async def _start(self) -> None:
         cached = None if self._cache is None else self._cache.read()
-        timeout_s = self._config.timeout_s if cached is None else min(self._config.timeout_s, _CACHE_TIMEOUT_S)
+        timeout_s = self._config.timeout_s if cached is None else min(self._config.timeout_s, START_TIMEOUT_S)
         settled = asyncio.Event()
         self._running = spawn(self._run(settled, settle_on_outage=cached is not None))
         self._running.add_done_callback(lambda _: settled.set())
@@ -137,7 +137,7 @@ class Worker:
             return
         if cached is not None and not isinstance(error, RejectedError):
             log.warning("using the cached list of %s: %s", self.service, error)
-            self.view.replace(cached)
+            self.view.replace({instance.id: instance for instance in cached})
             self.has_list = True
             return
         await self.close()
@@ -151,7 +151,8 @@ class Worker:
             async with asyncio.timeout(timeout_s):
                 await wait_for(settled, timeout_s / 2)
                 if not self._has_outcome():
-                    reading = spawn(read_stale(session.nodes, self._selector, timeout_s, has_cache))
+                    read = partial(read_list, self._selector, timeout_s)
+                    reading = spawn(read_stale(session.nodes, read, timeout_s, has_cache))
                     try:
                         while not reading.done() and not self._has_outcome():
                             await asyncio.wait([reading], timeout=_RACE_INTERVAL_S)
@@ -202,9 +203,13 @@ class Worker:
 
     async def _follow(self, follower: Follower, settled: asyncio.Event) -> None:
         # The start waits for the first write, so that even a short-lived program leaves a cache file.
-        writer = None if self._cache is None else spawn(self._cache.follow(self.view, settled))
-        if writer is None:
+        writer = None
+        if self._cache is None:
             settled.set()
+        else:
+            changed = asyncio.Event()
+            self.view.on_change = changed.set
+            writer = spawn(self._cache.follow(lambda: self.view.instances, changed, settled.set))
         try:
             await follower.watch()
         finally:

@@ -46,6 +46,10 @@ class Nodes:
             self.current = self._nodes[(self._nodes.index(node) + 1) % len(self)]
             self._failed_over.set()
 
+    def no_response(self) -> UnavailableError:
+        """Returns the cause of a timeout that has come before any attempt has failed."""
+        return UnavailableError(f"no response from {self.current.endpoint}")
+
     def is_temporary(self, error: Error, has_succeeded: bool) -> bool:
         """Returns True if a retry may succeed. An operator can still correct a token file that used to work."""
         is_about_token = error.reason in ("TOKEN_INVALID", "NOT_ALLOWED")

@@ -1,8 +1,10 @@
-"""Reads a list from any node that has one, so that a discovery can start without a quorum."""
+"""Reads a list or a value from any node that has one, so that a program can start without a quorum."""
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import TypeVar
 
 from . import _api as pb
 from ._age import reported_age
@@ -15,31 +17,48 @@ from ._nodes import Nodes
 from ._tasks import log, spawn
 
 _RETRY_DELAY_S = 0.5
-# The time that other nodes get to offer a newer list than the first.
-_NEWER_LIST_WAIT_S = 0.2
+# The time that other nodes get to offer a newer state than the first.
+_NEWER_STATE_WAIT_S = 0.2
 
 
 @dataclass(frozen=True)
-class StaleList:
+class Stale:
+    """The result of a read of one node's state."""
+
+    # It includes all writes that were acknowledged before this time. `None` if the node doesn't know.
+    current_at: float | None
+    revision: int
+    is_empty: bool
+
+
+@dataclass(frozen=True)
+class StaleList(Stale):
     instances: dict[str, Instance]
     datacenter: str
-    # The list includes all writes that were acknowledged before this time. `None` if the node doesn't know.
-    current_at: float | None
 
 
-async def read_stale(nodes: Nodes, selector: pb.Selector, timeout_s: float, has_cache: bool) -> StaleList | None:
-    """Returns the newest usable list. Asks all nodes at once, because most of them may hang. With a cached list to
-    fall back on, it asks each node only once."""
+S = TypeVar("S", bound=Stale)
 
-    async def ask(node: Node) -> StaleList | None:
+
+def current_at(sent_at: float, header: pb.Header) -> float | None:
+    """Returns the time at which a response was current, given the time of its request."""
+    age_s = reported_age(header)
+    return sent_at - age_s if math.isfinite(age_s) else None
+
+
+async def read_stale(nodes: Nodes, read: Callable[[Node], Awaitable[S]], limit_s: float, has_cache: bool) -> S | None:
+    """Returns the newest usable result for a caller that waits for `limit_s`. Asks all nodes at once, because most of
+    them may hang. With a cache to fall back on, it asks each node only once."""
+
+    async def ask(node: Node) -> S | None:
         while True:
             try:
-                stale = await _read_pages(node, selector, timeout_s)
+                stale = await read(node)
                 # A node that doesn't know its age may have just started with an empty disk.
-                if stale.current_at is not None or (stale.instances and not has_cache):
+                if stale.current_at is not None or not (stale.is_empty or has_cache):
                     return stale
             except Error as error:
-                log.debug("cannot read a stale list: %s", error)
+                log.debug("cannot read a node's stale state: %s", error)
             if has_cache:
                 return None
             await asyncio.sleep(_RETRY_DELAY_S)
@@ -50,17 +69,20 @@ async def read_stale(nodes: Nodes, selector: pb.Selector, timeout_s: float, has_
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             if any(task.result() for task in done):
                 if pending:
-                    later, pending = await asyncio.wait(pending, timeout=min(_NEWER_LIST_WAIT_S, timeout_s / 4))
+                    later, pending = await asyncio.wait(pending, timeout=min(_NEWER_STATE_WAIT_S, limit_s / 4))
                     done |= later
-                lists = (stale for task in done if (stale := task.result()))
-                return max(lists, key=lambda stale: -math.inf if stale.current_at is None else stale.current_at)
+                return max((stale for task in done if (stale := task.result())), key=_recency)
         return None
     finally:
         for task in pending:
             task.cancel()
 
 
-async def _read_pages(node: Node, selector: pb.Selector, timeout_s: float) -> StaleList:
+def _recency(stale: Stale) -> tuple[float, int]:
+    return -math.inf if stale.current_at is None else stale.current_at, stale.revision
+
+
+async def read_list(selector: pb.Selector, timeout_s: float, node: Node) -> StaleList:
     request = pb.ListRequest(selector=selector, page_size=PAGE_SIZE)
     request.read.consistency = pb.ReadOptions.STALE
     sent_at = now()
@@ -68,6 +90,6 @@ async def _read_pages(node: Node, selector: pb.Selector, timeout_s: float) -> St
     while pages[-1].next_page_token:
         request.page_token = pages[-1].next_page_token
         pages.append(await node.call(LIST, request, timeout_s))
-    age_s = reported_age(pages[0].header)
+    header = pages[0].header
     instances = {record.key.id: from_record(record) for page in pages for record in page.instances}
-    return StaleList(instances, pages[0].datacenter, sent_at - age_s if math.isfinite(age_s) else None)
+    return StaleList(current_at(sent_at, header), header.revision, not instances, instances, pages[0].datacenter)

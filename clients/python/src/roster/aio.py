@@ -13,7 +13,7 @@ from typing import Unpack
 
 from ._discovery import Discovery
 from ._keys.lock import Lock
-from ._keys.options import KeyOptions, LockOptions
+from ._keys.options import KeyOptions, LockOptions, WatchOptions
 from ._keys.store import Keys
 from ._keys.value import WatchedValue
 from ._options import DiscoverOptions, RegisterOptions
@@ -37,7 +37,7 @@ def keys(**options: Unpack[KeyOptions]) -> Keys:
     return Keys(options)
 
 
-def watch(key: str, **options: Unpack[KeyOptions]) -> WatchedValue:
+def watch(key: str, **options: Unpack[WatchOptions]) -> WatchedValue:
     """Like `roster.watch`. Await the result, or use it with `async with`."""
     return WatchedValue(key, options)
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from .._clock import backoff, now, patience
@@ -14,8 +14,11 @@ from .._session import use_session
 
 
 class KeyClient:
-    def __init__(self, nodes: Nodes) -> None:
+    """Reports each temporary error to `on_error`."""
+
+    def __init__(self, nodes: Nodes, on_error: Callable[[Error], None] = lambda _: None) -> None:
         self.nodes = nodes
+        self._on_error = on_error
 
     async def call(
         self,
@@ -27,7 +30,7 @@ class KeyClient:
         """Repeats a call until it succeeds or is rejected. Raises `UnavailableError` at the deadline, which is on a
         clock that includes suspends, so that no write is repeated after the cluster has forgotten its request id."""
         failures = timeouts = 0
-        cause: Error = UnavailableError("no response")
+        cause: Error = self.nodes.no_response()
         while (remaining_s := deadline - now()) > 0:
             node = self.nodes.current
             timeout_s = min(patience(timeouts, len(self.nodes)), remaining_s)
@@ -42,15 +45,16 @@ class KeyClient:
                 failures += 1
                 timeouts += isinstance(error, SlowNodeError)
                 self.nodes.fail_over(node, error)
+                self._on_error(error)
             await asyncio.sleep(min(backoff(failures, len(self.nodes)), deadline - now()))
         raise UnavailableError(f"timed out: {cause}", cause.reason)
 
 
 @contextmanager
-def use_client(config: Config) -> Iterator[KeyClient]:
+def use_client(config: Config, on_error: Callable[[Error], None] = lambda _: None) -> Iterator[KeyClient]:
     """Provides a client on the shared connections."""
     with use_session(config) as session:
-        yield KeyClient(session.nodes)
+        yield KeyClient(session.nodes, on_error)
 
 
 @contextmanager

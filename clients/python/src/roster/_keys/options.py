@@ -18,6 +18,12 @@ class KeyOptions(TypedDict, total=False):
     timeout: Duration
 
 
+class WatchOptions(KeyOptions, total=False):
+    """Configures a watched value."""
+
+    cache_file: Path | None
+
+
 class LockOptions(KeyOptions, total=False):
     """Describes a candidate for a lock or an election."""
 

@@ -10,7 +10,7 @@ from .._options import Duration
 from . import store
 from .entry import Entry, Leader
 from .lock import BaseLock
-from .options import KeyOptions, LockOptions, optional_seconds
+from .options import KeyOptions, LockOptions, WatchOptions, optional_seconds
 from .value import BaseWatchedValue
 
 # uWSGI's master reads a value again if it is older than this.
@@ -64,7 +64,7 @@ class Keys:
 class WatchedValue(BaseWatchedValue):
     """The live value of a key. It follows the key until it is closed or collected."""
 
-    def __init__(self, key: str, options: KeyOptions) -> None:
+    def __init__(self, key: str, options: WatchOptions) -> None:
         super().__init__(key, options)
         self._load(self._follower.config.timeout_s)
 
@@ -144,10 +144,11 @@ def keys(**options: Unpack[KeyOptions]) -> Keys:
     return Keys(options)
 
 
-def watch(key: str, **options: Unpack[KeyOptions]) -> WatchedValue:
+def watch(key: str, **options: Unpack[WatchOptions]) -> WatchedValue:
     """Reads a key, which needn't exist, and keeps its value up to date.
 
-    Raises `RejectedError` if the cluster refuses the read, and `UnavailableError` after `timeout`.
+    Raises `RejectedError` if the cluster refuses the read, and `UnavailableError` after `timeout` unless a node or
+    the cache file has an older value.
     """
     return WatchedValue(key, options)
 

@@ -6,9 +6,10 @@ If the event loop that follows the key is gone, as after a fork, the library's o
 import asyncio
 import os
 import weakref
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Self
 
 from .. import _api as pb
@@ -16,13 +17,15 @@ from .. import _fork, _thread, _uwsgi
 from .._clock import now
 from .._errors import Error
 from .._options import Duration
-from .._tasks import log
+from .._tasks import log, spawn, stop
 from .background import Background
+from .cache import ValueCache
 from .changes import wait_for_change
 from .client import described_as, use_client
 from .entry import Entry, encode_key, to_entry
+from .first_read import read_first
 from .methods import RANGE
-from .options import KeyOptions, key_config, optional_seconds
+from .options import WatchOptions, key_config, optional_seconds
 
 _REJECTION_DELAY_S = 1.0
 
@@ -30,12 +33,16 @@ _REJECTION_DELAY_S = 1.0
 class _Follower:
     """Follows a key. It doesn't refer to the watched value, so that an unused one can be collected."""
 
-    def __init__(self, key: str, options: KeyOptions) -> None:
+    def __init__(self, key: str, options: WatchOptions) -> None:
         self.key = key
         self._request = pb.EtcdRangeRequest(key=encode_key(key))
-        self.config = key_config(options)
+        self.config = key_config(options, WatchOptions.__optional_keys__)
+        cache_file = options.get("cache_file")
+        self._cache = None if cache_file is None else ValueCache(Path(cache_file), self._request.key)
         self.entry: Entry | None = None
-        self.confirmed_at = 0.0
+        self.confirmed_at: float | None = None
+        # The reason why the latest attempt to read the key has failed.
+        self._error: Error | None = None
         self.has_started = False
         self.is_closed = False
         self._background = Background()
@@ -52,12 +59,18 @@ class _Follower:
     async def start(self, timeout_s: float) -> None:
         self._require_open()
         with described_as(f"watch {self.key}"), use_client(self.config) as client:
-            sent_at = now()
-            read = await client.call(RANGE, self._request, sent_at + timeout_s)
-            # A task that is already running may have a newer value.
-            if self._background.loop is None:
-                self._publish(read, sent_at)
-                self.has_started = True
+            if self.has_started:
+                # A stale value could be older than the one that the program has seen.
+                sent_at = now()
+                read = await client.call(RANGE, self._request, sent_at + timeout_s)
+                # A task that is already running may have a newer value.
+                if self._background.loop is None:
+                    self._publish(read, sent_at)
+            else:
+                read, current_at = await read_first(client.nodes, self._request.key, timeout_s, self._cache)
+                if not self.has_started:
+                    self._publish(read, current_at)
+                    self.has_started = True
             if not _uwsgi.forks_unsafely():
                 await self._resume()
                 # The new task takes the connection over.
@@ -84,7 +97,8 @@ class _Follower:
                 while (entry := self.entry) == seen:
                     await self._wait_for_wakeup(seen)
                 return entry
-        raise TimeoutError(f"{self.key} hasn't changed within {timeout_s:g} s")
+        cause = "" if self._error is None else f"; cannot read it: {self._error}"
+        raise TimeoutError(f"{self.key} hasn't changed within {timeout_s:g} s{cause}")
 
     def cancel(self) -> None:
         self.is_closed = True
@@ -119,29 +133,53 @@ class _Follower:
         self._is_resuming = False
 
     async def _follow(self) -> None:
+        changed = asyncio.Event()
+        latest = pb.EtcdRangeResponse()
+        writer: asyncio.Task[None] | None = None
+
+        def store(read: pb.EtcdRangeResponse) -> None:
+            nonlocal latest, writer
+            if writer is None or (read.header.cluster_id, read.kvs) != (latest.header.cluster_id, latest.kvs):
+                changed.set()
+            latest = read
+            if self._cache is not None and writer is None:
+                writer = spawn(self._cache.follow(lambda: latest, changed))
+
+        try:
+            await self._keep_reading(store)
+        finally:
+            await stop(writer)
+
+    async def _keep_reading(self, on_read: Callable[[pb.EtcdRangeResponse], None]) -> None:
         """Even a rejection is retried, because the alternative is a frozen value."""
         has_warned = False
-        with use_client(self.config) as client:
+        with use_client(self.config, self._on_error) as client:
             while not self.is_closed:
                 try:
                     sent_at = now()
                     read = await client.call(RANGE, self._request)
                     self._publish(read, sent_at)
+                    on_read(read)
                     has_warned = False
                     await wait_for_change(client, self._request.key, read, self._confirm)
                 except Error as error:
                     if not has_warned:
                         log.warning("cannot watch %s; keeping the last value: %s", self.key, error)
                     has_warned = True
+                    self._on_error(error)
                     await asyncio.sleep(_REJECTION_DELAY_S)
 
-    def _publish(self, read: pb.EtcdRangeResponse, sent_at: float) -> None:
+    def _publish(self, read: pb.EtcdRangeResponse, current_at: float | None) -> None:
         self.entry = to_entry(read.kvs[0]) if read.kvs else None
-        self._confirm(sent_at)
+        self._confirm(current_at)
         self._wake_waiters()
 
-    def _confirm(self, sent_at: float) -> None:
-        self.confirmed_at = sent_at
+    def _confirm(self, current_at: float | None) -> None:
+        self.confirmed_at = current_at
+        self._error = None
+
+    def _on_error(self, error: Error) -> None:
+        self._error = error
 
     def _wake_waiters(self) -> None:
         for waiter in self._waiters.copy():
@@ -152,7 +190,7 @@ class _Follower:
 class BaseWatchedValue:
     """The part of a watched value that is the same with and without asyncio. It does no I/O, and is thread-safe."""
 
-    def __init__(self, key: str, options: KeyOptions) -> None:
+    def __init__(self, key: str, options: WatchOptions) -> None:
         self._follower = _Follower(key, options)
         weakref.finalize(self, self._follower.cancel).atexit = False
 
@@ -169,10 +207,12 @@ class BaseWatchedValue:
         return None if entry is None else entry.text
 
     @property
-    def age(self) -> float:
-        """An upper bound on the age of `entry` in seconds."""
+    def age(self) -> float | None:
+        """An upper bound on the age of `entry` in seconds. `None` after a start from the cache file or from a node
+        that doesn't know its age, until the cluster has confirmed the value."""
         self._before_read()
-        return now() - self._follower.confirmed_at
+        confirmed_at = self._follower.confirmed_at
+        return None if confirmed_at is None else now() - confirmed_at
 
     def __repr__(self) -> str:
         return f"<WatchedValue {self._follower.key}>"
