@@ -3,13 +3,15 @@
 import asyncio
 import socket
 import threading
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
 import pytest
 
 import roster.httpx
+from prove.logs import NO_QUORUM_LOGS
 from prove.ports import free_port
 
 from .support import eventually
@@ -132,17 +134,83 @@ def test_cache_directory_bridges_an_outage(new_client, service, start_server, tm
     assert new_client(cache_dir=tmp_path, endpoints=f"127.0.0.1:{free_port()}").post(url).text == expected
 
 
-@pytest.mark.full
-def test_connect_timeout_goes_to_another_instance(new_client, service, start_server):
+@contextmanager
+def unresponsive_port():
     address = ("127.0.0.1", free_port())
     # The kernel ignores further attempts while the backlog is full.
     with socket.create_server(address, backlog=0), socket.create_connection(address):
+        yield address[1]
+
+
+@pytest.mark.full
+def test_connect_timeout_goes_to_another_instance(new_client, service, start_server):
+    with unresponsive_port() as port:
         live = start_server()
-        service.add("full", address[1], tags=["blue"])
+        service.add("full", port, tags=["blue"])
         service.add("live", live.server_port, tags=["blue"])
         service.add("filtered", start_server().server_port)
         client = new_client(policy="round_robin", tags=["blue"])
-        client.client.timeout = httpx.Timeout(30, connect=1)
+        client.client.timeout = httpx.Timeout(30, connect=2)
         for _ in range(4):
             client.post(f"http://{service.name}/")
         assert live.requests == 4
+
+
+def test_request_times_out_before_the_discovery(new_client):
+    endpoint = f"127.0.0.1:{free_port()}"
+    client = new_client(endpoints=endpoint)
+    client.client.timeout = 0.3
+    for _ in range(2):
+        with pytest.raises(httpx.ConnectTimeout, match=f"cannot discover web within 0.3 s: .*{endpoint}"):
+            client.post("http://web/")
+
+
+@pytest.mark.full
+def test_abandoned_start_does_not_fail_a_later_request(new_client, harness):
+    cluster = harness.new_cluster("late", size=1)
+    client = new_client(endpoints=cluster.endpoints, timeout=2)
+    client.client.timeout = 0.1
+    with pytest.raises(httpx.ConnectTimeout):
+        client.post("http://web/")
+    [discovery] = client.client._transport._services._discoveries.values()
+
+    def has_failed():
+        if client.runner:
+            client.runner.run(asyncio.sleep(0))
+        return discovery._worker.is_closed
+
+    eventually(has_failed)
+    cluster.start()
+    client.client.timeout = 30
+    with pytest.raises(httpx.ConnectError, match="no serving instance"):
+        client.post("http://web/")
+
+
+@pytest.mark.timed
+def test_attempts_share_the_connect_timeout(new_client, service):
+    with ExitStack() as ports:
+        for number in range(3):
+            service.add(f"full-{number}", ports.enter_context(unresponsive_port()))
+        client = new_client()
+        client.client.timeout = 1
+        started_at = time.monotonic()
+        with pytest.raises(httpx.ConnectTimeout) as raised:
+            client.post(f"http://{service.name}/")
+        assert time.monotonic() - started_at < 1.5
+        raised.match(f"{service.name}: timed out: no response from 127.0.0.1:")
+
+
+@pytest.mark.timed
+@pytest.mark.expected_logs(NO_QUORUM_LOGS)
+@pytest.mark.parametrize("source", ["stale", "cache"])
+def test_older_list_arrives_within_the_timeout(new_client, cluster, service, start_server, tmp_path, source):
+    service.add("a", start_server().server_port)
+    url = f"http://{service.name}/"
+    expected = new_client(cache_dir=tmp_path).post(url).text
+    for server in cluster if source == "cache" else cluster.others(service.server.name):
+        server.pause()
+    client = new_client(cache_dir=tmp_path if source == "cache" else None)
+    client.client.timeout = 1
+    started_at = time.monotonic()
+    assert client.post(url).text == expected
+    assert time.monotonic() - started_at < 1.5

@@ -17,6 +17,7 @@ from roster._balancer import Balancer
 from roster._cache import ListCache
 from roster._clock import backoff, patience
 from roster._config import load_config
+from roster._shutdown import Shutdown
 
 from .drivers import LIBRARY
 
@@ -144,6 +145,20 @@ def test_backoff_is_short_after_a_long_outage():
 
 def test_patience_grows_once_all_nodes_were_slow():
     assert [patience(timeouts, 3) for timeouts in (0, 2, 3, 6, 1000)] == [2, 2, 4, 8, 32]
+
+
+def test_steps_after_a_timeout_are_short(monkeypatch):
+    shutdown, clock = Shutdown(), [0]
+    monkeypatch.setattr("roster._shutdown.now", lambda: clock[0])
+    assert (shutdown.step_timeout_s(10), shutdown.step_timeout_s(2)) == (5, 2)
+    for clock[0] in (0, 9):
+        shutdown.on_timeout()
+        assert shutdown.step_timeout_s(10) == 0.5
+    clock[0] = 10
+    assert shutdown.step_timeout_s(10) == 5
+    shutdown.on_timeout()
+    shutdown.on_success()
+    assert shutdown.step_timeout_s(10) == 5
 
 
 def test_only_reached_positions_bound_the_age():

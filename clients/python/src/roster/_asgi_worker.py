@@ -60,7 +60,7 @@ class WorkerRegistration(Registration):
         # uvicorn only stops an old worker once its replacement has started.
         lacks_slot = self._slot_count and self._slot is None
         if not lacks_slot and not await self._settle(_STARTUP_WAIT_S):
-            log.warning("starting without a registration; still trying: %s", self.error or "no response")
+            log.warning("starting without a registration; still trying: %s", self._last_error())
 
     async def leave(self, is_serving: bool) -> None:
         """Hands the record over if the server is reloading, and otherwise removes it."""

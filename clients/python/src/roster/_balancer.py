@@ -135,6 +135,11 @@ class Balancer:
             untried = [target for target in self._targets.values() if target.address not in tried]
             return Pick(self, min(untried, key=lambda it: it.address in self._skipped_until)) if untried else None
 
+    def has_other(self, tried: Collection[str]) -> bool:
+        """Returns True if `pick_other` would find an address."""
+        with _lock:
+            return any(target.address not in tried for target in self._targets.values())
+
     def skip(self, address: str, instance: Instance) -> None:
         with _lock:
             target = self._targets.get(instance.id)

@@ -1,6 +1,7 @@
 """Starts and stops the work behind a discovery, and defines what the application can read."""
 
 import asyncio
+import math
 import os
 import weakref
 from collections.abc import Generator
@@ -28,6 +29,8 @@ from ._view import View
 
 _REJECTION_DELAY_S = 1.0
 _RACE_INTERVAL_S = 0.05
+# A caller with a time limit gets the cached list after this part of it, and has the rest for its connection.
+_CACHE_SHARE = 0.75
 
 
 def _filters(options: DiscoverOptions) -> list[pb.Match]:
@@ -75,30 +78,44 @@ class Worker:
         self.has_list = False
         self.is_closed = False
 
-    async def start(self) -> None:
-        """Waits for the first list. Several callers may wait at the same time."""
+    async def start(self, limit_s: float = math.inf) -> None:
+        """Waits for the first list. Several callers may wait at the same time.
+
+        After `limit_s`, it raises `TimeoutError` while the start goes on. The first caller's limit also shortens the
+        wait before a stale or cached list is used.
+        """
         if self.is_closed and self._starting is None:
             raise Error(f"the discovery of {self.service} is closed")
         if self._starting is None:
-            self._starting = spawn(self._start())
+            self._starting = spawn(self._start(limit_s))
             ignore_result(self._starting)
-        await asyncio.shield(self._starting)
+        starting = self._starting
+        if not starting.done():
+            await asyncio.wait([starting], timeout=limit_s)
+        if starting.done():
+            starting.result()
+        elif not self.has_list:
+            raise TimeoutError(f"cannot discover {self.service} within {limit_s:g} s: {self._error or 'no response'}")
 
     def forget_tasks(self) -> None:
         """Drops what belongs to the parent's event loop after a fork."""
         self._starting = self._running = None
         self.view.forget_loop()
 
-    async def resume(self) -> None:
+    async def resume(self, limit_s: float = math.inf) -> None:
         """Follows the service again, and waits a short time for the current list."""
         if self._running is None:
             self._resumed = asyncio.Event()
             self._running = spawn(self._run(self._resumed, settle_on_outage=True))
-        await wait_for(self._resumed, min(self.timeout_s, START_TIMEOUT_S))
+        await wait_for(self._resumed, min(self.timeout_s, START_TIMEOUT_S, limit_s / 2))
 
-    async def load_once(self) -> None:
+    async def load_once(self, limit_s: float) -> None:
         """Reads the current list, and leaves nothing running."""
-        await (self.resume() if self.has_list else self.start())
+        try:
+            await (self.resume(limit_s) if self.has_list else self.start(limit_s))
+        except TimeoutError:
+            await self.close()
+            raise
         running, self._running = self._running, None
         await stop(running)
 
@@ -117,13 +134,13 @@ class Worker:
             with suppress(RuntimeError):
                 self._running.get_loop().call_soon_threadsafe(self._running.cancel)
 
-    async def _start(self) -> None:
+    async def _start(self, limit_s: float) -> None:
         cached = None if self._cache is None else self._cache.read()
-        timeout_s = self._config.timeout_s if cached is None else min(self._config.timeout_s, START_TIMEOUT_S)
+        timeout_s = self.timeout_s if cached is None else min(self.timeout_s, START_TIMEOUT_S, limit_s * _CACHE_SHARE)
         settled = asyncio.Event()
         self._running = spawn(self._run(settled, settle_on_outage=cached is not None))
         self._running.add_done_callback(lambda _: settled.set())
-        stale = await self._wait_for_list(settled, timeout_s, has_cache=cached is not None)
+        stale = await self._wait_for_list(settled, timeout_s, min(timeout_s, limit_s), has_cache=cached is not None)
         if self.has_list:
             return
         if self.is_closed:
@@ -145,14 +162,16 @@ class Worker:
             raise RejectedError(f"cannot discover {self.service}: {error}", error.reason)
         raise UnavailableError(f"cannot discover {self.service} within {timeout_s:g} s: {error}", error.reason)
 
-    async def _wait_for_list(self, settled: asyncio.Event, timeout_s: float, has_cache: bool) -> StaleList | None:
+    async def _wait_for_list(
+        self, settled: asyncio.Event, timeout_s: float, limit_s: float, has_cache: bool
+    ) -> StaleList | None:
         """Waits for the outcome of the linearizable list. Returns a stale list if one arrives first."""
         with suppress(TimeoutError), use_session(self._config) as session:
             async with asyncio.timeout(timeout_s):
-                await wait_for(settled, timeout_s / 2)
+                await wait_for(settled, limit_s / 2)
                 if not self._has_outcome():
                     read = partial(read_list, self._selector, timeout_s)
-                    reading = spawn(read_stale(session.nodes, read, timeout_s, has_cache))
+                    reading = spawn(read_stale(session.nodes, read, limit_s, has_cache))
                     try:
                         while not reading.done() and not self._has_outcome():
                             await asyncio.wait([reading], timeout=_RACE_INTERVAL_S)
@@ -177,6 +196,7 @@ class Worker:
     async def _run(self, settled: asyncio.Event, settle_on_outage: bool = False) -> None:
         with use_session(self._config) as session:
             failures = 0
+            self._error = self._error or session.nodes.no_response()
 
             def on_error(error: Error) -> None:
                 nonlocal failures
@@ -274,12 +294,15 @@ class Discovery(BaseDiscovery):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        await self._worker.start()
-        self._pid = self._pid or os.getpid()
+        await self._start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    async def _start(self, limit_s: float = math.inf) -> None:
+        await self._worker.start(limit_s)
+        self._pid = self._pid or os.getpid()
 
     def _before_read(self) -> None:
         _fork.check()

@@ -18,7 +18,7 @@ from . import _exit, _failure, _options, _record, _survivor
 from ._address import wait_for_new_address
 from ._clock import now
 from ._config import is_registration_enabled, load_config
-from ._drain import wait_for_watchers
+from ._drain import Drain
 from ._errors import Error, RejectedError, UnavailableError, UnreachableError
 from ._node import DEREGISTER, REGISTER, UPDATE
 from ._options import RegisterOptions, UpdateOptions
@@ -30,8 +30,7 @@ State = Literal["registering", "registered", "lost", "failed", "closed"]
 
 _DEFAULT_TTL_S = 15.0
 _TTL_MAX_S = 24 * 3600.0
-CLOSE_TIMEOUT_S = 5.0
-# After a timeout, the caller waits this long for the deregistration, which then goes on in the background.
+# After a timeout or a cancellation, the caller waits this long for the deregistration, which then goes on.
 _ABORT_WAIT_S = 0.1
 _KEY_INTERVAL_S = 0.25
 _ADDRESS_INTERVAL_S = 5.0
@@ -137,7 +136,8 @@ class Registration:
         if self._lease is None:
             # The cluster has never responded, so waiting would only delay the exit.
             return False
-        return await wait_for_watchers(self._session.nodes, self._record.key, asyncio.shield(revision))
+        drain = Drain(self._session, self._record.key, self._last_error)
+        return await drain.wait(asyncio.shield(revision), self._config.timeout_s)
 
     async def close(self, *, failure: str | None = None) -> None:
         """Deregisters the instance. Without a cluster, gives up within 5 s and lets the lease expire.
@@ -162,7 +162,7 @@ class Registration:
             if self._starting.cancelled():
                 raise self._final_error()
             self._starting.result()
-        except UnavailableError:
+        except (UnavailableError, asyncio.CancelledError):
             await asyncio.wait([self._begin_close()], timeout=_ABORT_WAIT_S)
             raise
         except BaseException:
@@ -410,11 +410,13 @@ class Registration:
             self._removals.append(spawn(self._deregister(request, self._name())))
 
     async def _deregister(self, request: pb.DeregisterRequest, name: str) -> None:
-        nodes = self._session.nodes
+        nodes, shutdown = self._session.nodes, self._session.shutdown
         unreachable = 0
+        cause: Error = nodes.no_response()
 
         def give_up_without_nodes(error: Error) -> None:
-            nonlocal unreachable
+            nonlocal unreachable, cause
+            cause = error
             if error.reason == "FORMAT_NOT_ACTIVE":
                 # A node before release 0.4.0 rejects the field. The next attempt sends the changed request.
                 request.ClearField("failure")
@@ -423,20 +425,30 @@ class Registration:
                 raise error
 
         try:
-            async with asyncio.timeout(min(CLOSE_TIMEOUT_S, self._config.timeout_s)):
+            async with asyncio.timeout(shutdown.step_timeout_s(self._config.timeout_s)):
                 await nodes.call(DEREGISTER, request, give_up_without_nodes)
-        except (Error, TimeoutError) as error:
-            if self._lease is not None and getattr(error, "reason", None) != "FENCED":
-                log.warning("cannot deregister %s; its lease will expire: %s", name, str(error) or "timed out")
+            shutdown.on_success()
+            return
+        except TimeoutError:
+            shutdown.on_timeout()
+            cause = UnavailableError(f"timed out: {cause}")
+        except Error as error:
+            cause = error
+        if self._lease is not None and cause.reason != "FENCED":
+            log.warning("cannot deregister %s; its lease will expire: %s", name, cause)
 
     def _on_error(self, error: Error) -> None:
         # A node's own explanation says more than a connection error of another node.
         if error.reason or self._error is None or not self._error.reason:
             self._error = error
 
+    def _last_error(self) -> Error:
+        return self._error or self._session.nodes.no_response()
+
     def _timeout_error(self, action: str) -> UnavailableError:
-        message = f"cannot {action} {self._name()} within {self._config.timeout_s:g} s: {self._error or 'no response'}"
-        return UnavailableError(message, self._error.reason if self._error else None)
+        cause = self._last_error()
+        message = f"cannot {action} {self._name()} within {self._config.timeout_s:g} s: {cause}"
+        return UnavailableError(message, cause.reason)
 
     def _final_error(self) -> Error:
         if self._has_failed and self._error is not None:

@@ -8,6 +8,7 @@ from . import _fork
 from ._config import Config
 from ._nodes import Nodes
 from ._renewer import Renewer
+from ._shutdown import Shutdown
 from ._tasks import spawn
 
 
@@ -15,6 +16,7 @@ class Session:
     def __init__(self, config: Config) -> None:
         self.nodes = Nodes(config)
         self.renewer = Renewer(self.nodes)
+        self.shutdown = Shutdown()
         self.users = 0
         self._learning = spawn(self.nodes.learn_members())
 

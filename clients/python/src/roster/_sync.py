@@ -9,12 +9,13 @@ import weakref
 from contextlib import suppress
 from typing import Self, Unpack
 
-from . import _drain, _exit, _failure, _fork, _registration, _thread, _uwsgi
+from . import _exit, _failure, _fork, _registration, _thread, _uwsgi
 from ._clock import now
 from ._discovery import BaseDiscovery
 from ._errors import Error, UnavailableError
 from ._options import DiscoverOptions, RegisterOptions, UpdateOptions
 from ._registration import State
+from ._shutdown import STEP_TIMEOUT_S
 
 # uWSGI's master reads a list again if it is older than this.
 _RELOAD_INTERVAL_S = 1.0
@@ -74,7 +75,7 @@ class Registration:
     def drain(self) -> bool:
         """Takes the instance out of service, and waits up to 5 s until its watchers know. Returns True if they do."""
         with suppress(UnavailableError):
-            return not self._is_inherited() and _thread.run(self._inner.drain(), _drain.TIMEOUT_S)
+            return not self._is_inherited() and _thread.run(self._inner.drain(), STEP_TIMEOUT_S)
         return False
 
     def close(self, *, failure: str | None = None) -> None:
@@ -84,7 +85,7 @@ class Registration:
         """
         if not self._is_inherited():
             with suppress(UnavailableError):
-                _thread.run(self._inner.close(failure=failure), _registration.CLOSE_TIMEOUT_S)
+                _thread.run(self._inner.close(failure=failure), STEP_TIMEOUT_S)
             _exit.restore_sigterm()
 
     def __enter__(self) -> Self:
@@ -121,29 +122,34 @@ class Discovery(BaseDiscovery):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _start(self) -> Self:
-        if not self._worker.has_list:
-            if _uwsgi.forks_unsafely():
-                self._load_once()
-            else:
-                _thread.run(self._worker.start(), self._worker.timeout_s)
+    def _start(self, limit_s: float = math.inf) -> Self:
+        """Waits until the list can be read without waiting. Raises `TimeoutError` if there is none after `limit_s`."""
+        if self._worker.has_list:
+            self._catch_up(limit_s)
+        elif _uwsgi.forks_unsafely():
+            self._load_once(limit_s)
+        else:
+            _thread.run(self._worker.start(limit_s), min(self._worker.timeout_s, limit_s))
         return self
 
     def _before_read(self) -> None:
+        self._catch_up(math.inf)
+
+    def _catch_up(self, limit_s: float) -> None:
         _fork.check()
         if self._is_following or self._worker.is_closed:
             return
         with suppress(UnavailableError):
             if not _uwsgi.forks_unsafely():
                 # The fork may have been long ago, so the caller waits for the current list.
-                _thread.run(self._worker.resume(), self._worker.timeout_s)
+                _thread.run(self._worker.resume(limit_s), min(self._worker.timeout_s, limit_s))
                 self._is_following = True
             elif now() - self._loaded_at > _RELOAD_INTERVAL_S:
-                self._load_once()
+                self._load_once(limit_s)
 
-    def _load_once(self) -> None:
+    def _load_once(self, limit_s: float) -> None:
         self._is_following = False
-        _thread.run(self._worker.load_once(), self._worker.timeout_s)
+        _thread.run(self._worker.load_once(limit_s), min(self._worker.timeout_s, limit_s))
         self._loaded_at = now()
 
 

@@ -5,9 +5,12 @@
 
 If no connection can be opened, the request goes to another instance. A request that may have been sent is never
 repeated. A URL with a port or an IP address is used as it is.
+
+The wait for the first list of a service, and all attempts to connect, share the request's connect timeout.
 """
 
 import ipaddress
+import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -17,6 +20,7 @@ import httpx
 
 from . import _discovery, _sync
 from ._balancer import Pick
+from ._clock import now
 from ._discovery import BaseDiscovery
 from ._errors import Error
 from ._options import DiscoverOptions
@@ -26,8 +30,10 @@ __all__ = ["AsyncTransport", "Transport"]
 D = TypeVar("D", bound=BaseDiscovery)
 
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout)
-# A refusal is immediate, but each of these attempts takes the caller's whole connect timeout.
+# Each attempt but the last gets half of the remaining connect timeout, so further ones would be too short.
 _TIMEOUTS_MAX = 3
+# A timeout of 0 would make the socket non-blocking.
+_ATTEMPT_MIN_S = 0.01
 
 
 class _Services(Generic[D]):
@@ -50,6 +56,10 @@ class _Services(Generic[D]):
         """Provides the discovery for a request. Forgets it if it fails to start, so that the next request retries."""
         service = request.url.host
         discovery = self._discoveries.get(service)
+        if discovery is not None and discovery._worker.is_closed:
+            # Its start has failed after the last request had timed out.
+            self._forget(service, discovery)
+            discovery = self._discoveries.get(service)
         if discovery is None:
             options = self._options.copy()
             if self._cache_dir is not None:
@@ -60,10 +70,15 @@ class _Services(Generic[D]):
                 raise httpx.ConnectError(str(error), request=request) from error
         try:
             yield discovery
+        except TimeoutError as error:
+            raise httpx.ConnectTimeout(str(error), request=request) from error
         except Error as error:
-            if self._discoveries.get(service) is discovery:
-                self._discoveries.pop(service, None)
+            self._forget(service, discovery)
             raise httpx.ConnectError(str(error), request=request) from error
+
+    def _forget(self, service: str, discovery: D) -> None:
+        if self._discoveries.get(service) is discovery:
+            self._discoveries.pop(service, None)
 
     def take_all(self) -> list[D]:
         discoveries, self._discoveries = self._discoveries, {}
@@ -73,11 +88,13 @@ class _Services(Generic[D]):
 class _Attempts:
     """Chooses the instances for the attempts of one request."""
 
-    def __init__(self, discovery: BaseDiscovery, request: httpx.Request) -> None:
+    def __init__(self, discovery: BaseDiscovery, request: httpx.Request, waited_s: float) -> None:
         self._balancer = discovery._view.balancer
         self._request = request
         self._tried: set[str] = set()
         self._timeouts = 0
+        self._remaining_s = _connect_timeout(request) - waited_s
+        self._attempt_s = self._started_at = 0.0
         try:
             self.pick: Pick = discovery.pick()
         except Error as error:
@@ -87,22 +104,41 @@ class _Attempts:
         """Returns a copy for the current pick. Cookies and redirects keep using the original, with the service's name,
         which also remains the `Host` header and the name in the certificate."""
         original = self._request
+        extensions = {"sni_hostname": original.url.host, **original.extensions}
+        is_last = self._timeouts + 1 >= _TIMEOUTS_MAX or not self._balancer.has_other({*self._tried, self.pick.address})
+        self._attempt_s = max(self._remaining_s if is_last else self._remaining_s / 2, _ATTEMPT_MIN_S)
+        self._started_at = now()
+        if math.isfinite(self._attempt_s):
+            extensions["timeout"] = {**extensions["timeout"], "connect": self._attempt_s}
         return httpx.Request(
             original.method,
             original.url.copy_with(host=self.pick.host, port=self.pick.port),
             headers=original.headers,
             stream=original.stream,
-            extensions={"sni_hostname": original.url.host, **original.extensions},
+            extensions=extensions,
         )
 
-    def advance(self, error: Exception) -> bool:
-        """Reports the current pick. Returns True if there is another instance to try."""
+    def advance(self, error: httpx.TransportError) -> None:
+        """Reports the current pick, and picks another instance. Raises an error if none is left, or no time."""
         self.pick.refused()
         self._tried.add(self.pick.address)
         self._timeouts += isinstance(error, httpx.ConnectTimeout)
-        other = self._balancer.pick_other(self._tried) if self._timeouts < _TIMEOUTS_MAX else None
-        self.pick = other or self.pick
-        return other is not None
+        if math.isfinite(self._remaining_s):
+            # The attempt may also have waited for the pool, which has a timeout of its own.
+            self._remaining_s -= min(now() - self._started_at, self._attempt_s)
+        may_retry = self._timeouts < _TIMEOUTS_MAX and self._remaining_s > 0
+        if may_retry and (other := self._balancer.pick_other(self._tried)):
+            self.pick = other
+        elif isinstance(error, httpx.ConnectTimeout):
+            message = f"cannot connect to {self._request.url.host}: timed out: no response from {self.pick.address}"
+            raise httpx.ConnectTimeout(message, request=self._request) from error
+        else:
+            raise error
+
+
+def _connect_timeout(request: httpx.Request) -> float:
+    timeout_s: float | None = request.extensions.get("timeout", {}).get("connect")
+    return math.inf if timeout_s is None else timeout_s
 
 
 def _names_service(url: httpx.URL) -> bool:
@@ -161,17 +197,17 @@ class Transport(httpx.BaseTransport):
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         if not _names_service(request.url):
             return self._transport.handle_request(request)
+        started_at = now()
         with self._services.starting(request) as discovery:
-            discovery._start()
-        attempts = _Attempts(discovery, request)
+            discovery._start(_connect_timeout(request))
+        attempts = _Attempts(discovery, request, now() - started_at)
         while True:
             with ExitStack() as in_flight:
                 in_flight.enter_context(attempts.pick)
                 try:
                     return _hold_until_closed(self._transport.handle_request(attempts.request()), in_flight)
                 except _NOT_SENT as error:
-                    if not attempts.advance(error):
-                        raise
+                    attempts.advance(error)
 
     def close(self) -> None:
         for discovery in self._services.take_all():
@@ -195,17 +231,17 @@ class AsyncTransport(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if not _names_service(request.url):
             return await self._transport.handle_async_request(request)
+        started_at = now()
         with self._services.starting(request) as discovery:
-            await discovery
-        attempts = _Attempts(discovery, request)
+            await discovery._start(_connect_timeout(request))
+        attempts = _Attempts(discovery, request, now() - started_at)
         while True:
             with ExitStack() as in_flight:
                 in_flight.enter_context(attempts.pick)
                 try:
                     return _hold_until_closed(await self._transport.handle_async_request(attempts.request()), in_flight)
                 except _NOT_SENT as error:
-                    if not attempts.advance(error):
-                        raise
+                    attempts.advance(error)
 
     async def aclose(self) -> None:
         for discovery in self._services.take_all():

@@ -14,6 +14,8 @@ from .. import _api as pb
 from .. import _options
 from .._clock import now
 from .._errors import Error, RejectedError, UnavailableError
+from .._session import use_session
+from .._shutdown import STEP_TIMEOUT_S
 from .._tasks import ignore_result, log, spawn
 from . import requests
 from .changes import wait_for_deletion
@@ -26,7 +28,10 @@ from .options import LockOptions, key_config, optional_seconds
 
 _DEFAULT_TTL_S = 15.0
 _TTL_MAX_S = 24 * 3600.0
-_RELEASE_TIMEOUT_S = 5.0
+# A caller whose time is up waits this long for the cleanup, which then goes on in the background.
+CLEANUP_WAIT_S = 1.0
+# The cleanup is unlikely to succeed if the cluster has just been unavailable.
+_OUTAGE_CLEANUP_WAIT_S = 0.1
 _KEY_GONE = "its key was deleted, or its lease has ended"
 _OVERDUE = "its lease wasn't renewed in time"
 
@@ -37,7 +42,7 @@ class Candidate:
         self._encoded_name = encode_key(name, "name")
         self.config = key_config(options, LockOptions.__optional_keys__)
         self.wait_s = optional_seconds("wait", options.get("wait"))
-        self.release_timeout_s = min(self.config.timeout_s, _RELEASE_TIMEOUT_S)
+        self.release_timeout_s = min(self.config.timeout_s, STEP_TIMEOUT_S)
         self._ttl_s = _options.seconds("ttl", options.get("ttl", _DEFAULT_TTL_S), 1, _TTL_MAX_S)
         self._value = encode_value(options.get("value", f"{socket.gethostname()}:{os.getpid()}"))
         self.key = b""
@@ -86,16 +91,20 @@ class Candidate:
                 if loss := self.loss():
                     raise LockLostError(f"lost its place in the queue: {loss}")
                 campaign.result()
-            except (Exception, asyncio.CancelledError):
-                await self.release()
+            except (Exception, asyncio.CancelledError) as error:
+                wait_s = _OUTAGE_CLEANUP_WAIT_S if isinstance(error, UnavailableError) else CLEANUP_WAIT_S
+                await asyncio.wait([self._begin_leaving()], timeout=wait_s)
                 raise
 
     async def release(self) -> None:
         """Leaves the queue. That goes on if the caller is cancelled."""
+        await asyncio.shield(self._begin_leaving())
+
+    def _begin_leaving(self) -> asyncio.Task[None]:
         if self._leaving is None:
             self._leaving = spawn(self._leave())
             self._end("it was released")
-        await asyncio.shield(self._leaving)
+        return self._leaving
 
     async def _campaign(self, client: KeyClient) -> None:
         started_at = now()
@@ -190,9 +199,11 @@ class Candidate:
     async def _leave(self) -> None:
         if self._granting is None:
             return
-        deadline = now() + self.release_timeout_s
-        with use_client(self.config) as client:
-            await asyncio.wait([self._granting, *self._tasks], timeout=self.release_timeout_s)
+        with use_session(self.config) as session:
+            client = KeyClient(session.nodes)
+            timeout_s = session.shutdown.step_timeout_s(self.config.timeout_s)
+            deadline = now() + timeout_s
+            await asyncio.wait([self._granting, *self._tasks], timeout=timeout_s)
             self._granting.cancel()
             if not self._granting.done() or self._granting.cancelled() or self._granting.exception():
                 return
@@ -201,7 +212,10 @@ class Candidate:
                 if self.was_acquired:
                     # The holder may have detached the key from the lease by overwriting it.
                     await client.call(TXN, pb.EtcdTxnRequest(success=[requests.delete(self.key)]), deadline)
+                session.shutdown.on_success()
             except Error as error:
+                if isinstance(error, UnavailableError):
+                    session.shutdown.on_timeout()
                 log.warning("cannot release the lock %s; leaving its lease to expire: %s", self.name, error)
 
 

@@ -8,6 +8,7 @@ from .._clock import now
 from .._errors import Error
 from .._options import Duration
 from . import store
+from .candidate import CLEANUP_WAIT_S
 from .entry import Entry, Leader
 from .lock import BaseLock
 from .options import KeyOptions, LockOptions, WatchOptions, optional_seconds
@@ -107,9 +108,14 @@ class Lock(BaseLock):
         candidate = self._candidate
         limit_s = None
         if candidate.wait_s is not None:
-            limit_s = max(candidate.wait_s, candidate.config.timeout_s) + candidate.release_timeout_s
+            limit_s = max(candidate.wait_s, candidate.config.timeout_s) + CLEANUP_WAIT_S
         try:
             _thread.run(candidate.acquire(), limit_s)
+        except Error:
+            # The time is up, so the cleanup goes on in the background. A blocked thread hasn't begun it yet.
+            if not candidate.is_released:
+                _thread.submit(candidate.release())
+            raise
         except BaseException:
             # After a `KeyboardInterrupt`, the process must not exit before it has left the queue.
             self.release()
