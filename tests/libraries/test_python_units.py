@@ -18,6 +18,7 @@ from roster._cache import ListCache
 from roster._clock import backoff, patience
 from roster._config import load_config
 from roster._shutdown import Shutdown
+from roster._stream_clock import StreamClock
 
 from .drivers import LIBRARY
 
@@ -168,6 +169,28 @@ def test_only_reached_positions_bound_the_age():
     assert round_trips.advance(pb.Position(cluster_id="restored", revision=2000)) is None
     reached = [round_trips.advance(pb.Position(cluster_id="a", revision=revision)) for revision in (0, 1, 999, 1000)]
     assert reached == [None, 1, 999, 1000]
+
+
+def reading(seq, elapsed_s):
+    return pb.StreamClock(seq=seq, elapsed={"seconds": elapsed_s})
+
+
+def test_stream_clock_never_passes_the_receipt():
+    clock = StreamClock()
+    assert clock.request(100).seq == 1
+    assert [clock.read(reading(1, 5), received_at) for received_at in (104, 106)] == [104, 105]
+    assert [clock.read(unknown, 106) for unknown in (pb.StreamClock(), reading(2, 5))] == [None, None]
+
+
+def test_stream_clock_restarts_sparingly():
+    clock = StreamClock()
+    clock.request(100)
+    assert [clock.restart_if_behind(reading(1, 5), received_at) for received_at in (105.5, 106)] == [False, True]
+    assert clock.request(106).seq == 2
+    assert not clock.restart_if_behind(reading(2, 0), 115), "too soon"
+    assert not clock.restart_if_behind(reading(1, 6), 200), "the request is unanswered"
+    assert [clock.read(reading(seq, 1), 200) for seq in (1, 2)] == [101, 107]
+    assert clock.restart_if_behind(reading(2, 0), 200)
 
 
 def test_wrapped_refusal_is_reported():

@@ -1,4 +1,4 @@
-"""Measures the age of a view with round trips.
+"""Measures the age of a view with round trips: that of its first list, and probes if its stream has no clock.
 
 The age in a watch message omits the time that the message spends in transit, which is unbounded on a congested link. So
 the client notes the time and sends a linearizable read. Once the view has reached the position of the response, it

@@ -207,7 +207,7 @@ class Worker:
                 if settle_on_outage and failures >= len(session.nodes):
                     settled.set()
 
-            follower = Follower(session.nodes, self._selector, self.view)
+            follower = Follower(session.nodes, session.watches, self._selector, self.view)
             while not self.is_closed:
                 try:
                     await follower.load(on_error)

@@ -1,7 +1,9 @@
 """Follows the serving instances of a service: lists them, and then watches them on one node after another."""
 
 import asyncio
+import math
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from . import _api as pb
@@ -12,10 +14,12 @@ from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
 from ._instance import Instance, from_record
 from ._node import LIST, WATCH, Node
 from ._nodes import Nodes
+from ._shared_watches import SharedWatches, SharingUnsupportedError
 from ._tasks import log, spawn
 from ._view import View
 
 PAGE_SIZE = 5000
+# For a stream of its own. A shared stream has the default interval.
 _PROGRESS_INTERVAL_MS = 500
 # Resuming a watch is cheap, so an outdated node gets less patience than a silent one.
 _NODE_AGE_MAX_S = 8.0
@@ -26,8 +30,9 @@ _STABLE_S = 2.0
 
 
 class Follower:
-    def __init__(self, nodes: Nodes, selector: pb.Selector, view: View) -> None:
+    def __init__(self, nodes: Nodes, watches: SharedWatches, selector: pb.Selector, view: View) -> None:
         self._nodes = nodes
+        self._watches = watches
         self._selector = selector
         self._view = view
         self._instances: dict[str, Instance] = {}
@@ -35,6 +40,8 @@ class Follower:
         self._positioned_at = now()
         # The datacenter of the position, if the selector names one.
         self._datacenter: str | None = None
+        # The latest time at which the view is known to have been current.
+        self._current_at = -math.inf
         self._round_trips = RoundTrips()
         self._probe: asyncio.Task[None] | None = None
         self._step: list[pb.WatchResponse] = []
@@ -76,6 +83,7 @@ class Follower:
         self._position, self._positioned_at = page.position, now()
         if page.datacenter:
             self._switch_to(page.datacenter)
+        self._current_at = -math.inf
         self._round_trips.add(sent_at, page.position, age_s)
         self._view.replace(instances)
         self._update_age()
@@ -104,19 +112,30 @@ class Follower:
 
     async def _watch_on(self, node: Node) -> None:
         request = pb.WatchRequest(selector=self._selector, after=self._position)
-        request.progress_interval.FromMilliseconds(_PROGRESS_INTERVAL_MS)
         # `_receive` checks the age, with a limit that changes while the stream is open.
         request.max_age.FromSeconds(0)
         self._step = []
         self._healthy_since = self._received_at = now()
+        with suppress(SharingUnsupportedError):
+            resume = pb.ResumeWatch(create=pb.CreateWatch(watch=request))
+            resume.position_age.FromMilliseconds(self._position_age_ms())
+            await self._watches.watch(node, resume, self._patience(), partial(self._receive, node))
+        await self._watch_alone(node, request)
+
+    async def _watch_alone(self, node: Node, request: pb.WatchRequest) -> None:
+        """Uses a Watch stream, which has no clock, and therefore needs probes."""
+        request.progress_interval.FromMilliseconds(_PROGRESS_INTERVAL_MS)
         self._start_probe(node)
-        # The age lets the node tell whether the cluster's disks have been rolled back to before the position.
-        metadata = {"roster-position-age-ms": str(int((now() - self._positioned_at) * 1000))}
+        metadata = {"roster-position-age-ms": str(self._position_age_ms())}
         try:
             await node.stream(WATCH, request, self._patience(), partial(self._receive, node), metadata)
         finally:
             self._stop_probe()
         raise UnavailableError(f"{node.endpoint} closed the watch")
+
+    def _position_age_ms(self) -> int:
+        """Returns the age with which a node tells whether the cluster's disks have been rolled back."""
+        return int((now() - self._positioned_at) * 1000)
 
     def _start_probe(self, node: Node) -> None:
         self._stop_probe()
@@ -125,15 +144,17 @@ class Follower:
     def _stop_probe(self) -> None:
         if self._probe is not None:
             self._probe.cancel()
+            self._probe = None
 
     def _switch_to(self, datacenter: str) -> None:
         if self._datacenter not in (None, datacenter):
             log.info("following %s in the datacenter %s", self._selector.services.names[0], datacenter)
         self._datacenter = datacenter
+        self._current_at = -math.inf
         self._round_trips = RoundTrips()
         self._view.switch_to(datacenter)
 
-    def _receive(self, node: Node, message: pb.WatchResponse) -> float:
+    def _receive(self, node: Node, message: pb.WatchResponse, sent_at: float | None = None) -> float:
         if message.reset.reason == pb.Reset.OTHER_CLUSTER and not message.datacenter:
             raise UnavailableError(f"node {message.header.node} belongs to another cluster", "OTHER_CLUSTER")
         if message.kind in (pb.WatchResponse.SNAPSHOT, pb.WatchResponse.CHANGES):
@@ -143,13 +164,16 @@ class Follower:
             if not message.more:
                 if self._step[0].reset.reason == pb.Reset.OTHER_CLUSTER:
                     self._switch_to(message.datacenter)
-                    self._start_probe(node)
+                    if self._probe is not None:
+                        self._start_probe(node)
                 self._apply_step()
         if not self._step and message.HasField("position"):
             # A message may have waited unread, so one that repeats the position must not make it look recent.
             if message.kind != pb.WatchResponse.PROGRESS or message.position != self._position:
                 self._position, self._positioned_at = message.position, now()
             self._update_age()
+            if sent_at is not None and message.header.HasField("age"):
+                self._confirm(sent_at - message.header.age.ToNanoseconds() / 1e9)
         self._check_health(message.header)
         return self._patience()
 
@@ -182,4 +206,8 @@ class Follower:
 
     def _update_age(self) -> None:
         if self._position is not None and (sent_at := self._round_trips.advance(self._position)) is not None:
-            self._view.confirm(sent_at)
+            self._confirm(sent_at)
+
+    def _confirm(self, current_at: float) -> None:
+        self._current_at = max(self._current_at, current_at)
+        self._view.confirm(self._current_at)

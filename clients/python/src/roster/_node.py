@@ -3,16 +3,17 @@
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
-from grpclib.client import Channel
+from grpclib.client import Channel, Stream
 from grpclib.const import Cardinality, Status
 from grpclib.encoding.base import StatusDetailsCodecBase
 from grpclib.encoding.proto import ProtoCodec
-from grpclib.exceptions import GRPCError
+from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from . import _api as pb
 from ._credentials import Token, Trust
@@ -58,6 +59,7 @@ DEREGISTER = Method("Registry/Deregister", pb.DeregisterRequest, pb.DeregisterRe
 GET = Method("Registry/Get", pb.GetRequest, pb.GetResponse)
 LIST = Method("Registry/List", pb.ListRequest, pb.ListResponse)
 WATCH = Method("Registry/Watch", pb.WatchRequest, pb.WatchResponse, Cardinality.UNARY_STREAM)
+WATCH_MANY = Method("Registry/WatchMany", pb.WatchManyRequest, pb.WatchResponse, Cardinality.STREAM_STREAM)
 COUNT_WATCHERS = Method("Registry/CountWatchers", pb.CountWatchersRequest, pb.CountWatchersResponse)
 RENEW = Method("Leases/Renew", pb.RenewRequest, pb.RenewResponse)
 LIST_MEMBERS = Method("Cluster/ListMembers", pb.ListMembersRequest, pb.ListMembersResponse)
@@ -70,14 +72,31 @@ class _ReasonCodec(StatusDetailsCodecBase):
         raise NotImplementedError("only servers send details")
 
     def decode(self, status: Status, message: str | None, data: bytes) -> pb.ErrorInfo | None:
-        try:
-            for detail in pb.Status.FromString(data).details:
-                if detail.type_url.endswith("/google.rpc.ErrorInfo"):
-                    info = pb.ErrorInfo.FromString(detail.value)
-                    return info if info.domain == "roster" else None
-        except DecodeError:
-            pass
+        with suppress(DecodeError):
+            return _error_info(pb.Status.FromString(data))
         return None
+
+
+def _error_info(status: pb.Status) -> pb.ErrorInfo | None:
+    with suppress(DecodeError):
+        for detail in status.details:
+            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
+                info = pb.ErrorInfo.FromString(detail.value)
+                return info if info.domain == "roster" else None
+    return None
+
+
+async def _send_all(stream: Stream[Request, Response], next_request: Callable[[], Awaitable[Request]]) -> None:
+    while True:
+        await stream.send_message(await next_request())
+
+
+async def _end_requests(stream: Stream[Request, Response]) -> None:
+    """Ends the requests of a stream whose responses have ended. Only then does grpclib report its status."""
+    try:
+        await stream.end()
+    except Exception as error:
+        raise StreamTerminatedError(str(error)) from None
 
 
 class Node:
@@ -102,15 +121,33 @@ class Node:
         self._exposes_token = endpoint.is_remote_plain_text()
         self._channel: Channel | None = None
         self._calls: Counter[Channel] = Counter()
+        # Increases whenever the client gives up a connection.
+        self.generation = 0
 
-    async def call(self, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
+    @property
+    def connection(self) -> object | None:
+        """Identifies the open connection for new calls, if there is one."""
+        channel = self._channel
+        return channel._protocol if channel is not None and channel._connected else None
+
+    def secret(self) -> str | None:
+        """Returns the token that a new call would send."""
+        return self._token.secret()
+
+    async def call(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        metadata: dict[str, str] | None = None,
+    ) -> Response:
         responses: list[Response] = []
 
         def receive(response: Response) -> float:
             responses.append(response)
             return timeout_s
 
-        await self.stream(method, request, timeout_s, receive)
+        await self.stream(method, request, timeout_s, receive, metadata)
         if not responses:
             raise UnavailableError(f"{self.endpoint} ended the call without a response")
         return responses[0]
@@ -118,12 +155,13 @@ class Node:
     async def stream(
         self,
         method: Method[Request, Response],
-        request: Request,
+        request: Request | Callable[[], Awaitable[Request]],
         timeout_s: float,
         receive: Callable[[Response], float],
         metadata: dict[str, str] | None = None,
     ) -> None:
-        """Passes each response to `receive`, which returns the timeout for the next one."""
+        """Passes each response to `receive`, which returns the timeout for the next one. For a stream of requests,
+        `request` is a function that waits for the next one."""
         # grpclib reports a lost connection by cancelling the task and replacing the exception, which can swallow a real
         # cancellation. A separate task protects the caller from that.
         task = spawn(self._exchange(method, request, timeout_s, receive, dict(metadata or {})))
@@ -137,18 +175,32 @@ class Node:
     def disconnect(self) -> None:
         """Makes later calls use a new connection. The old one is closed when its last call has ended."""
         channel, self._channel = self._channel, None
+        self.generation += 1
         if channel is not None:
             self._close_if_unused(channel)
+
+    def give_up(self, generation: int, timeout_s: float) -> SlowNodeError:
+        """Handles the timeout of a call that has started in `generation`, and returns its error."""
+        # The connection may be dead without a reset, and TCP would take minutes to notice.
+        if generation == self.generation:
+            self.disconnect()
+        return SlowNodeError(f"no response from {self.endpoint} within {timeout_s:.3g} s")
+
+    def error_of(self, status: pb.Status, sent_secret: str | None) -> Error:
+        """Returns the error for a status within a stream, as if a call had ended with it."""
+        code = next((it for it in Status if it.value == status.code), Status.UNKNOWN)
+        return self._on_status(GRPCError(code, status.message, _error_info(status)), sent_secret, WATCH_MANY.package)
 
     async def _exchange(
         self,
         method: Method[Request, Response],
-        request: Request,
+        request: Request | Callable[[], Awaitable[Request]],
         timeout_s: float,
         receive: Callable[[Response], float],
         metadata: dict[str, str],
     ) -> None:
         channel = self._channel = self._channel or self._new_channel()
+        generation = self.generation
         secret = self._token.secret()
         if secret:
             if self._exposes_token:
@@ -159,25 +211,29 @@ class Node:
         path = f"/{method.package}.{method.name}"
         stream = channel.request(path, method.cardinality, method.request, method.response, metadata=metadata)
         self._calls[channel] += 1
+        sender = None
         try:
             async with asyncio.timeout(timeout_s) as timeout, stream:
-                await stream.send_message(request, end=True)
+                if callable(request):
+                    await stream.send_request()
+                    # If sending fails, receiving reports why.
+                    sender = spawn(_send_all(stream, request))
+                    ignore_result(sender)
+                else:
+                    await stream.send_message(request, end=True)
                 async for response in stream:
                     self._report_cluster(response)
                     timeout_s = receive(response)
                     timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+                if sender is not None:
+                    sender.cancel()
+                    await _end_requests(stream)
         except Error:
             raise
         except GRPCError as error:
-            self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
-            if error.details is not None and error.details.reason == "NOT_READY":
-                self._known_cluster.on_refusal()
-            raise self._classify(error, secret, method.package) from None
+            raise self._on_status(error, secret, method.package) from None
         except TimeoutError:
-            # The connection may be dead without a reset, and TCP would take minutes to notice.
-            if channel is self._channel:
-                self.disconnect()
-            raise SlowNodeError(f"no response from {self.endpoint} within {timeout_s:.3g} s") from None
+            raise self.give_up(generation, timeout_s) from None
         except OSError as error:
             raise UnreachableError(f"cannot connect to {self.endpoint}: {str(error) or 'connection closed'}") from None
         except Exception as error:
@@ -185,6 +241,8 @@ class Node:
             hint = "" if self._tls else "; if the cluster uses TLS, set ROSTER_CA"
             raise UnreachableError(f"connection to {self.endpoint} lost: {error}{hint}") from error
         finally:
+            if sender is not None:
+                sender.cancel()
             self._calls[channel] -= 1
             self._close_if_unused(channel)
 
@@ -210,6 +268,12 @@ class Node:
         if channel is not self._channel and not self._calls[channel]:
             del self._calls[channel]
             channel.close()
+
+    def _on_status(self, error: GRPCError, sent_secret: str | None, package: str) -> Error:
+        self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
+        if error.details is not None and error.details.reason == "NOT_READY":
+            self._known_cluster.on_refusal()
+        return self._classify(error, sent_secret, package)
 
     def _classify(self, error: GRPCError, sent_secret: str | None, package: str) -> Error:
         info: pb.ErrorInfo | None = error.details

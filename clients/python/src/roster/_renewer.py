@@ -23,6 +23,8 @@ _BATCH_MAX = 10_000
 _SLEEP_MAX_S = 1.0
 _EXPIRY_MARGIN_S = 0.1
 _CLOCK_DRIFT = 0.01
+# Lets a node hold a renewal for 2 % of its TTL, so that many share a log entry. A retry is too urgent for that.
+BACKGROUND = {"roster-background": "true"}
 
 
 @dataclass(eq=False)
@@ -101,7 +103,7 @@ class _Group:
             await self._wait_until_due()
             node = self._nodes.current
             try:
-                await self._renew(node, self._next_batch())
+                await self._renew(node, self._next_batch(), is_retry=failures > 0)
                 failures = 0
             except Error as error:
                 failures += 1
@@ -125,11 +127,12 @@ class _Group:
         batch = [lease for lease in self.leases if lease.sent_at + lease.ttl_s / 6 <= time]
         return sorted(batch, key=lambda lease: lease.sent_at + lease.ttl_s)[:_BATCH_MAX]
 
-    async def _renew(self, node: Node, batch: list[Lease]) -> None:
+    async def _renew(self, node: Node, batch: list[Lease], is_retry: bool) -> None:
         sent_at = now()
         request = pb.RenewRequest(lease_ids=[lease.id for lease in batch])
+        metadata = None if is_retry or not all(lease.is_valid() for lease in batch) else BACKGROUND
         try:
-            response = await node.call(RENEW, request, _response_timeout(self._ttl_s, self._is_slow))
+            response = await node.call(RENEW, request, _response_timeout(self._ttl_s, self._is_slow), metadata)
         except RejectedError as error:
             if error.reason == "NOT_ALLOWED" and len(batch) > 1:
                 self._separate(batch)

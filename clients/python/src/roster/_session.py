@@ -1,4 +1,4 @@
-"""Shares connections and renewals among the registrations and discoveries of one event loop and configuration."""
+"""Shares connections, streams and renewals among the users of one event loop and configuration."""
 
 import asyncio
 from collections.abc import Iterator
@@ -8,6 +8,7 @@ from . import _fork
 from ._config import Config
 from ._nodes import Nodes
 from ._renewer import Renewer
+from ._shared_watches import SharedWatches
 from ._shutdown import Shutdown
 from ._tasks import spawn
 
@@ -16,6 +17,7 @@ class Session:
     def __init__(self, config: Config) -> None:
         self.nodes = Nodes(config)
         self.renewer = Renewer(self.nodes)
+        self.watches = SharedWatches()
         self.shutdown = Shutdown()
         self.users = 0
         self._learning = spawn(self.nodes.learn_members())

@@ -8,7 +8,7 @@ from .. import _api as pb
 from .._clock import backoff, now
 from .._errors import Error, SlowNodeError, UnavailableError
 from .._node import RENEW
-from .._renewer import _CLOCK_DRIFT, _EXPIRY_MARGIN_S, _SLEEP_MAX_S, _response_timeout
+from .._renewer import _CLOCK_DRIFT, _EXPIRY_MARGIN_S, _SLEEP_MAX_S, BACKGROUND, _response_timeout
 from .client import KeyClient
 from .errors import LockLostError
 from .methods import GRANT_LEASE
@@ -52,8 +52,9 @@ class LockLease:
             await self.wait_until_remaining(self.ttl_s * 2 / 3)
             node = client.nodes.current
             sent_at = now()
+            metadata = None if failures else BACKGROUND
             try:
-                response = await node.call(RENEW, request, _response_timeout(self.ttl_s, is_slow))
+                response = await node.call(RENEW, request, _response_timeout(self.ttl_s, is_slow), metadata)
                 if not self._is_renewed(response):
                     return
             except Error as error:

@@ -1,0 +1,159 @@
+"""Puts the watches of a session on one WatchMany stream per node, so that an idle client gets one message a second.
+
+A watch sees the messages, errors and timeouts of a Watch stream of its own. Each message also comes with the time at
+which the node has sent it.
+"""
+
+import asyncio
+import itertools
+import math
+from collections.abc import Callable
+from weakref import WeakKeyDictionary
+
+from . import _api as pb
+from ._clock import now
+from ._errors import Error, UnavailableError
+from ._node import WATCH_MANY, Node
+from ._stream_clock import StreamClock
+from ._tasks import ignore_result, spawn
+
+_WATCHES_PER_STREAM_MAX = 1000
+
+Receive = Callable[[pb.WatchResponse, float | None], float]
+"""Takes a message and the earliest time at which it was sent. Returns the timeout for the next one."""
+
+
+class SharingUnsupportedError(Error):
+    """A node is of release 0.3 or older, so each watch needs a stream of its own."""
+
+
+class SharedWatches:
+    def __init__(self) -> None:
+        self._streams: list[_Stream] = []
+        # The connection on which a node has refused. On a later one, it may have been upgraded.
+        self._refused_on: WeakKeyDictionary[Node, object] = WeakKeyDictionary()
+
+    async def watch(self, node: Node, request: pb.ResumeWatch, timeout_s: float, receive: Receive) -> None:
+        """Passes each message of a watch to `receive`. Only ends with an error."""
+        if node.connection is not None and node.connection is self._refused_on.get(node):
+            raise SharingUnsupportedError(f"{node.endpoint} doesn't share progress")
+        stream = next((it for it in self._streams if it.node is node and it.admits_watch()), None)
+        if stream is None:
+            stream = _Stream(node)
+            self._streams.append(stream)
+        try:
+            await stream.watch(request, timeout_s, receive)
+        except SharingUnsupportedError:
+            self._refused_on[node] = node.connection
+            raise
+        finally:
+            if stream.is_unused():
+                stream.close()
+                self._streams.remove(stream)
+
+
+class _Watch:
+    """Ends with the first error of its receiver, its stream or its timer."""
+
+    def __init__(self, timeout_s: float, receive: Receive, timeout_error: Callable[[float], Error]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.error: asyncio.Future[Error] = self._loop.create_future()
+        self._receive = receive
+        self._timeout_error = timeout_error
+        self._timer = self._loop.call_later(timeout_s, self._time_out, timeout_s)
+
+    def deliver(self, message: pb.WatchResponse, sent_at: float | None) -> None:
+        if self.error.done():
+            return
+        try:
+            timeout_s = self._receive(message, sent_at)
+        except Error as error:
+            self.fail(error)
+        else:
+            self._timer.cancel()
+            self._timer = self._loop.call_later(timeout_s, self._time_out, timeout_s)
+
+    def fail(self, error: Error) -> None:
+        if not self.error.done():
+            self.error.set_result(error)
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _time_out(self, timeout_s: float) -> None:
+        if not self.error.done():
+            self.fail(self._timeout_error(timeout_s))
+
+
+class _Stream:
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self._generation = node.generation
+        self._secret = node.secret()
+        self._ids = itertools.count(1)
+        self._watches: dict[int, _Watch] = {}
+        # The ids that count towards the node's limit: each until its CANCELED message.
+        self._open_ids: set[int] = set()
+        self._clock = StreamClock()
+        # `None` stands for a ShareProgress request, whose time is noted when it is sent.
+        self._requests: asyncio.Queue[pb.WatchManyRequest | None] = asyncio.Queue()
+        self._requests.put_nowait(None)
+        self._has_response = False
+        self._task = spawn(self._run())
+        ignore_result(self._task)
+
+    def admits_watch(self) -> bool:
+        """A new watch needs the current token, and a connection that hasn't been given up."""
+        is_current = (self._generation, self._secret) == (self.node.generation, self.node.secret())
+        return is_current and not self._task.done() and len(self._open_ids) < _WATCHES_PER_STREAM_MAX
+
+    def is_unused(self) -> bool:
+        return not self._watches
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    async def watch(self, request: pb.ResumeWatch, timeout_s: float, receive: Receive) -> None:
+        watch_id = request.create.watch_id = next(self._ids)
+        watch = self._watches[watch_id] = _Watch(timeout_s, receive, self._on_timeout)
+        self._open_ids.add(watch_id)
+        self._requests.put_nowait(pb.WatchManyRequest(resume=request))
+        try:
+            raise await watch.error
+        finally:
+            self._watches.pop(watch_id).close()
+            if self._watches and watch_id in self._open_ids:
+                self._requests.put_nowait(pb.WatchManyRequest(cancel=pb.CancelWatch(watch_id=watch_id)))
+
+    async def _run(self) -> None:
+        error: Error = UnavailableError(f"{self.node.endpoint} closed the watch")
+        try:
+            await self.node.stream(WATCH_MANY, self._next_request, math.inf, self._dispatch)
+        except Error as cause:
+            is_old_node = cause.reason == "INVALID_FIELD" and not self._has_response
+            error = SharingUnsupportedError(str(cause)) if is_old_node else cause
+        for watch in self._watches.values():
+            watch.fail(error)
+
+    async def _next_request(self) -> pb.WatchManyRequest:
+        request = await self._requests.get()
+        return pb.WatchManyRequest(share_progress=self._clock.request(now())) if request is None else request
+
+    def _dispatch(self, message: pb.WatchResponse) -> float:
+        self._has_response = True
+        if message.kind == pb.WatchResponse.CANCELED:
+            self._open_ids.discard(message.watch_id)
+            if watch := self._watches.get(message.watch_id):
+                watch.fail(self.node.error_of(message.status, self._secret))
+            return math.inf
+        received_at = now()
+        sent_at = self._clock.read(message.clock, received_at)
+        if self._clock.restart_if_behind(message.clock, received_at):
+            self._requests.put_nowait(None)
+        for watch_id in message.watch_ids or [message.watch_id]:
+            if watch := self._watches.get(watch_id):
+                watch.deliver(message, sent_at)
+        return math.inf
+
+    def _on_timeout(self, timeout_s: float) -> Error:
+        return self.node.give_up(self._generation, timeout_s)
