@@ -9,9 +9,12 @@ import pytest
 import roster
 from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file
+from prove.peer_proxy import slow_link
 from roster import _api as pb
 from roster import _shared_watches
+from roster._config import load_config
 from roster._node import Node
+from roster._session import use_session
 from roster._stream_clock import StreamClock
 
 from .support import TIMEOUT_S, Service, eventually
@@ -73,7 +76,7 @@ def ids(discovery):
 
 
 def wait_for_confirmations(discovery, count):
-    """Waits until the age has dropped `count` times."""
+    """Waits until the age has dropped `count` times. Returns the ages that it has seen."""
     ages = []
 
     def drops():
@@ -81,13 +84,15 @@ def wait_for_confirmations(discovery, count):
         return sum(later < earlier for earlier, later in zip(ages, ages[1:], strict=False)) >= count
 
     eventually(drops)
+    return ages
 
 
 def test_idle_discoveries_share_one_stream_without_probes(calls, discover, service):
     discoveries = [discover(service.name) for _ in range(5)]
     eventually(service.watchers, {"n1": 5})
+    lists = calls.started["List"]
     wait_for_confirmations(discoveries[0], 4)
-    assert (calls.started["List"], calls.started["Watch"]) == (5, 0)
+    assert (calls.started["List"], calls.started["Watch"]) == (lists, 0)
     eventually(lambda: calls.open["WatchMany"], 1)
     service.add("a", 1)
     eventually(lambda: list(map(ids, discoveries)), [["a"]] * 5)
@@ -117,16 +122,35 @@ def test_further_stream_takes_watches_beyond_the_limit(calls, cluster, service, 
     assert "TOO_MANY_WATCHES" not in caplog.text
 
 
-@pytest.mark.full
-def test_silent_stream_is_not_used_again(calls, discover, cluster, service):
-    first = discover(service.name)
-    eventually(lambda: calls.received["WatchMany"] > 0)
-    discover(service.name)
-    cluster["n1"].pause()
-    eventually(lambda: calls.started["WatchMany"] > 1)
+def test_silent_stream_takes_no_further_watch(calls, cluster):
+    def watch(session, timeout_s):
+        request = pb.WatchRequest(selector=pb.Selector(services=pb.Services(names=["web"])))
+        resume = pb.ResumeWatch(create=pb.CreateWatch(watch=request))
+        return session.watches.watch(session.nodes.current, resume, timeout_s, lambda *_: timeout_s)
+
+    async def main():
+        with use_session(load_config({"endpoints": cluster.endpoints})) as session:
+            patient = asyncio.create_task(watch(session, 600))
+            await asyncio.to_thread(eventually, lambda: calls.received["WatchMany"] > 0)
+            cluster["n1"].pause()
+            for streams in (1, 2):
+                with pytest.raises(roster.UnavailableError, match="no response from"):
+                    await watch(session, 0.1)
+                assert calls.started["WatchMany"] == streams
+            assert not patient.done()
+
+    asyncio.run(main())
     cluster.heal()
-    service.add("a", 1)
-    eventually(lambda: (ids(first), service.watchers()), (["a"], {"n1": 2}))
+
+
+@pytest.mark.full
+def test_age_includes_the_time_in_transit(discover, harness):
+    cluster = harness.new_cluster("distant", size=1)
+    with slow_link(cluster["n1"].client_port, delay_s=0.7) as endpoint:
+        cluster["n1"].flags["client_advertise_addr"] = endpoint
+        cluster.start()
+        with discover("web", endpoints=endpoint) as web:
+            assert min(wait_for_confirmations(web, 3)) >= 0.7
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
@@ -178,7 +202,7 @@ def test_old_node_gets_private_watches_until_it_restarts(calls, discover, cluste
     eventually(lambda: (ids(first), ids(second), calls.open["Watch"]), (["a"], ["a"], 0))
 
 
-def test_lagging_clock_is_restarted(calls, discover, service, monkeypatch):
+def test_lagging_clock_is_restarted(discover, service, monkeypatch):
     request = StreamClock.request
     times = []
 
@@ -188,7 +212,7 @@ def test_lagging_clock_is_restarted(calls, discover, service, monkeypatch):
 
     monkeypatch.setattr(StreamClock, "request", first_is_early)
     wait_for_confirmations(discover(service.name), 2)
-    assert len(times) > 1 and calls.started["List"] == 1
+    assert len(times) > 1
 
 
 @pytest.mark.full

@@ -75,7 +75,8 @@ def test_timeout_names_the_hung_node(hung_node, function):
 
 @pytest.mark.full
 def test_failed_drain_and_close_name_the_node(cluster, service, caplog):
-    with roster.register(service.name, id="a", endpoints=cluster.endpoints, timeout=1.5) as me:
+    with roster.register(service.name, id="a", endpoints=cluster.endpoints, timeout=1, wait=False) as me:
+        eventually(lambda: me.state, "registered")
         for server in cluster:
             server.pause()
         assert not me.drain()
