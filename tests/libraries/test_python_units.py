@@ -14,9 +14,11 @@ from prove.runner import REPO_ROOT
 from roster import _api as pb
 from roster._age import RoundTrips
 from roster._balancer import Balancer
-from roster._cache import CacheFile
+from roster._cache import ListCache
 from roster._clock import backoff, patience
 from roster._config import load_config
+from roster._shutdown import Shutdown
+from roster._stream_clock import StreamClock
 
 from .drivers import LIBRARY
 
@@ -146,6 +148,20 @@ def test_patience_grows_once_all_nodes_were_slow():
     assert [patience(timeouts, 3) for timeouts in (0, 2, 3, 6, 1000)] == [2, 2, 4, 8, 32]
 
 
+def test_steps_after_a_timeout_are_short(monkeypatch):
+    shutdown, clock = Shutdown(), [0]
+    monkeypatch.setattr("roster._shutdown.now", lambda: clock[0])
+    assert (shutdown.step_timeout_s(10), shutdown.step_timeout_s(2)) == (5, 2)
+    for clock[0] in (0, 9):
+        shutdown.on_timeout()
+        assert shutdown.step_timeout_s(10) == 0.5
+    clock[0] = 10
+    assert shutdown.step_timeout_s(10) == 5
+    shutdown.on_timeout()
+    shutdown.on_success()
+    assert shutdown.step_timeout_s(10) == 5
+
+
 def test_only_reached_positions_bound_the_age():
     round_trips = RoundTrips()
     for revision in range(1, 1001):
@@ -153,6 +169,28 @@ def test_only_reached_positions_bound_the_age():
     assert round_trips.advance(pb.Position(cluster_id="restored", revision=2000)) is None
     reached = [round_trips.advance(pb.Position(cluster_id="a", revision=revision)) for revision in (0, 1, 999, 1000)]
     assert reached == [None, 1, 999, 1000]
+
+
+def reading(seq, elapsed_s):
+    return pb.StreamClock(seq=seq, elapsed={"seconds": elapsed_s})
+
+
+def test_stream_clock_never_passes_the_receipt():
+    clock = StreamClock()
+    assert clock.request(100).seq == 1
+    assert [clock.read(reading(1, 5), received_at) for received_at in (104, 106)] == [104, 105]
+    assert [clock.read(unknown, 106) for unknown in (pb.StreamClock(), reading(2, 5))] == [None, None]
+
+
+def test_stream_clock_restarts_sparingly():
+    clock = StreamClock()
+    clock.request(100)
+    assert [clock.restart_if_behind(reading(1, 5), received_at) for received_at in (105.5, 106)] == [False, True]
+    assert clock.request(106).seq == 2
+    assert not clock.restart_if_behind(reading(2, 0), 115), "too soon"
+    assert not clock.restart_if_behind(reading(1, 6), 200), "the request is unanswered"
+    assert [clock.read(reading(seq, 1), 200) for seq in (1, 2)] == [101, 107]
+    assert clock.restart_if_behind(reading(2, 0), 200)
 
 
 def test_wrapped_refusal_is_reported():
@@ -197,7 +235,7 @@ def test_pick_runs_no_more_lines_with_more_instances(policy):
 @pytest.mark.parametrize("content", ["", '{"selector": {}, "inst', '{"selector": {}, "instances": [{}]}'])
 def test_damaged_cache_file_is_ignored_with_a_warning(tmp_path, caplog, content):
     (tmp_path / "cache").write_text(content)
-    assert CacheFile(tmp_path / "cache", pb.Selector()).read() is None
+    assert ListCache(tmp_path / "cache", pb.Selector()).read() is None
     assert "ignoring the cache file" in caplog.text
 
 

@@ -1,17 +1,20 @@
 """Starts and stops the work behind a discovery, and defines what the application can read."""
 
 import asyncio
+import math
 import os
 import weakref
 from collections.abc import Generator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
 from . import _api as pb
 from . import _fork, _options
 from ._balancer import Balancer, Pick, Policy
-from ._cache import CacheFile
+from ._cache import ListCache
+from ._cache_file import START_TIMEOUT_S
 from ._clock import now
 from ._config import load_config
 from ._datacenter import in_datacenter
@@ -20,14 +23,14 @@ from ._follower import Follower
 from ._instance import Instance
 from ._options import DiscoverOptions
 from ._session import use_session
-from ._stale import StaleList, read_stale
+from ._stale import StaleList, read_list, read_stale
 from ._tasks import ignore_result, log, spawn, stop, wait_for
 from ._view import View
 
-# With a cache file, the start waits only long enough to get past one hung node.
-_CACHE_TIMEOUT_S = 3.0
 _REJECTION_DELAY_S = 1.0
 _RACE_INTERVAL_S = 0.05
+# A caller with a time limit gets the cached list after this part of it, and has the rest for its connection.
+_CACHE_SHARE = 0.75
 
 
 def _filters(options: DiscoverOptions) -> list[pb.Match]:
@@ -67,7 +70,7 @@ class Worker:
             None if port is None else _options.text("port name", port),
         )
         self.view = View(balancer, _options.seconds("empty_grace", options.get("empty_grace", 0)))
-        self._cache = None if cache_file is None else CacheFile(Path(cache_file), self._selector)
+        self._cache = None if cache_file is None else ListCache(Path(cache_file), self._selector)
         self._starting: asyncio.Task[None] | None = None
         self._running: asyncio.Task[None] | None = None
         self._error: Error | None = None
@@ -75,30 +78,44 @@ class Worker:
         self.has_list = False
         self.is_closed = False
 
-    async def start(self) -> None:
-        """Waits for the first list. Several callers may wait at the same time."""
+    async def start(self, limit_s: float = math.inf) -> None:
+        """Waits for the first list. Several callers may wait at the same time.
+
+        After `limit_s`, it raises `TimeoutError` while the start goes on. The first caller's limit also shortens the
+        wait before a stale or cached list is used.
+        """
         if self.is_closed and self._starting is None:
             raise Error(f"the discovery of {self.service} is closed")
         if self._starting is None:
-            self._starting = spawn(self._start())
+            self._starting = spawn(self._start(limit_s))
             ignore_result(self._starting)
-        await asyncio.shield(self._starting)
+        starting = self._starting
+        if not starting.done():
+            await asyncio.wait([starting], timeout=limit_s)
+        if starting.done():
+            starting.result()
+        elif not self.has_list:
+            raise TimeoutError(f"cannot discover {self.service} within {limit_s:g} s: {self._error or 'no response'}")
 
     def forget_tasks(self) -> None:
         """Drops what belongs to the parent's event loop after a fork."""
         self._starting = self._running = None
         self.view.forget_loop()
 
-    async def resume(self) -> None:
+    async def resume(self, limit_s: float = math.inf) -> None:
         """Follows the service again, and waits a short time for the current list."""
         if self._running is None:
             self._resumed = asyncio.Event()
             self._running = spawn(self._run(self._resumed, settle_on_outage=True))
-        await wait_for(self._resumed, min(self.timeout_s, _CACHE_TIMEOUT_S))
+        await wait_for(self._resumed, min(self.timeout_s, START_TIMEOUT_S, limit_s / 2))
 
-    async def load_once(self) -> None:
+    async def load_once(self, limit_s: float) -> None:
         """Reads the current list, and leaves nothing running."""
-        await (self.resume() if self.has_list else self.start())
+        try:
+            await (self.resume(limit_s) if self.has_list else self.start(limit_s))
+        except TimeoutError:
+            await self.close()
+            raise
         running, self._running = self._running, None
         await stop(running)
 
@@ -117,13 +134,13 @@ class Worker:
             with suppress(RuntimeError):
                 self._running.get_loop().call_soon_threadsafe(self._running.cancel)
 
-    async def _start(self) -> None:
+    async def _start(self, limit_s: float) -> None:
         cached = None if self._cache is None else self._cache.read()
-        timeout_s = self._config.timeout_s if cached is None else min(self._config.timeout_s, _CACHE_TIMEOUT_S)
+        timeout_s = self.timeout_s if cached is None else min(self.timeout_s, START_TIMEOUT_S, limit_s * _CACHE_SHARE)
         settled = asyncio.Event()
         self._running = spawn(self._run(settled, settle_on_outage=cached is not None))
         self._running.add_done_callback(lambda _: settled.set())
-        stale = await self._wait_for_list(settled, timeout_s, has_cache=cached is not None)
+        stale = await self._wait_for_list(settled, timeout_s, min(timeout_s, limit_s), has_cache=cached is not None)
         if self.has_list:
             return
         if self.is_closed:
@@ -137,7 +154,7 @@ class Worker:
             return
         if cached is not None and not isinstance(error, RejectedError):
             log.warning("using the cached list of %s: %s", self.service, error)
-            self.view.replace(cached)
+            self.view.replace({instance.id: instance for instance in cached})
             self.has_list = True
             return
         await self.close()
@@ -145,13 +162,16 @@ class Worker:
             raise RejectedError(f"cannot discover {self.service}: {error}", error.reason)
         raise UnavailableError(f"cannot discover {self.service} within {timeout_s:g} s: {error}", error.reason)
 
-    async def _wait_for_list(self, settled: asyncio.Event, timeout_s: float, has_cache: bool) -> StaleList | None:
+    async def _wait_for_list(
+        self, settled: asyncio.Event, timeout_s: float, limit_s: float, has_cache: bool
+    ) -> StaleList | None:
         """Waits for the outcome of the linearizable list. Returns a stale list if one arrives first."""
         with suppress(TimeoutError), use_session(self._config) as session:
             async with asyncio.timeout(timeout_s):
-                await wait_for(settled, timeout_s / 2)
+                await wait_for(settled, limit_s / 2)
                 if not self._has_outcome():
-                    reading = spawn(read_stale(session.nodes, self._selector, timeout_s, has_cache))
+                    read = partial(read_list, self._selector, timeout_s)
+                    reading = spawn(read_stale(session.nodes, read, limit_s, has_cache))
                     try:
                         while not reading.done() and not self._has_outcome():
                             await asyncio.wait([reading], timeout=_RACE_INTERVAL_S)
@@ -176,6 +196,7 @@ class Worker:
     async def _run(self, settled: asyncio.Event, settle_on_outage: bool = False) -> None:
         with use_session(self._config) as session:
             failures = 0
+            self._error = self._error or session.nodes.no_response()
 
             def on_error(error: Error) -> None:
                 nonlocal failures
@@ -186,7 +207,7 @@ class Worker:
                 if settle_on_outage and failures >= len(session.nodes):
                     settled.set()
 
-            follower = Follower(session.nodes, self._selector, self.view)
+            follower = Follower(session.nodes, session.watches, self._selector, self.view)
             while not self.is_closed:
                 try:
                     await follower.load(on_error)
@@ -202,9 +223,13 @@ class Worker:
 
     async def _follow(self, follower: Follower, settled: asyncio.Event) -> None:
         # The start waits for the first write, so that even a short-lived program leaves a cache file.
-        writer = None if self._cache is None else spawn(self._cache.follow(self.view, settled))
-        if writer is None:
+        writer = None
+        if self._cache is None:
             settled.set()
+        else:
+            changed = asyncio.Event()
+            self.view.on_change = changed.set
+            writer = spawn(self._cache.follow(lambda: self.view.instances, changed, settled.set))
         try:
             await follower.watch()
         finally:
@@ -269,12 +294,15 @@ class Discovery(BaseDiscovery):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        await self._worker.start()
-        self._pid = self._pid or os.getpid()
+        await self._start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    async def _start(self, limit_s: float = math.inf) -> None:
+        await self._worker.start(limit_s)
+        self._pid = self._pid or os.getpid()
 
     def _before_read(self) -> None:
         _fork.check()

@@ -8,9 +8,10 @@ from .._clock import now
 from .._errors import Error
 from .._options import Duration
 from . import store
+from .candidate import CLEANUP_WAIT_S
 from .entry import Entry, Leader
 from .lock import BaseLock
-from .options import KeyOptions, LockOptions, optional_seconds
+from .options import KeyOptions, LockOptions, WatchOptions, optional_seconds
 from .value import BaseWatchedValue
 
 # uWSGI's master reads a value again if it is older than this.
@@ -64,7 +65,7 @@ class Keys:
 class WatchedValue(BaseWatchedValue):
     """The live value of a key. It follows the key until it is closed or collected."""
 
-    def __init__(self, key: str, options: KeyOptions) -> None:
+    def __init__(self, key: str, options: WatchOptions) -> None:
         super().__init__(key, options)
         self._load(self._follower.config.timeout_s)
 
@@ -107,9 +108,14 @@ class Lock(BaseLock):
         candidate = self._candidate
         limit_s = None
         if candidate.wait_s is not None:
-            limit_s = max(candidate.wait_s, candidate.config.timeout_s) + candidate.release_timeout_s
+            limit_s = max(candidate.wait_s, candidate.config.timeout_s) + CLEANUP_WAIT_S
         try:
             _thread.run(candidate.acquire(), limit_s)
+        except Error:
+            # The time is up, so the cleanup goes on in the background. A blocked thread hasn't begun it yet.
+            if not candidate.is_released:
+                _thread.submit(candidate.release())
+            raise
         except BaseException:
             # After a `KeyboardInterrupt`, the process must not exit before it has left the queue.
             self.release()
@@ -144,10 +150,11 @@ def keys(**options: Unpack[KeyOptions]) -> Keys:
     return Keys(options)
 
 
-def watch(key: str, **options: Unpack[KeyOptions]) -> WatchedValue:
+def watch(key: str, **options: Unpack[WatchOptions]) -> WatchedValue:
     """Reads a key, which needn't exist, and keeps its value up to date.
 
-    Raises `RejectedError` if the cluster refuses the read, and `UnavailableError` after `timeout`.
+    Raises `RejectedError` if the cluster refuses the read, and `UnavailableError` after `timeout` unless a node or
+    the cache file has an older value.
     """
     return WatchedValue(key, options)
 
