@@ -29,8 +29,12 @@ class Operations:
         lock = fence and self.locks[fence]
         return {"existed": await result_of(self.keys.delete(name, revision=revision, fence=lock))}
 
-    async def watch(self, name):
-        self.values[name] = await result_of(self.api.watch(name))
+    async def watch(self, name, **options):
+        self.values[name] = await result_of(self.api.watch(name, **options))
+
+    async def age(self, name):
+        age_s = self.values[name].age
+        return {"age_ms": None if age_s is None else age_s * 1000}
 
     async def value(self, name):
         return {"value": self.values[name].text}

@@ -161,8 +161,9 @@ def test_request_times_out_before_the_discovery(new_client):
     client = new_client(endpoints=endpoint)
     client.client.timeout = 0.3
     for _ in range(2):
-        with pytest.raises(httpx.ConnectTimeout, match=f"cannot discover web within 0.3 s: .*{endpoint}"):
+        with pytest.raises(httpx.ConnectTimeout, match=f"cannot discover web within 0.3 s: .*{endpoint}") as raised:
             client.post("http://web/")
+        assert isinstance(raised.value, httpx.ConnectError)
 
 
 @pytest.mark.full

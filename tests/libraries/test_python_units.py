@@ -178,8 +178,9 @@ def reading(seq, elapsed_s):
 def test_stream_clock_never_passes_the_receipt():
     clock = StreamClock()
     assert clock.request(100).seq == 1
-    assert [clock.read(reading(1, 5), received_at) for received_at in (104, 106)] == [104, 105]
+    assert [clock.read(reading(1, 5), received_at) for received_at in (104, 106)] == [None, 105]
     assert [clock.read(unknown, 106) for unknown in (pb.StreamClock(), reading(2, 5))] == [None, None]
+    assert clock.restart_if_behind(reading(1, 5), 104)
 
 
 def test_stream_clock_restarts_sparingly():

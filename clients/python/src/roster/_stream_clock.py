@@ -28,18 +28,20 @@ class StreamClock:
         return pb.ShareProgress(seq=self._seq)
 
     def read(self, clock: pb.StreamClock, received_at: float) -> float | None:
-        """Returns the earliest time at which a message was sent, or `None` if it refers to no known request."""
+        """Returns the earliest time at which a message was sent, or `None` if that is unknown."""
         if clock.seq not in self._sent_at:
             return None
         elapsed_s: float = clock.elapsed.ToNanoseconds() / 1e9
-        return min(self._sent_at[clock.seq] + elapsed_s, received_at)
+        sent_at = self._sent_at[clock.seq] + elapsed_s
+        # A reading from the future shows that the client's clock has stood still, as in a paused virtual machine.
+        return sent_at if sent_at <= received_at else None
 
     def restart_if_behind(self, clock: pb.StreamClock, received_at: float) -> bool:
         """Returns True if the caller must send another request."""
         if clock.seq != self._seq or received_at - self._restarted_at < _RESTART_INTERVAL_S:
             return False
         sent_at = self.read(clock, received_at)
-        if sent_at is None or received_at - sent_at <= _LAG_MAX_S:
+        if sent_at is not None and received_at - sent_at <= _LAG_MAX_S:
             return False
         self._seq += 1
         self._restarted_at = received_at

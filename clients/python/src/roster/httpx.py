@@ -36,6 +36,10 @@ _TIMEOUTS_MAX = 3
 _ATTEMPT_MIN_S = 0.01
 
 
+class _DiscoveryTimeoutError(httpx.ConnectTimeout, httpx.ConnectError):
+    """The request's timeout has passed before the first list. Programs catch `ConnectError` for a missing list."""
+
+
 class _Services(Generic[D]):
     """The discoveries of a transport, which are created on first use."""
 
@@ -71,7 +75,7 @@ class _Services(Generic[D]):
         try:
             yield discovery
         except TimeoutError as error:
-            raise httpx.ConnectTimeout(str(error), request=request) from error
+            raise _DiscoveryTimeoutError(str(error), request=request) from error
         except Error as error:
             self._forget(service, discovery)
             raise httpx.ConnectError(str(error), request=request) from error
