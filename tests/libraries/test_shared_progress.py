@@ -1,4 +1,4 @@
-"""The parts of the API on which the libraries' idle cost rests: shared progress, background renewals, a node's limits."""
+"""The parts of the API that make idle clients cheap: shared progress, background renewals and the limits of a node."""
 
 import json
 import queue
