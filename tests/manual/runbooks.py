@@ -140,6 +140,8 @@ class Site(ExitStack):
         require(action in ("start", "stop", "restart", "enable --now", "disable --now"), f"unknown action {action}")
         node = self.nodes.get(number)
         if action in ("stop", "restart", "disable --now") and node and node.alive:
+            running = [other.alive for other in self.nodes.values()]
+            node.was_stopped_without_quorum |= 2 * sum(running) <= len(running)
             node.popen.terminate()
             assert_equal(node.wait(STOP_TIMEOUT_S), 0, f"exit code on registry-{number}")
         if action in ("start", "restart", "enable --now"):

@@ -51,6 +51,7 @@ class Process:
 
     def __init__(self, log: Path):
         self.log = log
+        self.was_stopped_without_quorum: bool = False
         self.stderr: int = subprocess.STDOUT  # a check may replace this with a file descriptor
         self.popen: subprocess.Popen | None = None
         self.was_signalled: bool = False
@@ -127,7 +128,6 @@ class Server(Process):
         self.flags: dict = {}  # overrides for every start; see `command`
         self.env: dict = {}  # additional environment variables
         self.node: NodeClient | None = None
-        self.was_stopped_without_quorum: bool = False
 
     @property
     def client_address(self) -> str:

@@ -58,7 +58,7 @@ class Harness:
         servers = [server for cluster in self._clusters for server in (*cluster, *cluster.removed)]
         if any(server.was_signalled or server.cluster.proxied for server in servers):
             expected = INTERRUPTION_LOGS | expected
-        if any(server.was_stopped_without_quorum for server in servers):
+        if any(process.was_stopped_without_quorum for process in servers + self._processes):
             expected = LAST_NODE_LOGS | expected
         return self._log_scanner.scan([process.log for process in servers + self._processes], expected)
 
