@@ -229,7 +229,7 @@ def test_empty_answers_say_what_was_probably_meant(cli):
 
 
 @full
-def test_import_warns_of_binary_data_and_limits_its_file(cli):
+def test_import_warns_of_binary_data_and_limits_its_file(cli, tmp_path):
     cli.put("config/debug", b"false")
     edited = [{"key": key, "value": "true"} for key in ("config/debug", "config/new")]
     notes = cli.notes("kv", "import", "--dry-run", input=json.dumps(edited).encode())
@@ -238,4 +238,6 @@ def test_import_warns_of_binary_data_and_limits_its_file(cli):
     assert not cli.notes("kv", "import", input=json.dumps([record | {"text": "true"}]).encode())
     assert cli.get("config/debug") == b"true"
     assert "either value or text" in cli.error("kv", "import", input=json.dumps([record | edited[0]]).encode())
-    assert "more than 512 MiB" in cli.error("kv", "import", "/dev/zero")
+    with (tmp_path / "large.json").open("wb") as file:
+        file.truncate((512 << 20) + 1)
+    assert "more than 512 MiB" in cli.error("kv", "import", file.name)

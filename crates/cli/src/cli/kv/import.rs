@@ -104,28 +104,38 @@ impl ImportArgs {
     fn read_file(&self) -> Result<BTreeMap<Vec<u8>, Content>, Failure> {
         let (name, bytes) = match &self.file {
             Some(path) if path.as_os_str() != "-" => {
-                (path.display().to_string(), File::open(path).and_then(read_limited))
+                (path.display().to_string(), File::open(path).and_then(read_whole))
             }
             None if io::stdin().is_terminal() => {
                 return Err(Failure::Usage(
                     "missing file: pass it as an argument or on standard input".into(),
                 ));
             }
-            _ => ("standard input".into(), read_limited(io::stdin())),
+            _ => ("standard input".into(), read_limited(io::stdin(), FILE_MAX_BYTES)),
         };
         let bytes = bytes.map_err(|error| Failure::Other(format!("cannot read {name}: {error}")))?;
         export_file::parse(&bytes).map_err(|reason| Failure::Other(format!("cannot import {name}: {reason}")))
     }
 }
 
-fn read_limited(file: impl Read) -> io::Result<Vec<u8>> {
+/// Refuses a large file without reading it.
+fn read_whole(file: File) -> io::Result<Vec<u8>> {
+    if file.metadata()?.len() > FILE_MAX_BYTES {
+        return Err(too_large());
+    }
+    read_limited(file, FILE_MAX_BYTES)
+}
+
+fn read_limited(input: impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if file.take(FILE_MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > FILE_MAX_BYTES {
-        return Err(io::Error::other(
-            "it has more than 512 MiB; export and import one prefix at a time",
-        ));
+    if input.take(max_bytes + 1).read_to_end(&mut bytes)? as u64 > max_bytes {
+        return Err(too_large());
     }
     Ok(bytes)
+}
+
+fn too_large() -> io::Error {
+    io::Error::other("it has more than 512 MiB; export and import one prefix at a time")
 }
 
 /// Returns `None` if the key already has this content.
@@ -227,5 +237,17 @@ fn transaction(batch: &[Write]) -> TxnRequest {
         compare: batch.iter().map(compare).collect(),
         success: batch.iter().map(put).collect(),
         ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endless_input_is_refused() {
+        assert_eq!(read_limited(&b"1234"[..], 4).unwrap(), b"1234");
+        let error = read_limited(io::repeat(0), 4).unwrap_err();
+        assert_eq!(error.to_string(), too_large().to_string());
     }
 }
