@@ -8,7 +8,10 @@ use http::StatusCode;
 use proptest::prelude::*;
 use serde_json::Value;
 
-use super::{routes::ROUTES, *};
+use super::{
+    routes::{ROUTES, WATCHES_PATH},
+    *,
+};
 use crate::wire::descriptor_pool;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
@@ -62,7 +65,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
 fn every_unary_call_has_a_rest_endpoint() {
     let covered: BTreeSet<_> = ROUTES
         .iter()
-        .filter(|route| route.action.response.is_none())
+        .filter(|route| route.action.response.is_none() && route.path != WATCHES_PATH)
         .map(|route| route.action.rpc)
         .chain(ONLY_AT_GRPC_PATH)
         .map(String::from)

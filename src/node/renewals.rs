@@ -51,7 +51,7 @@ const HOLD_MAX: Duration = Duration::from_millis(250);
 /// So many renewals are worth a log entry, and aren't held any longer.
 const HELD_RENEWALS_MAX: usize = 256;
 
-/// How urgent a renewal is, and how long its caller waits.
+/// The urgency of a renewal, and the time for which its caller waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewalPace {
     /// The renewal is sent at once, with the usual timeout.

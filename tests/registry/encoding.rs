@@ -598,6 +598,7 @@ proptest! {
             reset: Some(v1::Reset { reason: 2 }),
             datacenter: "west".into(),
             status,
+            ..Default::default()
         };
         let raw_response = raw::WatchResponse::decode(message.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(raw_response.encode_to_vec(), message.encode_to_vec());

@@ -105,6 +105,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "metrics", imports: &["throttle"], banned: &["openraft", "rocksdb"] },
     Layer { name: "allowed_hosts", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "file_limit", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
+    Layer { name: "memory", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "files", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "query", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "listen", imports: &[], banned: &["tonic", "openraft", "rocksdb"] },
@@ -149,7 +150,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     // `config` imports `raft` to convert settings into Raft options.
     Layer {
         name: "config",
-        imports: &["allowed_hosts", "model", "wire", "mount", "transport", "raft"],
+        imports: &["allowed_hosts", "memory", "model", "wire", "mount", "transport", "raft"],
         banned: &["tonic", "openraft", "rocksdb"],
     },
     Layer {

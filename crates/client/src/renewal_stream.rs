@@ -23,7 +23,7 @@ const IN_FLIGHT_MAX: usize = 32;
 /// The capacity of the queue, and the maximum number of leases in one message.
 const BATCH_MAX: usize = 1_000;
 
-/// Whether a node may hold the renewals of a stream, so that many share a log entry.
+/// Tells a node whether it may hold the renewals of a stream, so that many share a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
     /// The program may wait for a renewal, as a lock does for its first one.

@@ -119,7 +119,7 @@ struct Entry {
     reminder: Arc<Notify>,
 }
 
-/// What the stream's task needs to know about the feed of a watch.
+/// The parts of a watch's feed that the stream's task reads.
 pub(super) struct FeedSummary {
     pub(super) source: Source,
     pub(super) names_datacenter: bool,
