@@ -1,6 +1,7 @@
 """The Python library's driver for keys. Usage: python_keys_driver.py sync|asyncio. See keys_drivers.py."""
 
 import asyncio
+import math
 
 from python_driver import result_of, serve
 
@@ -34,7 +35,7 @@ class Operations:
 
     async def age(self, name):
         age_s = self.values[name].age
-        return {"age_ms": None if age_s is None else age_s * 1000}
+        return {"age_ms": None if age_s == math.inf else age_s * 1000}
 
     async def value(self, name):
         return {"value": self.values[name].text}

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import stat
 import time
 from contextlib import ExitStack
@@ -42,7 +43,7 @@ def nowhere():
 def first_value(key, endpoints, **options):
     """Returns the text with which a watch starts, and whether its age is known."""
     with roster.watch(key, endpoints=endpoints, **{"timeout": 4, **options}) as value:
-        return value.text, value.age is not None
+        return value.text, value.age < math.inf
 
 
 @pytest.mark.parametrize("kind", [pytest.param("sync", marks=pytest.mark.full), "asyncio"])
@@ -91,9 +92,9 @@ def test_newer_of_cache_and_stale_value_wins(cluster, store, key, tmp_path):
     fields["read"]["header"]["revision"] = revision + 1
     cache.write_text(json.dumps(fields))
     with roster.watch(key, endpoints=cluster.endpoints, cache_file=cache) as value:
-        assert (value.text, value.age) == ("cached", None)
+        assert (value.text, value.age) == ("cached", math.inf)
         cluster.heal()
-        eventually(lambda: (value.text, value.age is None), ("stale", False))
+        eventually(lambda: (value.text, value.age == math.inf), ("stale", False))
 
 
 @pytest.mark.full

@@ -23,6 +23,8 @@ CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,re
 INSTANCE = {"address": "10.0.0.1", "ports": [{"number": 80}], "tags": ["t"], "metadata": {"k": "v"}}
 JSON = {"content-type": "application/json"}
 BODIES = {"POST": INSTANCE, "PUT": INSTANCE, "PATCH": {"weight": 5}}
+# Its response may never end, and OpenAPI 3.1 has no schemas for events.
+STREAM_OPERATION = "watchMany"
 QUERIES = {
     "listChanges": {"service": "documented"},
     "grantLease": {"ttl": "1h"},
@@ -47,10 +49,17 @@ def every_operation_succeeds_as_documented(harness):
             method, definition = operation.method.upper(), operation.definition.raw
             query = QUERIES.get(definition["operationId"], "")
             body = BODIES[method] if "requestBody" in definition and "/services/" in path else None
+            if definition["operationId"] == STREAM_OPERATION:
+                # The stream ends with its only watch, which is invalid.
+                body = {"requests": [{"create": {"watchId": 1}}]}
             response = requests.request(
                 method, url(server, path), params=query, json=body, headers=JSON, proxies={"http": ""}, timeout=10
             )
             assert_equal(response.status_code, 200, f"status of {method} {path}")
+            if definition["operationId"] == STREAM_OPERATION:
+                documented = list(definition["responses"]["200"]["content"])
+                assert_equal([response.headers["content-type"]], documented, "content type of the stream")
+                continue
             try:
                 operation.validate_response(response)
             except (AssertionError, BaseExceptionGroup) as error:
@@ -67,6 +76,7 @@ def generated_requests_get_documented_responses(harness):
         command = [Path(sys.executable).with_name("schemathesis"), "run", url(server, "/v1/openapi.json")]
         command += ["--checks", CHECKS, "--phases", "fuzzing", "--max-examples", EXAMPLES_PER_OPERATION]
         command += ["--seed", SEED, "--generation-database", "none", "--no-shrink", "--suppress-health-check", "all"]
+        command += ["--exclude-operation-id", STREAM_OPERATION]
         process = harness.new_process("schemathesis")
         process.spawn([*command, "--no-color"], child_env(no_proxy="*"), cwd=cluster.root)
         require(process.wait(TIMEOUT_S) == 0, f"schemathesis failed; see {process.log}")

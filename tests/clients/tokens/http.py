@@ -87,10 +87,16 @@ def every_url_needs_a_token(harness, cluster):
             body = None
             if "requestBody" in operation and "leases" not in path:
                 body = {"weight": 1} if method == "patch" else json.loads(RECORD)
+            if path == "/v1/watches":
+                watch = {"selector": {"services": {"names": ["hidden"]}}}
+                body = {"requests": [{"create": {"watchId": 1, "watch": watch}}]}
             arguments = (server, method.upper(), f"{path}?{query}" if query else path, body)
             request(*arguments, JSON).error(401, "TOKEN_INVALID")
             response = request(*arguments, JSON | bearer(token))
-            if response.status == 200:
+            if path == "/v1/watches":
+                # Each watch of the stream has its own result.
+                require(re.fullmatch(rb"event: canceled\n.*NOT_ALLOWED.*\n\n", response.body), f"{response}")
+            elif response.status == 200:
                 allowed.append(f"{method.upper()} {template}")
             else:
                 response.error(403, "NOT_ALLOWED")

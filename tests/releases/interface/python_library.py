@@ -36,6 +36,15 @@ def type_name(annotation: Any) -> str:
     return getattr(annotation, "__name__", None) or getattr(annotation, "__forward_arg__", str(annotation))
 
 
+def included_options(annotation: Any) -> Iterator[str]:
+    """Names the sets of options that a function with `**options: annotation` takes in full."""
+    if typing.get_origin(annotation) is typing.Unpack:
+        [options] = typing.get_args(annotation)
+        for name, other in vars(importlib.import_module(options.__module__)).items():
+            if typing.is_typeddict(other) and other.__annotations__.items() <= options.__annotations__.items():
+                yield name
+
+
 def describe_function(path: str, function: Callable[..., Any]) -> Iterator[str]:
     signature = inspect.signature(function)
     parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "self"]
@@ -48,6 +57,7 @@ def describe_function(path: str, function: Callable[..., Any]) -> Iterator[str]:
         if not stars and not default:
             required.append(name)
         yield f"{path} {place} {name}: {type_name(parameter.annotation)}{default}"
+        yield from (f"{path} {place} {name}: Unpack[{it}]" for it in included_options(parameter.annotation))
     kind = "async def" if inspect.iscoroutinefunction(function) else "def"
     yield f"{path} {kind} ({', '.join(required)}) -> {type_name(signature.return_annotation)}"
 

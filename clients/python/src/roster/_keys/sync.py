@@ -65,7 +65,7 @@ class Keys:
 class WatchedValue(BaseWatchedValue):
     """The live value of a key. It follows the key until it is closed or collected."""
 
-    def __init__(self, key: str, options: WatchOptions) -> None:
+    def __init__(self, key: str, options: KeyOptions) -> None:
         super().__init__(key, options)
         self._load(self._follower.config.timeout_s)
 

@@ -4,13 +4,14 @@ If the event loop that follows the key is gone, as after a fork, the library's o
 """
 
 import asyncio
+import math
 import os
 import weakref
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from .. import _api as pb
 from .. import _fork, _thread, _uwsgi
@@ -25,7 +26,7 @@ from .client import described_as, use_client
 from .entry import Entry, encode_key, to_entry
 from .first_read import read_first
 from .methods import RANGE
-from .options import WatchOptions, key_config, optional_seconds
+from .options import KeyOptions, WatchOptions, key_config, optional_seconds
 
 _REJECTION_DELAY_S = 1.0
 
@@ -190,8 +191,8 @@ class _Follower:
 class BaseWatchedValue:
     """The part of a watched value that is the same with and without asyncio. It does no I/O, and is thread-safe."""
 
-    def __init__(self, key: str, options: WatchOptions) -> None:
-        self._follower = _Follower(key, options)
+    def __init__(self, key: str, options: KeyOptions) -> None:
+        self._follower = _Follower(key, cast(WatchOptions, options))
         weakref.finalize(self, self._follower.cancel).atexit = False
 
     @property
@@ -207,12 +208,12 @@ class BaseWatchedValue:
         return None if entry is None else entry.text
 
     @property
-    def age(self) -> float | None:
-        """An upper bound on the age of `entry` in seconds. `None` after a start from the cache file or from a node
+    def age(self) -> float:
+        """An upper bound on the age of `entry` in seconds. Infinite after a start from the cache file or from a node
         that doesn't know its age, until the cluster has confirmed the value."""
         self._before_read()
         confirmed_at = self._follower.confirmed_at
-        return None if confirmed_at is None else now() - confirmed_at
+        return math.inf if confirmed_at is None else now() - confirmed_at
 
     def __repr__(self) -> str:
         return f"<WatchedValue {self._follower.key}>"
