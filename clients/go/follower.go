@@ -121,8 +121,7 @@ func (f *follower) watch(ctx context.Context, n *node) error {
 	if !n.lacksSharedStreams.Load() || f.tried.failures > 0 {
 		n.lacksSharedStreams.Store(false)
 		err := n.shared.watch(ctx, f.selector.message(), newCursor(f.list.position, f.positionedAt), f.patience, receive)
-		// Nodes before release 0.4.0 don't have the route.
-		if details(err).status != http.StatusNotFound {
+		if !lacksRoute(err) {
 			return err
 		}
 		n.lacksSharedStreams.Store(true)
@@ -130,6 +129,13 @@ func (f *follower) watch(ctx context.Context, n *node) error {
 	s.startProbe(ctx)
 	defer func() { s.probe.stop() }()
 	return n.watch(ctx, f.selector.watchPath(f.list.position), f.patience, receive)
+}
+
+// lacksRoute reports whether a node is older than release 0.4.0, or a proxy only lets the routes of such nodes pass.
+func lacksRoute(err error) bool {
+	status := details(err).status
+	isRefused := status == http.StatusForbidden || status == http.StatusMethodNotAllowed
+	return status == http.StatusNotFound || isRefused && Reason(err) == ""
 }
 
 func (s *stream) startProbe(ctx context.Context) {

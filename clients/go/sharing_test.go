@@ -222,6 +222,18 @@ func TestOldNodeGetsPrivateStreamsUntilItsUpgrade(t *testing.T) {
 	Eventually(t, "[2]", openStreams(proxy))
 }
 
+func TestProxyMayForbidTheSharedRoute(t *testing.T) {
+	proxy := NewProxy(t)
+	proxy.Intercept(func(path string, _ *string) int {
+		if path == sharedPath {
+			return http.StatusForbidden
+		}
+		return 0
+	})
+	discoverMany(t, proxy, 1)
+	Eventually(t, 1, func() int { return len(proxy.Requests("/v1/services/web")) })
+}
+
 func TestLateClockIsRestarted(t *testing.T) {
 	const delay = 1100 * time.Millisecond
 	proxy := NewProxy(t)

@@ -13,7 +13,9 @@ from clients.agent import Agent
 from clients.consul import support as consul
 from clients.support import request
 from prove.checks import poll
+from prove.client import new_instance, register
 from prove.logs import AGENT_OUTAGE_LOGS, NO_QUORUM_LOGS
+from prove.operations import Authority
 
 pytestmark = pytest.mark.expected_logs(AGENT_OUTAGE_LOGS | NO_QUORUM_LOGS)
 
@@ -109,3 +111,20 @@ def test_newest_state_is_served_but_not_written_back(harness):
         passing.result()
         # The saved status of the other check is older than the expiry.
         consul.wait_for_statuses(cluster, "own", {"own:host1": "DOWN"})
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs({"callers without a token": "the agent is open"})
+def test_agent_of_a_secured_cluster_starts_from_a_restarted_node(harness, tmp_path):
+    cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure")).start()
+    survivor, token_file = cluster["n3"], tmp_path / "token"
+    token_file.write_text(cluster.create_token("agent", "--write", "*"))
+    register(survivor.node, new_instance("web", "a", address="10.0.0.1"), permanent=True)
+    cluster.assert_same_state()
+    for server in cluster.others("n3"):
+        server.kill()
+    survivor.terminate()
+    survivor.start()
+    agent = Agent(harness, cluster.endpoints, "--ca", cluster.client_ca, "--token-file", token_file)
+    with closing(agent.start(wait=False)):
+        assert addresses(first_answer(agent)) == ["10.0.0.1"]
