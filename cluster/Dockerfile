@@ -46,11 +46,12 @@ COPY --from=inputs /skeleton .
 RUN scripts/rocksdb
 # A profile of Cargo.toml: `release`, or `quick`, which compiles faster but is too slow for heavy load.
 ARG PROFILE=release
-RUN . scripts/lib/env.sh && cargo build --profile "$PROFILE" --locked --bin roster
+RUN if [ "$PROFILE" != quick ]; then echo --features=kubernetes; fi >/features
+RUN . scripts/lib/env.sh && cargo build --profile "$PROFILE" --locked --bin roster $(cat /features)
 COPY --from=inputs /source .
 # Cargo compares modification times, and the real files may be older than the build of the empty ones.
 RUN find . -name '*.rs' -exec touch {} + \
-    && . scripts/lib/env.sh && cargo build --profile "$PROFILE" --locked --bin roster \
+    && . scripts/lib/env.sh && cargo build --profile "$PROFILE" --locked --bin roster $(cat /features) \
     && cp "$CARGO_TARGET_DIR/${PROFILE/#dev/debug}/roster" /usr/local/bin/roster
 
 FROM runtime AS final

@@ -9,6 +9,7 @@ mod cert;
 mod server;
 #[cfg(feature = "server")]
 mod snapshot;
+mod sync;
 
 use std::{env, ffi::OsString, io, process::ExitCode};
 
@@ -67,6 +68,9 @@ enum Command {
     Agent(Box<agent::AgentArgs>),
     #[command(flatten)]
     Client(ClientCommand),
+    /// Keeps the endpoints of another system registered
+    #[command(subcommand)]
+    Sync(Box<sync::SyncCommand>),
     /// Saves and inspects backups
     ///
     /// To restore a backup, start a new cluster with empty data directories and `roster server --restore FILE`.
@@ -162,7 +166,7 @@ impl Command {
         match self {
             #[cfg(feature = "server")]
             Self::Server(_) | Self::Dev(_) => true,
-            Self::Agent(_) => true,
+            Self::Agent(_) | Self::Sync(_) => true,
             _ => false,
         }
     }
@@ -193,6 +197,7 @@ impl Command {
             #[cfg(feature = "server")]
             Self::Dev(options) => server::run_dev(&options, &mut session.output),
             Self::Agent(args) => block_on(args.run(session)),
+            Self::Sync(command) => command.run(session),
             Self::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Arguments::command(), "roster", &mut script);

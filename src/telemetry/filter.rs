@@ -5,8 +5,9 @@ use tracing_subscriber::{EnvFilter, filter::LevelFilter};
 /// The default log filter, which suppresses noise from dependencies. For example, openraft warns about an unreachable
 /// node many times per second, and h2 warns about every invalid frame from a client. openraft's management module is
 /// silenced entirely. It logs an error for each interrupted membership change, even though Roster completes such changes
-/// automatically.
-const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::raft::api::management=off";
+/// automatically. Roster reports the errors of rustls and kube itself, with their context.
+const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::raft::api::management=off,\
+    rustls=off,kube=off";
 
 /// The names that other programs use for the levels.
 const LEVEL_ALIASES: [(&str, &str); 4] = [
@@ -16,8 +17,8 @@ const LEVEL_ALIASES: [(&str, &str); 4] = [
     ("none", "off"),
 ];
 /// The prefixes of the targets that log.
-const TARGETS: [&str; 10] = [
-    "roster", "audit", "openraft", "h2", "hyper", "tonic", "tower", "axum", "rustls", "tokio",
+const TARGETS: [&str; 11] = [
+    "roster", "audit", "openraft", "h2", "hyper", "tonic", "tower", "axum", "rustls", "tokio", "kube",
 ];
 
 /// Returns the default filter, extended with directives such as `info,roster=debug`.

@@ -1,11 +1,12 @@
 //! The import rules for each layer. See ARCHITECTURE.md for a diagram.
 
 /// The crates that hold the lower layers of `roster`.
-pub(crate) const PART_CRATES: [&str; 5] = [
+pub(crate) const PART_CRATES: [&str; 6] = [
     "roster_runtime",
     "roster_core",
     "roster_raft",
     "roster_agent",
+    "roster_kubernetes",
     "roster_cli",
 ];
 
@@ -188,6 +189,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
         banned: &["openraft", "rocksdb"],
     },
+    Layer { name: "sync", imports: &["listen", "metrics", "model", "throttle", "wire"], banned: &["openraft", "rocksdb"] },
     Layer {
         name: "server",
         imports: &[
@@ -201,7 +203,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "cli",
         imports: &[
             "file_limit", "model", "wire", "mount", "health_check", "transport", "storage", "raft", "config",
-            "files", "telemetry", "throttle", "agent", "server", "key_client",
+            "files", "telemetry", "throttle", "agent", "server", "key_client", "listen", "sync",
         ],
         banned: &["openraft", "rocksdb"],
     },

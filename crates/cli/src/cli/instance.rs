@@ -168,6 +168,15 @@ impl InstanceArgs {
     }
 }
 
+/// Assigns a random id if the instance has none. The id is chosen on the client so that it stays the same when the
+/// instance is re-registered.
+pub(super) fn ensure_id(instance: &mut v1::Instance) {
+    let key = instance.key.get_or_insert_default();
+    if key.id.is_empty() {
+        key.id = format!("{:016x}", rand::random::<u64>());
+    }
+}
+
 /// Returns the port's own address if it has one, or else the instance's address.
 pub(super) fn port_host<'a>(instance: &'a v1::Instance, port: &'a v1::Port) -> &'a str {
     if port.address.is_empty() {
@@ -186,7 +195,7 @@ pub(super) fn weight(instance: &v1::Instance) -> u32 {
 }
 
 /// Formats the address of an instance's first port, followed by `+N` if it has N more ports.
-pub(super) fn format_endpoint(instance: &v1::Instance) -> String {
+pub fn format_endpoint(instance: &v1::Instance) -> String {
     match instance.ports.as_slice() {
         [] => instance.address.clone(),
         [port] => port_address(instance, port),
@@ -195,7 +204,7 @@ pub(super) fn format_endpoint(instance: &v1::Instance) -> String {
 }
 
 /// Returns the display name of the instance's status. A status that this client doesn't recognize is shown as DOWN.
-pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
+pub fn status_name(instance: &v1::Instance) -> &'static str {
     match instance.status() {
         v1::instance::Status::Unspecified => v1::instance::Status::Down.as_str_name(),
         status => status.as_str_name(),
@@ -218,7 +227,7 @@ fn ttl_or_permanent(instance: &v1::Instance) -> String {
 }
 
 /// Formats a key as `namespace/service/id`.
-pub(super) fn format_key(key: &v1::InstanceKey) -> String {
+pub fn format_key(key: &v1::InstanceKey) -> String {
     format!("{}/{}", format_service(&key.namespace, &key.service), key.id)
 }
 

@@ -1,0 +1,69 @@
+//! `roster sync kubernetes`: keeps an instance for each endpoint of the Services that have the label `roster/sync=true`.
+//!
+//! The sync stores nothing itself, and all its replicas are active (ADR 64).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `run` | the main loop |
+//! | `source` | lists and watches the API server |
+//! | `objects` | the Services and EndpointSlices that `source` has received |
+//! | `translate` | turns those into instances |
+//! | `plan` | compares them with the registry, and decides which writes are safe |
+//! | `target` | watches and writes the registry |
+//! | `leases` | the leases that hold the instances |
+//! | `monitoring` | metrics and the readiness check |
+
+mod leases;
+mod monitoring;
+mod objects;
+mod plan;
+mod run;
+mod source;
+mod target;
+mod translate;
+
+use std::{path::PathBuf, time::Duration};
+
+pub use self::run::{DryRun, dry_run, run};
+use crate::model::Namespace;
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The name of the Kubernetes cluster, which tells its instances from those of other clusters.
+    pub cluster: String,
+    /// The Kubernetes namespaces to read. Empty means all.
+    pub from_namespaces: Vec<String>,
+    /// The Roster namespace to write.
+    pub namespace: Namespace,
+    pub ttl: Duration,
+    /// By default, the sync finds the API server as kubectl does, or uses its Pod's service account.
+    pub kubeconfig: Option<PathBuf>,
+    pub context: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot read the configuration for Kubernetes: {0}")]
+    Kubeconfig(String),
+    #[error("cannot read from Kubernetes: {0}")]
+    Kubernetes(String),
+    #[error(transparent)]
+    Roster(#[from] roster_client::Error),
+}
+
+/// The service and the id of an instance.
+type Key = (String, String);
+
+#[cfg(test)]
+impl Config {
+    fn for_tests() -> Self {
+        Self {
+            cluster: "east".into(),
+            from_namespaces: Vec::new(),
+            namespace: Namespace::default(),
+            ttl: Duration::from_secs(60),
+            kubeconfig: None,
+            context: None,
+        }
+    }
+}

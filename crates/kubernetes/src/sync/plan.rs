@@ -1,0 +1,364 @@
+//! Compares the instances that Kubernetes calls for with those in the registry, and decides which writes are safe.
+//!
+//! A replica whose watch of Kubernetes lags must not undo the writes of one that is up to date. So a record that somebody
+//! else has changed is *disputed*, and is left alone. The dispute ends when this replica's own watch arrives at the same
+//! record, or when it has completed a list of Kubernetes that began after the change. Every write is conditional on the
+//! record's revision.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use roster_api::v1::{self, instance::Status};
+use tokio::time::Instant;
+
+use super::Key;
+
+/// The time that a write gets to appear in the watch, before it is tried again.
+const WRITE_PAUSE: Duration = Duration::from_secs(1);
+/// The time until a refused write is tried again, unless its endpoint changes.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Write {
+    pub(super) key: Key,
+    /// The record to register, or `None` to remove the instance.
+    pub(super) record: Option<v1::Instance>,
+    /// The revision of the record that this replaces, or 0 if there is none.
+    pub(super) mod_revision: i64,
+}
+
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Applied {
+        revision: i64,
+    },
+    /// The write failed for a reason that passes by itself, such as a concurrent write.
+    Retry,
+    Refused(String),
+}
+
+#[derive(Debug)]
+struct Attempt {
+    retry_at: Instant,
+    applied_revision: Option<i64>,
+    refusal: Option<String>,
+}
+
+#[derive(Debug)]
+struct Dispute {
+    since: Instant,
+    /// True if the list that is in progress began after the change.
+    is_before_list: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    desired: BTreeMap<Key, v1::Instance>,
+    /// The sync's own instances in the registry.
+    actual: BTreeMap<Key, v1::Instance>,
+    /// The keys for which the two differ.
+    differences: BTreeSet<Key>,
+    disputes: BTreeMap<Key, Dispute>,
+    attempts: BTreeMap<Key, Attempt>,
+}
+
+impl Plan {
+    /// Replaces the desired instances of a service.
+    pub(super) fn set_desired(&mut self, service: &str, mut instances: BTreeMap<String, v1::Instance>) {
+        let following = self.desired.range((service.to_owned(), String::new())..);
+        let known = following.map(|(key, _)| key).take_while(|key| key.0 == service);
+        let ids: BTreeSet<_> = known.map(|key| &key.1).chain(instances.keys()).cloned().collect();
+        for id in ids {
+            let record = instances.remove(&id);
+            let key = (service.to_owned(), id);
+            if self.desired.get(&key) == record.as_ref() {
+                continue;
+            }
+            store(&mut self.desired, &key, record);
+            if self.attempts.get(&key).is_some_and(|it| it.refusal.is_some()) {
+                self.attempts.remove(&key);
+            }
+            if self.compare(&key) {
+                self.disputes.remove(&key);
+            }
+        }
+    }
+
+    /// Records a change that the watch of the registry has reported.
+    pub(super) fn set_actual(&mut self, key: &Key, record: Option<v1::Instance>, revision: i64, now: Instant) {
+        let attempt = self.attempts.remove(key);
+        let is_own = attempt.is_some_and(|it| it.applied_revision == Some(revision));
+        store(&mut self.actual, key, record);
+        if !self.compare(key) && !is_own {
+            self.dispute(key.clone(), now);
+        }
+    }
+
+    /// Replaces all records of the registry. Other replicas may have made and removed any of them meanwhile.
+    pub(super) fn reset_actual(&mut self, records: BTreeMap<Key, v1::Instance>, now: Instant) {
+        self.actual = records;
+        self.attempts.clear();
+        self.differences.clear();
+        let keys: BTreeSet<_> = self.desired.keys().chain(self.actual.keys()).cloned().collect();
+        for key in keys {
+            if !self.compare(&key) {
+                self.dispute(key, now);
+            }
+        }
+    }
+
+    fn dispute(&mut self, key: Key, now: Instant) {
+        let new = Dispute {
+            since: now,
+            is_before_list: false,
+        };
+        self.disputes.entry(key).or_insert(new).is_before_list = false;
+    }
+
+    /// Returns true if the registry has the desired record.
+    fn compare(&mut self, key: &Key) -> bool {
+        let is_equal = match (self.desired.get(key), self.actual.get(key)) {
+            (Some(desired), Some(actual)) => synced_fields(desired) == synced_fields(actual),
+            (desired, actual) => desired.is_none() && actual.is_none(),
+        };
+        if is_equal {
+            self.differences.remove(key);
+        } else {
+            self.differences.insert(key.clone());
+        }
+        is_equal
+    }
+
+    pub(super) fn on_list_started(&mut self) {
+        for dispute in self.disputes.values_mut() {
+            dispute.is_before_list = true;
+        }
+    }
+
+    /// The caller must have set the desired instances from the list.
+    pub(super) fn on_list_completed(&mut self) {
+        self.disputes.retain(|_, dispute| !dispute.is_before_list);
+    }
+
+    pub(super) fn oldest_dispute(&self) -> Option<Instant> {
+        self.disputes.values().map(|dispute| dispute.since).min()
+    }
+
+    fn undisputed_differences(&self) -> impl Iterator<Item = &Key> {
+        self.differences.iter().filter(|key| !self.disputes.contains_key(key))
+    }
+
+    /// Returns the writes that are due. Removals come last, so that a replaced Pod's service is never empty.
+    pub(super) fn writes(&self, now: Instant) -> impl Iterator<Item = Write> {
+        let due = move |is_removal: bool| {
+            self.undisputed_differences()
+                .filter(move |key| self.desired.contains_key(key) != is_removal)
+                .filter(move |key| self.attempts.get(key).is_none_or(|it| it.retry_at <= now))
+        };
+        due(false).chain(due(true)).map(|key| self.write(key))
+    }
+
+    fn write(&self, key: &Key) -> Write {
+        let actual = self.actual.get(key);
+        let mut record = self.desired.get(key).cloned();
+        if let (Some(record), Some(actual)) = (&mut record, actual) {
+            // Kubernetes has no value for these, so an operator's stay.
+            record.weight = actual.weight;
+            record.tags.clone_from(&actual.tags);
+            record.version.clone_from(&actual.version);
+        }
+        Write {
+            key: key.clone(),
+            record,
+            mod_revision: actual.map_or(0, |actual| actual.mod_revision),
+        }
+    }
+
+    pub(super) fn on_outcome(&mut self, key: Key, outcome: Outcome, now: Instant) {
+        let earlier = self.attempts.get(&key).and_then(|it| it.applied_revision);
+        let (pause, applied_revision, refusal) = match outcome {
+            Outcome::Applied { revision } => (WRITE_PAUSE, Some(revision), None),
+            Outcome::Retry => (WRITE_PAUSE, earlier, None),
+            Outcome::Refused(reason) => (REFUSAL_PAUSE, earlier, Some(reason)),
+        };
+        let attempt = Attempt {
+            retry_at: now + pause,
+            applied_revision,
+            refusal,
+        };
+        self.attempts.insert(key, attempt);
+    }
+
+    /// Returns the time at which a paused write is due. Forgets the attempts that no longer matter.
+    pub(super) fn next_retry(&mut self, now: Instant) -> Option<Instant> {
+        self.attempts
+            .retain(|key, attempt| attempt.retry_at > now || self.differences.contains(key));
+        let attempts = self.undisputed_differences().filter_map(|key| self.attempts.get(key));
+        attempts.map(|attempt| attempt.retry_at).min()
+    }
+
+    pub(super) fn refusal(&self, key: &Key) -> Option<&str> {
+        self.attempts.get(key)?.refusal.as_deref()
+    }
+
+    pub(super) fn refusal_count(&self) -> usize {
+        self.attempts.values().filter(|it| it.refusal.is_some()).count()
+    }
+
+    pub(super) fn difference_count(&self) -> usize {
+        self.differences.len()
+    }
+
+    pub(super) fn registered(&self) -> impl ExactSizeIterator<Item = &v1::Instance> {
+        self.actual.values()
+    }
+
+    pub(super) fn record(&self, key: &Key) -> Option<&v1::Instance> {
+        self.actual.get(key)
+    }
+}
+
+fn store(records: &mut BTreeMap<Key, v1::Instance>, key: &Key, record: Option<v1::Instance>) {
+    match record {
+        Some(record) => records.insert(key.clone(), record),
+        None => records.remove(key),
+    };
+}
+
+/// Returns the fields that come from Kubernetes. An operator's drain hides the owner's status.
+fn synced_fields(record: &v1::Instance) -> (Status, &str, &[v1::Port], &str, &BTreeMap<String, String>) {
+    let status = record.drain.map_or(record.status(), |drain| drain.owner_status());
+    (status, &record.address, &record.ports, &record.zone, &record.metadata)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Status::*, *};
+
+    /// Drives a plan with the single instance web/a.
+    struct Replica {
+        plan: Plan,
+        now: Instant,
+    }
+
+    fn key() -> Key {
+        ("web".into(), "a".into())
+    }
+
+    fn record(status: Status, mod_revision: i64) -> v1::Instance {
+        v1::Instance {
+            status: status.into(),
+            mod_revision,
+            ..Default::default()
+        }
+    }
+
+    impl Replica {
+        /// The instance is UP on both sides, since revision 1.
+        fn in_sync() -> Self {
+            let (plan, now) = (Plan::default(), Instant::now());
+            let mut replica = Self { plan, now };
+            replica.sees_in_kubernetes(Some(Up));
+            replica.sees_in_roster(Some(Up), 1);
+            replica
+        }
+
+        fn sees_in_kubernetes(&mut self, status: Option<Status>) {
+            let instances = status.map(|status| (key().1, record(status, 0)));
+            self.plan.set_desired("web", BTreeMap::from_iter(instances));
+        }
+
+        fn sees_in_roster(&mut self, status: Option<Status>, revision: i64) {
+            let record = status.map(|status| record(status, revision));
+            self.plan.set_actual(&key(), record, revision, self.now);
+        }
+
+        fn write(&self) -> Option<(Option<Status>, i64)> {
+            let write = self.plan.writes(self.now).next()?;
+            Some((write.record.map(|it| it.status()), write.mod_revision))
+        }
+    }
+
+    #[test]
+    fn change_during_a_write_follows_it() {
+        let mut replica = Replica::in_sync();
+        replica.sees_in_kubernetes(Some(Draining));
+        assert_eq!(replica.write(), Some((Some(Draining), 1)));
+        replica
+            .plan
+            .on_outcome(key(), Outcome::Applied { revision: 2 }, replica.now);
+        replica.sees_in_kubernetes(None);
+        assert_eq!(replica.write(), None);
+        replica.sees_in_roster(Some(Draining), 2);
+        assert_eq!(replica.write(), Some((None, 2)));
+    }
+
+    #[test]
+    fn lagging_replica_writes_nothing() {
+        let mut replica = Replica::in_sync();
+        let history = [Some(Down), Some(Up), Some(Draining), None];
+        for (status, revision) in history.into_iter().zip(2..) {
+            replica.sees_in_roster(status, revision);
+            assert_eq!(replica.write(), None);
+        }
+        for status in history {
+            replica.sees_in_kubernetes(status);
+            assert_eq!(replica.write(), None);
+        }
+        assert_eq!(replica.plan.oldest_dispute(), None);
+    }
+
+    #[test]
+    fn only_a_later_list_ends_a_dispute() {
+        let mut replica = Replica::in_sync();
+        replica.plan.on_list_started();
+        replica.sees_in_roster(None, 2);
+        replica.plan.on_list_completed();
+        assert_eq!(replica.write(), None);
+        replica.plan.on_list_started();
+        replica.plan.on_list_completed();
+        assert_eq!(replica.write(), Some((Some(Up), 0)));
+    }
+
+    #[test]
+    fn start_removes_nothing_before_a_list() {
+        let (mut plan, now) = (Plan::default(), Instant::now());
+        plan.reset_actual([(key(), record(Up, 1))].into(), now);
+        plan.on_list_started();
+        assert_eq!(plan.writes(now).count(), 0);
+        plan.on_list_completed();
+        assert_eq!(plan.writes(now).count(), 1);
+    }
+
+    #[test]
+    fn drain_and_weight_of_an_operator_stay() {
+        let mut replica = Replica::in_sync();
+        let drained = v1::Instance {
+            drain: Some(v1::DrainOverride {
+                owner_status: Up.into(),
+            }),
+            weight: Some(7),
+            ..record(Draining, 2)
+        };
+        replica.plan.set_actual(&key(), Some(drained), 2, replica.now);
+        assert_eq!(replica.plan.difference_count(), 0);
+        replica.sees_in_kubernetes(Some(Down));
+        let write = replica.plan.writes(replica.now).next().unwrap();
+        assert_eq!(write.record.unwrap().weight, Some(7));
+    }
+
+    #[test]
+    fn refused_write_waits_unless_its_endpoint_changes() {
+        let mut replica = Replica::in_sync();
+        replica.sees_in_kubernetes(Some(Down));
+        replica
+            .plan
+            .on_outcome(key(), Outcome::Refused("no".into()), replica.now);
+        assert_eq!(replica.write(), None);
+        assert_eq!(replica.plan.next_retry(replica.now), Some(replica.now + REFUSAL_PAUSE));
+        replica.sees_in_kubernetes(None);
+        assert_eq!((replica.write(), replica.plan.refusal_count()), (Some((None, 1)), 0));
+    }
+}
