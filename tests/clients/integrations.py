@@ -390,4 +390,21 @@ def docker(harness):
         assert_equal(box.roster(endpoint, "resolve web").strip(), f"{address.strip()}:8080", "address of the instance")
         box.run("docker", "stop", container)
         assert_equal(box.statuses(endpoint), [], "statuses after docker stop")
-    return "a container registers its own address, and is deregistered when it stops"
+
+        names = {"name: services": f"name: {network}", "registry:7400": f"{node}:7400"}
+        companion = example("companion", {**names, "my-web": web_image, "roster:local": image})
+        (box.dir / "compose.yml").write_text(companion)
+        check_companion(box, prefix, endpoint)
+    return "a container registers its own address or another's, and is deregistered when it stops"
+
+
+def check_companion(box: Sandbox, project: str, endpoint: str) -> None:
+    plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
+    compose = [*(["docker", "compose"] if plugin else ["docker-compose"]), "-p", project, "-f", "compose.yml"]
+    box.callback(box.run, *compose, "down", "--volumes", "--timeout", "1")
+    for step, status in (["up", "-d"], "UP"), (["kill", "web"], "DOWN"), (["start", "web"], "UP"):
+        box.run(*compose, *step)
+        poll(f"the instance is {status}", lambda it=status: box.statuses(endpoint) == [it], 2 * TIMEOUT_S, 0.2)
+    box.run(*compose, "stop", "--timeout", "5", "web-registration")
+    assert_equal(box.statuses(endpoint), [], "statuses after the companion has stopped")
+    require("is out of service" in box.run(*compose, "logs", "web-registration"), "the companion didn't drain")

@@ -1,4 +1,4 @@
-//! The health check options of `roster run`, and the loop that runs the check concurrently with the registration.
+//! The health check options of `roster run` and `roster register`, and the loop that runs the check.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use super::{
     failure::Failure,
     instance::{InstanceArgs, format_key},
-    register::RegistrationReporter,
+    registration_reporter::RegistrationReporter,
     session::Session,
     values::parse_duration,
 };
@@ -26,7 +26,7 @@ const CHECK_DURATION_MAX: Duration = Duration::from_secs(3_600);
 pub(super) struct CheckArgs {
     /// Probe that decides whether the instance is UP or DOWN: tcp, http[s]://[USER:PASSWORD@][HOST]:PORT/PATH (2xx or
     /// 429), grpc[:SERVICE] or exec:COMMAND (exit code 0); the default host is the instance's address
-    #[arg(long, value_name = "PROBE", conflicts_with_all = ["no_wait", "status"])]
+    #[arg(long, value_name = "PROBE", conflicts_with = "status")]
     #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "this is help text")]
     check: Option<ProbeSpec>,
     /// Interval between probes
@@ -90,6 +90,10 @@ impl HttpArgs {
 }
 
 impl CheckArgs {
+    pub(super) fn is_given(&self) -> bool {
+        self.check.is_some()
+    }
+
     /// Builds the health check for an instance at `address`. Returns `None` if `--check` wasn't given.
     pub(super) fn health_check(&self, address: &str, instance: &InstanceArgs) -> Result<Option<HealthCheck>, Failure> {
         let Some(mut spec) = self.check.clone() else {

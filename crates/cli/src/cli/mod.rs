@@ -33,6 +33,7 @@ mod members;
 pub mod output;
 mod process;
 mod register;
+mod registration_reporter;
 mod resolve;
 mod run;
 pub mod runtime;

@@ -1,9 +1,6 @@
 //! `roster register`: registers an instance. With `--hold`, it also keeps renewing the lease.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant, SystemTime},
-};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
 use roster_api::{
@@ -14,13 +11,16 @@ use roster_api::{
 use roster_client::{Client, DEFAULT_TTL, Error, Registration, RegistrationState};
 
 use super::{
+    check::CheckArgs,
     failure::Failure,
-    instance::{self, InstanceArgs},
-    output::{Output, wait_for_closed_pipe},
+    instance::{self, InstanceArgs, ensure_id},
+    output::wait_for_closed_pipe,
+    registration_reporter::RegistrationReporter,
+    run::{Registrar, RegistrarArgs},
     session::Session,
     signals::Signals,
     table::duration_or_dash,
-    values::parse_lease_id,
+    values::{parse_duration, parse_lease_id},
 };
 use crate::wire::instance::spec_from_proto;
 
@@ -28,10 +28,14 @@ use crate::wire::instance::spec_from_proto;
 ///
 /// The instance is removed when its lease expires, after 15s by default. To keep it registered, use --hold or `roster
 /// run`, re-register it before the lease expires, or renew the lease with `roster lease renew`.
+///
+/// With --hold and --check, this command registers a program that runs elsewhere, such as in another container. The
+/// check and the drain work as in `roster run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   roster register web --port 8080 --hold    # until Ctrl-C
+  roster register db --address db --port 5432 --hold --check tcp
   roster register web/1 --address 10.0.0.7 --port http=8080 --port grpc=9090 --zone a --tag canary
   roster register db --address db.example.com --port 5432 --permanent
   roster register web/1 --port 8080 --lease $(roster lease grant --ttl 30s -o json | jq -r .lease.leaseId)")]
@@ -47,10 +51,22 @@ pub struct RegisterArgs {
     /// Renew the lease until Ctrl-C, then deregister the instance
     #[arg(long)]
     hold: bool,
+    /// Before deregistering, set the status to DRAINING and wait until all watchers have been told, at most 5s; implied by
+    /// --check and --stop-delay
+    #[arg(long, requires = "hold")]
+    drain: bool,
+    /// Extra time between leaving service and exiting, for clients that poll or cache DNS [default: 0s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "hold")]
+    stop_delay: Option<Duration>,
+    #[command(flatten)]
+    check: CheckArgs,
 }
 
 impl RegisterArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        if self.check.is_given() || self.drain || self.stop_delay.is_some() {
+            return self.hold_and_drain(session).await;
+        }
         let mut instance = self.instance.build_record(session).await?;
         self.instance.print_warnings(&mut session.output);
         if self.hold {
@@ -74,6 +90,41 @@ impl RegisterArgs {
             session.output.print_note(&note);
         }
         Ok(())
+    }
+
+    /// Keeps the instance registered and checked until a signal arrives. A second signal cuts the drain short.
+    async fn hold_and_drain(&self, session: &mut Session) -> Result<(), Failure> {
+        if !self.hold {
+            return Err(Failure::Usage("--check, --drain and --stop-delay need --hold".into()));
+        }
+        let mut interrupts = Signals::interrupts()?;
+        self.instance.print_warnings(&mut session.output);
+        let args = RegistrarArgs {
+            instance: &self.instance,
+            check: &self.check,
+            waits_for_port: false,
+            stop_delay: self.stop_delay.unwrap_or_default(),
+        };
+        let mut registrar = Registrar::new(args, session);
+        let response = tokio::select! {
+            result = registrar.register() => result?,
+            _ = interrupts.next() => return Err(interrupted("registering", "the instance")),
+        };
+        print_registration(registrar.session, &response)?;
+        registrar.session.output.flush()?;
+        let result = tokio::select! {
+            error = registrar.keep_registered(final_error) => Err(error.into()),
+            failure = wait_for_closed_pipe() => Err(failure),
+            _ = interrupts.next() => Ok(()),
+        };
+        if result.is_ok() {
+            tokio::select! {
+                () = registrar.leave_service() => {}
+                _ = interrupts.next() => {}
+            }
+        }
+        let registration = registrar.into_registration().expect("it has been started");
+        close(session, registration, result, &mut interrupts).await
     }
 }
 
@@ -122,15 +173,6 @@ fn is_renewal(request: &v1::RegisterRequest, record: v1::Instance) -> bool {
         .clone()
         .and_then(|instance| spec_from_proto(instance).ok());
     has_same_lease && requested == spec_from_proto(record).ok()
-}
-
-/// Assigns a random id if the instance has none. The id is chosen on the client so that it stays the same when the
-/// instance is re-registered.
-pub(super) fn ensure_id(instance: &mut v1::Instance) {
-    let key = instance.key.get_or_insert_default();
-    if key.id.is_empty() {
-        key.id = format!("{:016x}", rand::random::<u64>());
-    }
 }
 
 fn print_registration(session: &mut Session, response: &v1::RegisterResponse) -> Result<(), Failure> {
@@ -186,14 +228,9 @@ async fn register_and_keep_alive(
 ) -> Result<(), Failure> {
     let mut interrupts = Signals::interrupts()?;
     let key = instance::format_key(&instance.key.clone().unwrap_or_default());
-    let interrupt_error = |action| {
-        Failure::OutcomeUnknown(format!(
-            "interrupted while {action}; {key} may remain until its lease expires"
-        ))
-    };
     let (mut registration, response) = tokio::select! {
         result = Registration::start(session.client.clone(), instance, args.ttl) => result?,
-        _ = interrupts.next() => return Err(interrupt_error("registering")),
+        _ = interrupts.next() => return Err(interrupted("registering", &key)),
     };
     print_registration(session, &response)?;
     session.output.flush()?;
@@ -206,22 +243,42 @@ async fn register_and_keep_alive(
         tokio::select! {
             _ = interrupts.next() => break Ok(()),
             failure = wait_for_closed_pipe() => break Err(failure),
-            state = registration.changed() => match state {
-                RegistrationState::Failed(error) | RegistrationState::Registering { last_error: Some(error) }
-                    if error.reason() == Some(Reason::Fenced) =>
-                {
-                    reporter.print_slash_hint(&mut session.output);
-                    break Err(Arc::unwrap_or_clone(error).into());
+            state = registration.changed() => match final_error(&state) {
+                Some(error) => {
+                    if error.reason() == Some(Reason::Fenced) {
+                        reporter.print_slash_hint(&mut session.output);
+                    }
+                    break Err(error.into());
                 }
-                RegistrationState::Failed(error) => break Err(Arc::unwrap_or_clone(error).into()),
-                state => reporter.report(&mut session.output, &state),
+                None => reporter.report(&mut session.output, &state),
             },
         }
     };
+    close(session, registration, result, &mut interrupts).await
+}
+
+/// Returns the error that ends `--hold`, if the state has one.
+fn final_error(state: &RegistrationState) -> Option<Error> {
+    match state {
+        RegistrationState::Registering {
+            last_error: Some(error),
+        } if error.reason() == Some(Reason::Fenced) => Some(Error::clone(error)),
+        RegistrationState::Failed(error) => Some(Error::clone(error)),
+        _ => None,
+    }
+}
+
+/// Deregisters the instance, and returns `result` or else the error of the deregistration.
+async fn close(
+    session: &mut Session,
+    registration: Registration,
+    result: Result<(), Failure>,
+    interrupts: &mut Signals,
+) -> Result<(), Failure> {
     let key = instance::format_key(registration.key());
     let close_result = tokio::select! {
         result = registration.close() => result,
-        _ = interrupts.next() => return Err(interrupt_error("deregistering")),
+        _ = interrupts.next() => return Err(interrupted("deregistering", &key)),
     };
     result?;
     close_result?;
@@ -229,146 +286,8 @@ async fn register_and_keep_alive(
     Ok(())
 }
 
-/// Prints registration state changes, suppressing duplicate messages.
-#[derive(Debug, Default)]
-pub(super) struct RegistrationReporter {
-    is_lost: bool,
-    is_retrying: bool,
-    /// The most recently reported Register response.
-    last_response: Option<Arc<v1::RegisterResponse>>,
-    /// The note for two processes with the same key, until it has been printed.
-    slash_hint: Option<String>,
-}
-
-impl RegistrationReporter {
-    pub(super) fn for_args(args: &InstanceArgs) -> Self {
-        Self {
-            slash_hint: args.slash_hint(),
-            ..Self::default()
-        }
-    }
-
-    /// Like [`Self::report`], but prints the instance's `name` and status each time the instance is registered.
-    pub(super) fn report_with_status(&mut self, output: &mut Output, name: &str, state: &RegistrationState) {
-        let RegistrationState::Registered { response, .. } = state else {
-            return self.report(output, state);
-        };
-        let status = response.instance.as_ref().map(v1::Instance::status).unwrap_or_default();
-        if self
-            .last_response
-            .as_ref()
-            .is_some_and(|last| Arc::ptr_eq(last, response))
-        {
-            output.print_note(&format!("{name} is still registered"));
-        } else {
-            output.print_note(&format!("{name} is registered, {}", status.as_str_name()));
-        }
-        self.on_registered(output, response);
-    }
-
-    /// Records a `response` that has been printed, and says if it replaced another process's record.
-    fn on_registered(&mut self, output: &mut Output, response: &Arc<v1::RegisterResponse>) {
-        if self.last_response.is_none() && response.outcome() == Outcome::TookOver {
-            output.print_note("replaced a record with the same id; if its process still runs, it is no longer listed");
-            self.print_slash_hint(output);
-        }
-        self.is_lost = false;
-        self.is_retrying = false;
-        self.last_response = Some(Arc::clone(response));
-    }
-
-    fn print_slash_hint(&mut self, output: &mut Output) {
-        if let Some(hint) = self.slash_hint.take() {
-            output.print_note(&hint);
-        }
-    }
-
-    pub(super) fn report(&mut self, output: &mut Output, state: &RegistrationState) {
-        match state {
-            RegistrationState::Registered { response, .. } => {
-                // If the lease was lost and quickly replaced, we may have missed the intermediate states.
-                let is_new = matches!(&self.last_response, Some(previous) if !Arc::ptr_eq(previous, response));
-                let cluster_id = |response: &v1::RegisterResponse| Some(response.header.as_ref()?.cluster_id.clone());
-                if is_new && self.last_response.as_deref().and_then(cluster_id) != cluster_id(response) {
-                    output.print_note("the cluster has been restored or replaced; registering again");
-                } else if is_new && !self.is_lost && !self.is_retrying {
-                    output.print_note("the lease may have expired; registering again");
-                }
-                if is_new || self.is_lost || self.is_retrying {
-                    let key = response.instance.as_ref().and_then(|instance| instance.key.clone());
-                    let key = instance::format_key(&key.unwrap_or_default());
-                    output.print_note(&format!("{key} is registered"));
-                }
-                self.on_registered(output, response);
-            }
-            RegistrationState::Lost => {
-                if !std::mem::replace(&mut self.is_lost, true) {
-                    output.print_note("the lease was not renewed in time and may have expired; trying again");
-                }
-            }
-            RegistrationState::Registering { last_error: None } => {
-                if !std::mem::replace(&mut self.is_lost, true) {
-                    output.print_note("the lease expired or was revoked; registering again");
-                }
-            }
-            RegistrationState::Registering {
-                last_error: Some(error),
-            } if error.reason() == Some(Reason::Fenced) => {
-                let consequence = "another process has taken over the instance; registering again once it is gone";
-                output.print_recoverable_error(consequence, error);
-            }
-            RegistrationState::Registering {
-                last_error: Some(error),
-            } => {
-                if !std::mem::replace(&mut self.is_retrying, true) {
-                    output.print_recoverable_error("trying again", error);
-                }
-            }
-            RegistrationState::Failed(error) if error.reason() == Some(Reason::Fenced) => {
-                let consequence = "another process has taken over or removed the instance, so it is no longer \
-                    registered; restart this process (to run both processes, give each its own --id)";
-                output.print_recoverable_error(consequence, error);
-                self.print_slash_hint(output);
-            }
-            RegistrationState::Failed(error) => {
-                output.print_recoverable_error("the instance is not registered", error);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io;
-
-    use super::{
-        super::output::{Format, tests::SharedBuffer},
-        *,
-    };
-    use roster_client::Clock;
-
-    #[test]
-    fn lease_loss_is_reported_even_if_lost_state_was_missed() {
-        let (first, second) = (Arc::default(), Arc::default());
-        let registered_state = |response: &Arc<v1::RegisterResponse>| RegistrationState::Registered {
-            response: Arc::clone(response),
-            valid_until: Clock::default().now(),
-        };
-        let notes = |states: &[RegistrationState]| {
-            let stderr = SharedBuffer::default();
-            let mut output = Output::new(Format::Table, io::sink(), stderr.clone());
-            let mut reporter = RegistrationReporter::default();
-            reporter.on_registered(&mut output, &first);
-            for state in states {
-                reporter.report(&mut output, state);
-            }
-            stderr.text()
-        };
-        assert_eq!(notes(&[registered_state(&first)]), "");
-        let text = notes(&[registered_state(&second), registered_state(&second)]);
-        assert_eq!(text.matches("may have expired; registering again").count(), 1, "{text}");
-        assert_eq!(text.matches("is registered").count(), 1, "{text}");
-        let text = notes(&[RegistrationState::Lost, registered_state(&second)]);
-        assert_eq!(text.lines().count(), 2, "{text}");
-    }
+fn interrupted(action: &str, key: &str) -> Failure {
+    Failure::OutcomeUnknown(format!(
+        "interrupted while {action}; {key} may remain until its lease expires"
+    ))
 }

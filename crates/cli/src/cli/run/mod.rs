@@ -6,6 +6,7 @@ mod port;
 mod registrar;
 
 use std::{
+    convert::Infallible,
     ffi::OsString,
     process::{ExitCode, ExitStatus},
     time::Duration,
@@ -16,7 +17,7 @@ use futures_util::FutureExt as _;
 use rustix::process::Signal;
 use tokio::process::Child;
 
-use self::registrar::Registrar;
+pub(super) use self::registrar::{Registrar, RegistrarArgs};
 use super::{
     check::CheckArgs,
     failure::Failure,
@@ -68,7 +69,7 @@ pub struct RunArgs {
     #[command(flatten)]
     instance: InstanceArgs,
     /// Set the status to UP without waiting for the first TCP port to open
-    #[arg(long)]
+    #[arg(long, conflicts_with = "check")]
     no_wait: bool,
     /// Don't start the command unless the instance can be registered
     #[arg(long)]
@@ -98,10 +99,16 @@ impl RunArgs {
         } else {
             port::claim(&record).await?
         };
-        let mut registrar = Registrar::new(&self, session);
+        let args = RegistrarArgs {
+            instance: &self.instance,
+            check: &self.check,
+            waits_for_port: !self.no_wait,
+            stop_delay: self.stop_delay,
+        };
+        let mut registrar = Registrar::new(args, session);
         if self.require {
             tokio::select! {
-                result = registrar.register() => result?,
+                result = registrar.register() => drop(result?),
                 signal = signals.next_termination_signal() => return Ok(process::signal_exit_code(signal)),
             }
         }
@@ -133,7 +140,7 @@ async fn supervise(
 ) -> Result<ExitStatus, Failure> {
     let mut status = tokio::select! {
         result = process::supervise_until_sigterm(child, signals) => result?,
-        never = registrar.keep_registered() => match never {},
+        never = registrar.keep_registered(|_| None::<Infallible>) => match never {},
     };
     if status.is_none() {
         tokio::select! {

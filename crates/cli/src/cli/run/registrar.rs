@@ -1,6 +1,6 @@
-//! The registration of `roster run`, from the command's start to its exit.
+//! The registration of `roster run` and of a checked `roster register --hold`, from start to exit.
 
-use std::{convert::Infallible, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use futures_util::future::OptionFuture;
 use roster_api::{
@@ -10,16 +10,13 @@ use roster_api::{
 use roster_client::{Client, DEFAULT_TTL, Registration, RegistrationState, new_incarnation};
 use tokio::time::timeout;
 
-use super::{
-    RunArgs,
-    port::{tcp_port, wait_until_open},
-};
+use super::port::{tcp_port, wait_until_open};
 use crate::{
     cli::{
-        check,
+        check::{self, CheckArgs},
         failure::Failure,
-        instance::format_key,
-        register::{RegistrationReporter, ensure_id},
+        instance::{InstanceArgs, ensure_id, format_key},
+        registration_reporter::RegistrationReporter,
         session::Session,
     },
     health_check::HealthCheck,
@@ -34,10 +31,19 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter still, because no instance is left behind without this report.
 const EARLY_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maintains the registration of the instance that represents the child process.
-pub(super) struct Registrar<'a> {
-    args: &'a RunArgs,
-    session: &'a mut Session,
+#[derive(Clone, Copy)]
+pub(in crate::cli) struct RegistrarArgs<'a> {
+    pub(in crate::cli) instance: &'a InstanceArgs,
+    pub(in crate::cli) check: &'a CheckArgs,
+    /// True if the instance is STARTING until its first TCP port is open.
+    pub(in crate::cli) waits_for_port: bool,
+    pub(in crate::cli) stop_delay: Duration,
+}
+
+/// Maintains the registration of the instance that represents a program.
+pub(in crate::cli) struct Registrar<'a> {
+    args: RegistrarArgs<'a>,
+    pub(in crate::cli) session: &'a mut Session,
     detected_address: Option<String>,
     /// The host and port that must accept connections before the status becomes UP.
     pending_port: Option<(String, u16)>,
@@ -46,7 +52,7 @@ pub(super) struct Registrar<'a> {
 }
 
 impl<'a> Registrar<'a> {
-    pub(super) fn new(args: &'a RunArgs, session: &'a mut Session) -> Self {
+    pub(in crate::cli) fn new(args: RegistrarArgs<'a>, session: &'a mut Session) -> Self {
         Self {
             args,
             session,
@@ -60,8 +66,8 @@ impl<'a> Registrar<'a> {
     /// Directs the wait for the port and the health check at the record's address.
     fn aim_at(&mut self, record: &v1::Instance) -> Result<(), Failure> {
         self.detected_address = self.args.instance.address.is_none().then(|| record.address.clone());
-        self.pending_port = tcp_port(record).filter(|_| !self.args.no_wait);
-        self.health_check = self.args.check.health_check(&record.address, &self.args.instance)?;
+        self.pending_port = tcp_port(record).filter(|_| self.args.waits_for_port);
+        self.health_check = self.args.check.health_check(&record.address, self.args.instance)?;
         Ok(())
     }
 
@@ -86,11 +92,11 @@ impl<'a> Registrar<'a> {
     }
 
     /// Registers the instance, and waits for the response.
-    pub(super) async fn register(&mut self) -> Result<(), Failure> {
+    pub(in crate::cli) async fn register(&mut self) -> Result<Arc<v1::RegisterResponse>, Failure> {
         let instance = self.prepare_record().await?;
-        let (registration, _) = Registration::start(self.client(), instance, self.args.instance.ttl).await?;
+        let (registration, response) = Registration::start(self.client(), instance, self.args.instance.ttl).await?;
         self.registration = Some(registration);
-        Ok(())
+        Ok(response)
     }
 
     /// Starts the background registration as soon as the local address can be detected. Detection is retried, because
@@ -111,20 +117,26 @@ impl<'a> Registrar<'a> {
     }
 
     /// Registers the instance if necessary, prints its state changes, and moves it out of STARTING once its port
-    /// accepts connections or its check succeeds.
-    pub(super) async fn keep_registered(&mut self) -> Infallible {
+    /// accepts connections or its check succeeds. Ends once `until` returns a result for a state.
+    pub(in crate::cli) async fn keep_registered<T>(&mut self, until: impl Fn(&RegistrationState) -> Option<T>) -> T {
         if self.registration.is_none() {
             self.registration = Some(self.register_in_background().await);
         }
-        let mut reporter = RegistrationReporter::for_args(&self.args.instance);
+        let mut reporter = RegistrationReporter::for_args(self.args.instance);
         loop {
-            let moved = self.follow_until_moved(&mut reporter).await;
-            self.aim_at(&moved).expect("the check was valid for the old address");
+            match self.follow_until_moved(&mut reporter, &until).await {
+                ControlFlow::Continue(moved) => self.aim_at(&moved).expect("the check was valid for the old address"),
+                ControlFlow::Break(result) => return result,
+            }
         }
     }
 
-    /// Returns the record once it has another address.
-    async fn follow_until_moved(&mut self, reporter: &mut RegistrationReporter) -> v1::Instance {
+    /// Returns the record once it has another address, or else the result of `until`.
+    async fn follow_until_moved<T>(
+        &mut self,
+        reporter: &mut RegistrationReporter,
+        until: impl Fn(&RegistrationState) -> Option<T>,
+    ) -> ControlFlow<T, v1::Instance> {
         let registration = self.registration.as_mut().expect("the caller has started it");
         let moved = |state: &RegistrationState| {
             let (RegistrationState::Registered { response, .. }, Some(address)) = (state, &self.detected_address)
@@ -133,8 +145,12 @@ impl<'a> Registrar<'a> {
             };
             response.instance.clone().filter(|record| record.address != *address)
         };
+        let end = |state: &RegistrationState| match until(state) {
+            Some(result) => Some(ControlFlow::Break(result)),
+            None => moved(state).map(ControlFlow::Continue),
+        };
         if let Some(health_check) = &self.health_check {
-            return check::monitor(health_check, registration, reporter, self.session, moved).await;
+            return check::monitor(health_check, registration, reporter, self.session, end).await;
         }
         loop {
             tokio::select! {
@@ -143,8 +159,8 @@ impl<'a> Registrar<'a> {
                 }
                 state = registration.changed() => {
                     reporter.report_with_status(&mut self.session.output, &format_key(registration.key()), &state);
-                    if let Some(record) = moved(&state) {
-                        return record;
+                    if let Some(result) = end(&state) {
+                        return result;
                     }
                 }
             }
@@ -159,7 +175,7 @@ impl<'a> Registrar<'a> {
     }
 
     /// Takes the instance out of service, and gives its callers time to notice.
-    pub(super) async fn leave_service(&mut self) {
+    pub(in crate::cli) async fn leave_service(&mut self) {
         if let Some(registration) = &mut self.registration {
             let key = format_key(registration.key());
             let note = match registration.drain().await {
@@ -169,6 +185,10 @@ impl<'a> Registrar<'a> {
             self.session.output.print_note(&note);
         }
         tokio::time::sleep(self.args.stop_delay).await;
+    }
+
+    pub(in crate::cli) fn into_registration(self) -> Option<Registration> {
+        self.registration
     }
 
     /// Removes the instance, and records its `failure`, if it has one.
