@@ -166,6 +166,11 @@ pub struct Settings {
     #[arg(require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub cancel_future_watches: Option<bool>,
+    /// After SIGTERM, keep serving while another voter is down, unless the whole cluster is being stopped
+    #[arg(long, env = "ROSTER_STOP_WAITS_FOR_VOTERS", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(require_equals = true)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub stop_waits_for_voters: Option<bool>,
     /// Log level (error, warn, info or debug), or a filter such as info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
@@ -255,6 +260,7 @@ pub struct Config {
     /// The interval at which the leader compares the hashes of all members' states.
     pub state_check_interval: Duration,
     pub(crate) cancels_future_watches: bool,
+    pub(crate) stop_waits_for_voters: bool,
 }
 
 impl Settings {
@@ -300,6 +306,7 @@ impl Settings {
             history_changes: self.history_changes.or(fallback.history_changes),
             state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
             cancel_future_watches: self.cancel_future_watches.or(fallback.cancel_future_watches),
+            stop_waits_for_voters: self.stop_waits_for_voters.or(fallback.stop_waits_for_voters),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
             mounts: self.mounts.or(fallback.mounts),
@@ -379,6 +386,7 @@ impl Settings {
                 .unwrap_or(HISTORY_MAX_CHANGES),
             state_check_interval: self.state_check_interval()?,
             cancels_future_watches: self.cancel_future_watches == Some(true),
+            stop_waits_for_voters: self.stop_waits_for_voters == Some(true),
         };
         if config.role == Some(MemberRole::Replica) && !config.is_join_only() {
             return invalid(

@@ -53,6 +53,8 @@ alarm_kinds! {
         "Start the voters that are down. The change then completes by itself.",
     ReplacementStuck = "REPLACEMENT_STUCK":
         "Check that the new node is running and keeps up, and start the other voters that are down.",
+    StopDelayed = "STOP_DELAYED":
+        "Start or replace the voters that are down. To stop this node anyway, send it SIGINT or kill it.",
     DiskSpaceLow = "DISK_SPACE_LOW":
         "Expand the disk or free up space. Do not delete files in the data directory.",
     DiskSlow = "DISK_SLOW":

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::SystemTime};
 
 use tokio::runtime::Handle;
 
-use super::{alarms::StateCheckCounts, listener::ClientQuotas, monitoring::is_ready, node_storage::NodeStorage};
+use super::{
+    alarms::StateCheckCounts, delayed_stop::DelayedStop, listener::ClientQuotas, monitoring::is_ready,
+    node_storage::NodeStorage,
+};
 use crate::{
     metrics::{Counter, Page, add_process_metrics, http_responses},
     model::Status,
@@ -22,6 +25,7 @@ pub(super) struct Sources {
     pub(super) quotas: ClientQuotas,
     pub(super) tls: Option<Tls>,
     pub(super) counts: Arc<Counts>,
+    pub(super) delayed_stop: DelayedStop,
     started_at: SystemTime,
     runtimes: [(&'static str, Handle); 2],
 }
@@ -34,6 +38,7 @@ impl Sources {
             quotas,
             tls,
             counts: Arc::default(),
+            delayed_stop: DelayedStop::default(),
             started_at: SystemTime::now(),
             runtimes: [("api", Handle::current()), ("raft", raft_runtime)],
         }

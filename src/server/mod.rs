@@ -6,6 +6,7 @@ mod admin_socket;
 mod alarms;
 mod bootstrap;
 mod certificates;
+mod delayed_stop;
 mod dev;
 mod disk;
 mod error;
@@ -29,7 +30,11 @@ pub use self::{
     dev::{DevCluster, DevOptions, run_dev},
     error::ServerError,
 };
-use self::{raft_runtime::RaftRuntime, running_node::RunningNode, signals::Signals};
+use self::{
+    raft_runtime::RaftRuntime,
+    running_node::RunningNode,
+    signals::{SIGTERM, Signals},
+};
 use crate::{
     config::{Config, ConfigError, Settings},
     file_limit,
@@ -122,10 +127,7 @@ async fn run_node(
             }
         };
         let result = tokio::select! {
-            signal = signals.next() => {
-                tracing::info!(signal, "shutting down");
-                Some(Ok(()))
-            }
+            signal = signals.next() => Some(prepare_stop(signal, &node, &config, signals).await),
             error = node.run_until_stopped() => Some(Err(error)),
             () = node.wait_until_replaceable(), if !config.join.is_empty() => None,
         };
@@ -144,6 +146,25 @@ async fn run_node(
         tracing::info!("stopped");
     }
     result
+}
+
+/// Waits for the other voters, if the settings ask for that. Only SIGINT or SIGHUP cut the wait short, because a kubelet
+/// repeats SIGTERM.
+async fn prepare_stop(
+    mut signal: &'static str,
+    node: &RunningNode,
+    config: &Config,
+    signals: &mut Signals,
+) -> Result<(), ServerError> {
+    while config.stop_waits_for_voters && signal == SIGTERM {
+        tokio::select! {
+            () = node.wait_for_other_voters() => break,
+            error = node.run_until_stopped() => return Err(error),
+            next = signals.next() => signal = next,
+        }
+    }
+    tracing::info!(signal, "shutting down");
+    Ok(())
 }
 
 fn parse_log_filter(text: Option<&str>) -> Result<EnvFilter, ConfigError> {

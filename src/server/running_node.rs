@@ -15,6 +15,7 @@ use super::{
     admin_socket, alarms,
     bootstrap::{Bootstrap, checks::check_peer_cluster_ids},
     certificates::load_tls,
+    delayed_stop::DelayedStop,
     disk,
     error::ServerError,
     listener::{self, BoundPort, ClientQuotas},
@@ -50,6 +51,7 @@ pub(super) struct RunningNode {
     node: Node,
     storage: NodeStorage,
     is_ready: watch::Sender<bool>,
+    delayed_stop: DelayedStop,
     ports: Ports,
 }
 
@@ -198,6 +200,7 @@ impl RunningNode {
             is_ready.clone(),
         ));
         tasks.spawn(warn_if_anonymous_admin(node.clone(), is_ready.subscribe()));
+        let delayed_stop = sources.delayed_stop.clone();
         spawn_monitors(tasks, &node, sources, config, raft_runtime);
         tasks.close();
         let cluster_id = identity.cluster_id;
@@ -208,6 +211,7 @@ impl RunningNode {
             node,
             storage,
             is_ready,
+            delayed_stop,
             ports,
         })
     }
@@ -235,6 +239,11 @@ impl RunningNode {
             tracing::warn!(%error, "cannot record the removal in the data directory");
         }
         ServerError::Removed
+    }
+
+    /// Waits until this node can stop without leaving the cluster short of a second voter.
+    pub(super) async fn wait_for_other_voters(&self) {
+        self.delayed_stop.wait(&self.node).await;
     }
 
     /// Waits until this node has lost log entries, and the cluster can replace it.

@@ -6,6 +6,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::ServerError;
 
+pub(super) const SIGTERM: &str = "SIGTERM";
+
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -33,7 +35,7 @@ impl Signals {
     pub(super) async fn next(&mut self) -> &'static str {
         loop {
             tokio::select! {
-                _ = self.terminate.recv() => return "SIGTERM",
+                _ = self.terminate.recv() => return SIGTERM,
                 _ = self.interrupt.recv() => return "SIGINT",
                 _ = self.hangup.recv() => {}
             }

@@ -13,6 +13,7 @@ from prove.cluster import free_port
 
 NAMESPACE = "/api/v1/namespaces/default"
 CONTROLLERS = "statefulset,daemonset,job,cronjob,disruption,serviceaccount,pvc-protection,garbagecollector"
+CONTROLLERS += ",deployment,replicaset,root-ca-cert-publisher"
 
 
 def fetch(request, context):
@@ -28,7 +29,7 @@ def fetch(request, context):
 
 
 class ControlPlane:
-    def __init__(self, harness):
+    def __init__(self, harness, controllers=CONTROLLERS):
         self.harness = harness
         self.directory = harness.new_dir("control-plane")
         self.kubeconfig = self.directory / "kubeconfig"
@@ -37,13 +38,19 @@ class ControlPlane:
         self.token = secrets.token_hex()
         self.write_credentials()
         self.context = ssl.create_default_context(cafile=self.directory / "ca.crt")
-        self.start_api_server(self.start_etcd())
+        self.etcd_url = self.start_etcd()
+        self.start_api_server()
+        if controllers:
+            self.start_controllers(controllers)
+
+    def start_controllers(self, controllers):
         self.spawn(
             "kube-controller-manager",
             kubeconfig=self.kubeconfig,
             leader_elect="false",
             secure_port=0,
-            controllers=CONTROLLERS,
+            controllers=controllers,
+            root_ca_file="ca.crt",
         )
         poll("the controllers run", lambda: self.list("serviceaccounts"), 120, 0.5)
         self.call("PATCH", NAMESPACE, {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
@@ -77,10 +84,10 @@ class ControlPlane:
         )
         return url
 
-    def start_api_server(self, etcd_url):
-        process = self.spawn(
+    def start_api_server(self):
+        process = self.server = self.spawn(
             "kube-apiserver",
-            etcd_servers=etcd_url,
+            etcd_servers=self.etcd_url,
             bind_address="127.0.0.1",
             advertise_address="127.0.0.1",
             secure_port=self.port,
@@ -91,6 +98,7 @@ class ControlPlane:
             service_cluster_ip_range="127.1.0.0/24",
             tls_cert_file="api/tls.crt",
             tls_private_key_file="api/tls.key",
+            authorization_mode="RBAC",
             token_auth_file="users.csv",
             service_account_issuer="test",
             service_account_key_file="api/tls.crt",

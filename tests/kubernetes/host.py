@@ -25,6 +25,7 @@ class Host:
         # Each new pod gets a new address. The chart's ports are fixed, so concurrent runs need separate ranges.
         self.addresses = ipaddress.ip_network(f"127.{random.randrange(16, 255)}.{random.randrange(256)}.0/24").hosts()
         self.pods = {}  # by uid, including those that are gone
+        self.held_down = set()  # the uids of the pods whose containers aren't restarted
         api.call("POST", "/api/v1/nodes", {"metadata": {"name": NAME}})
         self.stopping = threading.Event()
         self.loop = ThreadPoolExecutor(1).submit(self.run)
@@ -62,8 +63,9 @@ class Host:
                 self.api.call("DELETE", f"pods/{name}", {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
             return
         self.publish_names(objects)
-        if all(provided.values()):
-            pod.run(provided, self.image, self.launchers)
+        if all(provided.values()) and uid not in self.held_down:
+            volumes.provide_account(self.api, manifest, directory)
+            pod.run(provided, self.image, self.launchers, self.api.port)
         status = pod.probe()
         if status != pod.reported_status:
             self.publish_names(objects)

@@ -28,7 +28,7 @@ class Pod:
         self.is_stopping = False
         self.reported_status = None
 
-    def run(self, volumes, image, launchers):
+    def run(self, volumes, image, launchers, api_port):
         """Starts the next container, or restarts the current one, if none is running."""
         if self.process.alive:
             return
@@ -43,6 +43,7 @@ class Pod:
                 self.restarts += 1
         spec = self.remaining[0]
         variables = container.environment(self.manifest, spec)
+        variables |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(api_port)}
         mounts = [(volumes[it["name"]], it["mountPath"], it.get("readOnly")) for it in spec["volumeMounts"]]
         is_init = len(self.remaining) > 1
         launcher = launchers / (f"{self.name}.{spec['name']}" if is_init else self.name)

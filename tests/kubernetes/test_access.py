@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-from contextlib import closing
 
 import pytest
 
@@ -11,10 +10,7 @@ from libraries.support import eventually
 from prove.logs import REJECTED_CALL_LOGS
 from prove.runner import REPO_ROOT
 
-from .container import UNSHARE
-from .control_plane import ControlPlane
-from .host import Host
-from .terminal import EXAMPLES, TIMEOUT_S, Terminal
+from .terminal import EXAMPLES, TIMEOUT_S
 
 ACCESS_LOGS = {"rejected a connection": "the test connects without TLS"}
 
@@ -27,16 +23,6 @@ FIRST_POD = "roster-0.roster-nodes.default.svc"
 OPEN_AGENTS = "agents: {enabled: true, tokenSecret: roster-agent}"
 TOKEN = '-H "Authorization: Bearer $(cat ops.token)"'
 AGENT = "roster-agent:8500/v1/catalog/services"
-
-
-@pytest.fixture
-def terminal(harness):
-    if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
-        pytest.skip("needs permission to create a mount namespace with unshare")
-    with closing(Host(harness, ControlPlane(harness))) as host:
-        terminal = Terminal(harness, host)
-        terminal.set_values(base=EXAMPLES["values"], voters="voters: {count: 1}")
-        yield terminal
 
 
 def upgrade(terminal, flags="-f values.yaml", chart=CHART):
@@ -118,6 +104,7 @@ def test_client_port_has_its_own_certificate_and_ca(terminal):
 
 def test_upgrade_with_other_names_only_warns(terminal):
     install_release(terminal, FIRST_POD)
+    upgrade(terminal, "--reuse-values")
     pods = set(terminal.host.pods)
     for flags in ("--reuse-values", "-f values.yaml"):
         notes = upgrade(terminal, flags)

@@ -52,6 +52,12 @@ def render(values):
         ({"networkPolicy": {"enabled": False, "clients": [{"podSelector": {}}]}}, "needs networkPolicy.enabled"),
         ({"backup": {"enabled": True, "tokenSecret": "a"}}, "backup.claim is missing"),
         ({"backup": {"keep": 0}}, "/backup/keep"),
+        ({"backup": {"schedule": "hourly"}}, "/backup/schedule"),
+        ({"voters": {"storage": {"size": "20GB"}}}, "/voters/storage/size"),
+        ({"voters": {"resources": {"limits": {"memory": "1 Gi"}}}}, "/voters/resources/limits/memory"),
+        ({"sync": {"enabled": True, "cluster": "east"}}, "sync.tokenSecret is missing"),
+        ({"sync": {"enabled": True, "tokenSecret": "a"}}, "sync.cluster is missing"),
+        ({"sync": {"cluster": "East"}}, "/sync/cluster"),
     ],
 )
 def test_invalid_values_are_rejected(values, error):
@@ -96,3 +102,10 @@ def test_agents_have_a_namespace_and_stay_on_two_replicas(count):
     output = render({"agents": agents, "replicas": {"count": count}}).stdout
     assert "--namespace=prod" in output
     assert ("--only-endpoints" in output) == (count == 2)
+
+
+def test_all_pods_can_listen_on_ipv6():
+    values = {"agents": AGENTS, "replicas": {"count": 1}, "sync": {"enabled": True, "cluster": "a", "tokenSecret": "a"}}
+    ipv4, ipv6 = (render(values | {"ipv6": is_on}).stdout for is_on in (False, True))
+    assert ipv4.count("=0.0.0.0:") == ipv6.count("=[::]:") == 7
+    assert "0.0.0.0" not in ipv6

@@ -30,6 +30,8 @@ def provide(volume, objects, pod_directory):
 
 
 def project(source, objects, directory):
+    if "serviceAccountToken" in source or "downwardAPI" in source:
+        return True  # see `provide_account`
     kind, decode = ("secret", base64.b64decode) if "secret" in source else ("configMap", str.encode)
     found = objects[f"{kind.lower()}s"].get(source[kind]["name"])
     if not found:
@@ -37,3 +39,13 @@ def project(source, objects, directory):
     for item in source[kind].get("items") or [{"key": key, "path": key} for key in found["data"]]:
         replace_file(directory / item["path"], decode(found["data"][item["key"]]))
     return True
+
+
+def provide_account(api, manifest, pod_directory):
+    """Writes the token and the namespace of the pod's service account, if it mounts them."""
+    for volume in manifest["spec"]["volumes"]:
+        directory = pod_directory / "volumes" / volume["name"]
+        if volume["name"].startswith("kube-api-access-") and not (directory / "token").exists():
+            response = api.call("POST", f"serviceaccounts/{manifest['spec']['serviceAccountName']}/token", {"spec": {}})
+            replace_file(directory / "token", response["status"]["token"].encode())
+            replace_file(directory / "namespace", b"default")

@@ -13,6 +13,7 @@ from prove.cluster import child_env, free_port
 
 DIRECTORIES = {
     "consul": "consul/bin",
+    "coredns": "coredns/bin",
     "etcd": "etcd-server/usr/bin",
     "helm": "kubernetes-helm/bin",
     "kube-apiserver": "kubernetes-server/bin",

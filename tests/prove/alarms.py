@@ -8,6 +8,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import struct
 from contextlib import ExitStack, closing
 
@@ -417,6 +418,29 @@ def different_versions(harness):
         expect_raised(leader, "UPGRADE_INCOMPLETE", f"{newer} on {follower.name}")
         cluster.proxy.replacements.clear()
         expect_cleared(leader, "UPGRADE_INCOMPLETE")
+
+
+@alarm_check("for-a-delayed-stop", "STOP_DELAYED")
+def delayed_stop(harness):
+    with closing(harness.new_cluster("delayed")) as cluster:
+        for server in cluster:
+            server.flags["stop_waits_for_voters"] = True
+        cluster.start()
+        stopping, down, other = cluster.nodes
+        down.kill()
+        stopping.signal(signal.SIGTERM)
+        expect_raised(stopping, "STOP_DELAYED", f"until {down.name} is up")
+        # A kubelet repeats the signal.
+        stopping.signal(signal.SIGTERM)
+        cluster.cli("register", "web/a", "--address", "10.0.0.7", "--permanent")
+        require(stopping.alive, "the node has stopped")
+        down.start()
+        assert_equal(stopping.wait(TIMEOUT_S), 0, "exit code once all voters are up")
+
+        other.signal(signal.SIGTERM)
+        expect_raised(other, "STOP_DELAYED", f"until {stopping.name} is up")
+        down.signal(signal.SIGTERM)
+        assert_equal([down.wait(TIMEOUT_S), other.wait(TIMEOUT_S)], [0, 0], "exit codes when all voters stop")
 
 
 @alarm_check("for-a-slow-link", "LINK_SLOW")

@@ -43,6 +43,11 @@ replicas:
 # The pods that you have removed with `roster cluster remove`. The chart refuses to lower a count without this.
 removedMembers: []
 
+# Allow an upgrade that restarts the voters although one of them is down. Set it for one upgrade, with --set.
+upgradeWhileDown: false
+
+ipv6: false  # listen on IPv6 as well as IPv4; required if the pods have no IPv4 address
+
 # The service for clients, which leads to the voters that are ready.
 service:
   type: ClusterIP
@@ -83,12 +88,27 @@ agents:
   nodeSelector: {}
   tolerations: []
 
+# Registers the endpoints of the Services that have the label roster/sync=true; see docs/use/kubernetes.md.
+sync:
+  enabled: false
+  cluster: ""  # a name for this Kubernetes cluster; required
+  tokenSecret: ""  # with token; required with TLS
+  fromNamespaces: []  # the Kubernetes namespaces to read; by default, all, which needs a ClusterRole
+  namespace: default  # the Roster namespace to write
+  ttl: 10m  # the time after which the instances expire if no replica of the sync runs
+  endpoints: []  # the nodes of a Roster cluster that runs elsewhere; by default, this release's voters
+  count: 2
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  nodeSelector: {}
+  tolerations: []
+
 backup:
   enabled: false
   schedule: "0 * * * *"
   keep: 48  # the number of backups
   claim: ""  # an existing volume claim
-  tokenSecret: ""  # with an admin's token; required with TLS
+  tokenSecret: ""  # with a token that has the grant --backups; required with TLS
   reader: false  # run a pod from which you can copy the backups
   resources:
     requests: {cpu: 100m, memory: 256Mi}

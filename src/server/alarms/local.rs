@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Sources, problem::Problem};
+use super::{
+    Sources,
+    problem::{Problem, join_names},
+};
 use crate::{
     node::{AlarmKind, Node},
     quota::Quota,
@@ -33,6 +36,7 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
     let texts = [
         (AlarmKind::NoQuorum, text_if(is_silent && !is_behind, "cannot reach a quorum: writes sent to it fail")),
         (AlarmKind::MemberLagging, text_if(is_silent && is_behind, "is behind the leader: its reads are stale")),
+        (AlarmKind::StopDelayed, describe_delayed_stop(sources)),
         (AlarmKind::DiskSpaceLow, describe_disk_space(node.raft().disk_space(), disk)),
         (AlarmKind::DiskSlow, describe_slow_disk(disk, sources.storage.log.typical_sync())),
         (AlarmKind::RemoteStale, describe_stale_remotes(node)),
@@ -49,6 +53,16 @@ pub(super) fn problems(node: &Node, sources: &Sources, contact_timeout: Duration
         .filter_map(problem)
         .chain(check_quorum_disk_space(node))
         .collect()
+}
+
+fn describe_delayed_stop(sources: &Sources) -> Option<String> {
+    let voters = sources.delayed_stop.awaited_voters();
+    (!voters.is_empty()).then(|| {
+        format!(
+            "was told to stop, and keeps serving until {} is up",
+            join_names(&voters)
+        )
+    })
 }
 
 /// Returns a problem if this node is the leader, and rejects the writes that add data.

@@ -36,3 +36,8 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "roster.literal" -}}
 {{ replace "$" "$$" . | quote }}
 {{- end }}
+
+{{/* The host on which the pods listen. */}}
+{{- define "roster.listenHost" -}}
+{{ if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}
+{{- end }}

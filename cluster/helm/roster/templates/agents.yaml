@@ -66,7 +66,7 @@ spec:
             - --only-endpoints
             {{- end }}
             {{- range $agents.protocols }}
-            - --{{ . }}=0.0.0.0:{{ get $ports . }}
+            - --{{ . }}={{ include "roster.listenHost" $ }}:{{ get $ports . }}
             {{- end }}
             {{- with $agents.import }}
             - {{ print "--import=" . | include "roster.literal" }}

@@ -1,11 +1,17 @@
 {{- $backup := .Values.backup }}
 {{- if $backup.reader }}
+{{- $shared := pick .Values "image" "priorityClassName" "podSecurityContext" "securityContext" }}
+{{- $checksum := list $shared (pick $backup "claim" "resources" "nodeSelector" "tolerations") | toJson | sha256sum }}
+{{- $running := lookup "v1" "Pod" .Release.Namespace (print .Release.Name "-backup-reader") }}
+{{- if ne (dig "metadata" "annotations" "roster/pod-checksum" $checksum $running) $checksum }}
+  {{- fail "cannot change the backup reader, because a pod is immutable: upgrade with backup.reader=false first" }}
+{{- end }}
 apiVersion: v1
 kind: Pod
 metadata:
   name: {{ .Release.Name }}-backup-reader
   labels: {{- include "roster.labels" (list . "backup-reader") | nindent 4 }}
-  annotations: {{ toJson .Values.podAnnotations }}
+  annotations: {{ merge (dict "roster/pod-checksum" $checksum) .Values.podAnnotations | toJson }}
 spec:
   {{- include "roster.pod" (list . $backup) | nindent 2 }}
   terminationGracePeriodSeconds: 1

@@ -9,13 +9,16 @@
 {{- if gt (add .Values.voters.count .Values.replicas.count) 16 }}
   {{- fail "too many nodes: voters.count and replicas.count may add up to at most 16" }}
 {{- end }}
-{{- range $key, $client := pick .Values "agents" "backup" }}
+{{- range $key, $client := pick .Values "agents" "backup" "sync" }}
   {{- if and $client.enabled $.Values.tls.secret (not $client.tokenSecret) }}
     {{- fail (printf "%s.tokenSecret is missing: a cluster with TLS requires tokens" $key) }}
   {{- end }}
 {{- end }}
 {{- if and (or .Values.backup.enabled .Values.backup.reader) (not .Values.backup.claim) }}
   {{- fail "backup.claim is missing: name the volume claim for the backups" }}
+{{- end }}
+{{- if and (.Values.sync).enabled (not .Values.sync.cluster) }}
+  {{- fail "sync.cluster is missing: name this Kubernetes cluster, differently from any other that feeds Roster" }}
 {{- end }}
 {{- $datacenters := list .Values.datacenter }}
 {{- range .Values.remotes }}
@@ -39,6 +42,8 @@
     {{- end }}
   {{- end }}
 {{- end }}
+
+{{- range list "voter" "replica" }}{{ include "roster.checkStorage" (list $ .) }}{{ end }}
 
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" dict }}
 {{- /* The first restarted pod couldn't reach the others, and the rollout would stop there. */}}
