@@ -50,6 +50,7 @@ pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
 pub(crate) use self::datacenters::{Datacenters, Mirror, Remote, Source, SourceError};
 pub(crate) use self::renewals::RenewalPace;
 pub(crate) use self::space::Shortage;
+pub(crate) use self::status::StopPhase;
 use self::{
     active_watches::ActiveWatches,
     barrier::BarrierHandle,
@@ -132,6 +133,7 @@ struct Inner {
     check_in_requested: Notify,
     role: OnceLock<Option<MemberRole>>,
     cancels_future_watches: OnceLock<bool>,
+    stop_phase: parking_lot::Mutex<Option<StopPhase>>,
     started_at: Duration,
     started_with_data: bool,
     /// Cancelled when the node shuts down.

@@ -45,6 +45,7 @@ impl Node {
             datacenters: OnceLock::new(),
             role: OnceLock::new(),
             cancels_future_watches: OnceLock::new(),
+            stop_phase: Default::default(),
             started_at: parts.clock.now(),
             started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.history_start().0 > 0,
             stop: shutdown.child_token(),

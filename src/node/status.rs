@@ -1,10 +1,13 @@
 //! The status of a node, and the hash of its state.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use tokio::time::Instant;
 
-use super::{Node, NodeError, error::Failure};
+use super::{Alarm, AlarmKind, Health, Node, NodeError, error::Failure};
 use crate::{
     blocking,
     model::{LogIndex, Member, MemberRole},
@@ -34,6 +37,18 @@ impl NodeStatus {
     }
 }
 
+/// The progress of a stop with `--stop-waits-for-voters`, which the other voters read in the node's status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StopPhase {
+    Pending,
+    Decided,
+}
+
+impl StopPhase {
+    /// The role in the status of a node that has decided to stop.
+    pub(crate) const DECIDED_ROLE: &str = "stopped";
+}
+
 /// A follower reports the lease clock as running if its state is at most this old.
 const LEASE_CLOCK_STALE_AFTER: Duration = Duration::from_secs(2);
 
@@ -50,6 +65,26 @@ impl Node {
 
     pub(crate) fn cancels_future_watches(&self) -> bool {
         self.0.cancels_future_watches.get() == Some(&true)
+    }
+
+    pub(crate) fn set_stop_phase(&self, phase: StopPhase) {
+        *self.0.stop_phase.lock() = Some(phase);
+    }
+
+    pub(crate) fn stop_phase(&self) -> Option<StopPhase> {
+        *self.0.stop_phase.lock()
+    }
+
+    /// Returns the alarm that announces a stop, unless the periodic check has raised it. That check is too late for a
+    /// voter that is told to stop at the same time.
+    pub(crate) fn pending_stop_alarm(&self, health: &Health) -> Option<Alarm> {
+        let kind = AlarmKind::StopDelayed;
+        health.alarms.iter().all(|alarm| alarm.kind != kind).then(|| Alarm {
+            kind,
+            member: Some(self.name().clone()),
+            text: format!("{} was told to stop", self.name()),
+            since: SystemTime::now(),
+        })
     }
 
     pub(crate) fn is_replica(&self) -> bool {

@@ -21,7 +21,7 @@ mod running_node;
 mod signals;
 mod watchdog;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, pin::pin};
 
 use tokio::runtime::Builder;
 use tracing_subscriber::EnvFilter;
@@ -156,9 +156,10 @@ async fn prepare_stop(
     config: &Config,
     signals: &mut Signals,
 ) -> Result<(), ServerError> {
+    let mut may_stop = pin!(node.wait_for_other_voters());
     while config.stop_waits_for_voters && signal == SIGTERM {
         tokio::select! {
-            () = node.wait_for_other_voters() => break,
+            () = &mut may_stop => break,
             error = node.run_until_stopped() => return Err(error),
             next = signals.next() => signal = next,
         }

@@ -9,7 +9,14 @@ import pytest
 
 from clients.mounted import OUTAGE_LOGS
 from prove.checks import poll
-from prove.logs import REJECTED_CALL_LOGS, REMOVAL_LOGS, REPLACED_CLUSTER_LOGS, STALE_REMOTE_LOGS
+from prove.logs import (
+    LAST_NODE_LOGS,
+    REJECTED_CALL_LOGS,
+    REMOVAL_LOGS,
+    REPLACED_CLUSTER_LOGS,
+    STALE_REMOTE_LOGS,
+    STOP_DELAYED_LOGS,
+)
 
 from .container import UNSHARE
 from .control_plane import ControlPlane
@@ -20,9 +27,10 @@ pytestmark = pytest.mark.full
 
 VOTERS = ["roster-0", "roster-1", "roster-2"]
 REPLICAS = ["roster-replica-0", "roster-replica-1"]
+RUNBOOK_LOGS = OUTAGE_LOGS | REJECTED_CALL_LOGS | REMOVAL_LOGS | REPLACED_CLUSTER_LOGS | STALE_REMOTE_LOGS
 
 
-@pytest.mark.expected_logs(OUTAGE_LOGS | REJECTED_CALL_LOGS | REMOVAL_LOGS | REPLACED_CLUSTER_LOGS | STALE_REMOTE_LOGS)
+@pytest.mark.expected_logs(RUNBOOK_LOGS | LAST_NODE_LOGS | STOP_DELAYED_LOGS)
 def test_release_keeps_its_data_through_every_runbook(harness):
     if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
         pytest.skip("needs permission to create a mount namespace with unshare")

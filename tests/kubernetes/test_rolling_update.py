@@ -12,8 +12,8 @@ from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-import roster
 
+import roster
 from libraries.support import Service, eventually
 
 from .control_plane import ControlPlane

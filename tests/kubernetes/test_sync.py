@@ -67,6 +67,9 @@ def test_endpoints_become_instances_with_tls_and_a_node_down(harness, api):
     assert web.statuses()[B] == "UP"
     cluster.cli("deregister", f"web/{B}")
     eventually(lambda: B in web.records())
+    for key in ("k8s-namespace", "k8s-cluster"):
+        cluster.cli("update", f"web/{B}", "--meta", f"{key}-")
+        eventually(lambda key=key: key in web.records()[B].metadata)
 
     api.call("PATCH", "services/shop", {"metadata": {"labels": {"roster/sync": None}}})
     eventually(web.records, foreign)
@@ -139,3 +142,30 @@ def test_replicas_and_clusters_do_not_fight(harness, api):
     assert {id: record for id, record in web.records().items() if id != C} == before
     eventually(lambda: second.metric("differences"), 0)
     assert cluster["n1"].node.status().header.revision == revision + 1
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | PROBLEM_LOGS | ROSTER_OUTAGE_LOGS | API_OUTAGE_LOGS)
+def test_lost_grant_or_role_does_not_stop_the_rest(harness, api):
+    cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("single", size=1)).start()
+    web, db = Service(cluster, "web"), Service(cluster, "db")
+    for name in ("web", "db"):
+        create_service(api, name)
+        put_slice(api, name, [endpoint("a", "10.0.0.1")])
+    sync = Sync(harness, api, cluster, token=cluster.token).start()
+    eventually(lambda: (web.statuses(), db.statuses()), ({A: "UP"}, {A: "UP"}))
+    sync.process.kill()
+
+    rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
+    rules = [{"apiGroups": ["*"], "resources": ["*"], "verbs": ["list", "watch"]}]
+    api.call("POST", f"{rbac}/roles", {"metadata": {"name": "sync"}, "rules": rules})
+    binding = {"roleRef": {"kind": "Role", "name": "sync"}, "subjects": [{"kind": "User", "name": "sync"}]}
+    api.call("POST", f"{rbac}/rolebindings", {"metadata": {"name": "sync"}, **binding})
+    config = json.loads(api.kubeconfig.read_text())
+    config["users"][0]["user"]["as"] = "sync"
+    api.kubeconfig.write_text(json.dumps(config))
+    token = cluster.create_token("web", "--read", "*", "--write", "web")
+    sync = Sync(harness, api, cluster, "--from-namespace=default,gone", token=token).start()
+    put_slice(api, "web", [endpoint("b", "10.0.0.2")])
+    eventually(web.statuses, {B: "UP"})
+    eventually(lambda: 'in the namespace "gone"' in sync.process.output())
+    assert not sync.is_ready()

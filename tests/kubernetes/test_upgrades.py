@@ -7,10 +7,11 @@ import pytest
 
 from clients.mounted import OUTAGE_LOGS
 from libraries.support import eventually
+from prove.logs import LAST_NODE_LOGS, STOP_DELAYED_LOGS
 
 from .terminal import TIMEOUT_S
 
-pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | {"kind=STOP_DELAYED": "a voter is down"})]
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | LAST_NODE_LOGS | STOP_DELAYED_LOGS)]
 
 CHART = "cluster/helm/roster"
 

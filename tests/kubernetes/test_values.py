@@ -57,6 +57,8 @@ def render(values):
         ({"voters": {"resources": {"limits": {"memory": "1 Gi"}}}}, "/voters/resources/limits/memory"),
         ({"sync": {"enabled": True, "cluster": "east"}}, "sync.tokenSecret is missing"),
         ({"sync": {"enabled": True, "tokenSecret": "a"}}, "sync.cluster is missing"),
+        ({"voters": {"resources": {"limits": {"memory": "0.25Gi"}}}}, "memory, 512Mi, is above the limit"),
+        ({"voters": {"resources": {"limits": {"cpu": 0.4}}}}, "cpu, 500m, is above the limit"),
         ({"sync": {"cluster": "East"}}, "/sync/cluster"),
     ],
 )
@@ -109,3 +111,8 @@ def test_all_pods_can_listen_on_ipv6():
     ipv4, ipv6 = (render(values | {"ipv6": is_on}).stdout for is_on in (False, True))
     assert ipv4.count("=0.0.0.0:") == ipv6.count("=[::]:") == 7
     assert "0.0.0.0" not in ipv6
+
+
+def test_limits_may_equal_the_requests():
+    result = render({"voters": {"resources": {"limits": {"cpu": 0.5, "memory": "0.5Gi"}}}})
+    assert result.returncode == 0, result.stderr

@@ -23,7 +23,7 @@ from .full_disk import EXPECTED_LOGS as FULL_DISK_LOGS
 from .full_disk import mount_small_disk
 from .images import roll_back, take_image
 from .load import BackgroundWriter
-from .logs import NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS, REMOVAL_LOGS
+from .logs import LAST_NODE_LOGS, NO_QUORUM_LOGS, OPEN_CLUSTER_LOGS, REMOVAL_LOGS
 from .operations import Authority, remove, replace_file, stop
 from .stubs import pb
 
@@ -420,7 +420,7 @@ def different_versions(harness):
         expect_cleared(leader, "UPGRADE_INCOMPLETE")
 
 
-@alarm_check("for-a-delayed-stop", "STOP_DELAYED")
+@alarm_check("for-a-delayed-stop", "STOP_DELAYED", expected_logs=LAST_NODE_LOGS)
 def delayed_stop(harness):
     with closing(harness.new_cluster("delayed")) as cluster:
         for server in cluster:
@@ -433,13 +433,21 @@ def delayed_stop(harness):
         # A kubelet repeats the signal.
         stopping.signal(signal.SIGTERM)
         cluster.cli("register", "web/a", "--address", "10.0.0.7", "--permanent")
-        require(stopping.alive, "the node has stopped")
+        other.pause()
+        poll("the node misses both voters", lambda: other.name in find_alarm(stopping, "STOP_DELAYED").text, TIMEOUT_S)
+        other.resume()
         down.start()
         assert_equal(stopping.wait(TIMEOUT_S), 0, "exit code once all voters are up")
 
+        stopping.start()
+        cluster.wait_ready()
+        for server in (stopping, down):
+            server.signal(signal.SIGTERM)
+        first = poll("one voter stops", lambda: next((it for it in (stopping, down) if not it.alive), None), TIMEOUT_S)
+        stopping, down = first, (down if first is stopping else stopping)
+        expect_raised(down, "STOP_DELAYED", f"until {stopping.name} is up")
+
         other.signal(signal.SIGTERM)
-        expect_raised(other, "STOP_DELAYED", f"until {stopping.name} is up")
-        down.signal(signal.SIGTERM)
         assert_equal([down.wait(TIMEOUT_S), other.wait(TIMEOUT_S)], [0, 0], "exit codes when all voters stop")
 
 

@@ -10,7 +10,7 @@ use crate::{
     blocking,
     model::{Member, MemberRole, Role},
     mount::Adapter,
-    node::{Alarm, Node},
+    node::{Alarm, Node, StopPhase},
     peer::PeerError,
     quota::Quota,
     registry::Outcome,
@@ -45,12 +45,15 @@ pub(in crate::service) struct ClusterService {
 
 pub(in crate::service) fn local_status(node: &Node) -> v1::GetNodeStatusResponse {
     let header = Some(stale_header(node));
-    let (status, health) = (node.status(), node.health());
+    let (status, health, stop_phase) = (node.status(), node.health(), node.stop_phase());
+    let pending_stop = stop_phase.and_then(|_| node.pending_stop_alarm(&health));
     v1::GetNodeStatusResponse {
         header,
         version: env!("CARGO_PKG_VERSION").into(),
         role: if node.is_replica() {
             MemberRole::Replica.name()
+        } else if stop_phase == Some(StopPhase::Decided) {
+            StopPhase::DECIDED_ROLE
         } else {
             status.role.name()
         }
@@ -62,7 +65,7 @@ pub(in crate::service) fn local_status(node: &Node) -> v1::GetNodeStatusResponse
         lease_clock_running: status.lease_clock_running,
         uptime: Some(duration_to_proto(status.uptime)),
         mounts_hash: node.mounts().hash(Adapter::Etcd),
-        alarms: health.alarms.iter().map(alarm_to_proto).collect(),
+        alarms: health.alarms.iter().chain(&pending_stop).map(alarm_to_proto).collect(),
         disk_free_bytes: health.disk_free_bytes.and_then(|bytes| bytes.try_into().ok()),
     }
 }

@@ -8,8 +8,9 @@ highest number down, and only waits for the pods that it has passed. Takes the r
 {{- $root := first . }}
 {{- $release := $root.Release }}
 {{- $running := lookup "apps/v1" "StatefulSet" $release.Namespace $release.Name }}
-{{- $isChanged := ne (dig "metadata" "annotations" "roster/pod-checksum" "" $running) (last .) }}
-{{- if and $isChanged (not $root.Values.upgradeWhileDown) }}
+{{- $checksum := dig "metadata" "annotations" "roster/pod-checksum" "" $running }}
+{{- /* The pods of an earlier chart have no checksum, and wouldn't wait for the voter that is down. */}}
+{{- if and (ne $checksum (last .)) (not (and $checksum $root.Values.upgradeWhileDown)) }}
   {{- $down := "" }}
   {{- range until (min (dig "spec" "replicas" 0 $running) $root.Values.voters.count | int) }}
     {{- $name := printf "%s-%d" $release.Name . }}
@@ -27,16 +28,28 @@ highest number down, and only waits for the pods that it has passed. Takes the r
 {{- end }}
 {{- end }}
 
-{{/* The number of bytes in a quantity. The API server rewrites 1024Mi as 1Gi. */}}
-{{- define "roster.bytes" -}}
+{{/* The value of a quantity, in thousandths. The API server rewrites 1024Mi as 1Gi. */}}
+{{- define "roster.amount" -}}
 {{- $unit := regexFind "([KMGTPE]i|[mkMGTPE])$" . }}
 {{- $base := ternary 1024 1000 (hasSuffix "i" $unit) }}
-{{- $bytes := trimSuffix $unit . | float64 }}
-{{- if eq $unit "m" }}{{ $bytes = divf $bytes 1000 }}{{ end }}
+{{- $amount := trimSuffix $unit . | float64 }}
+{{- if eq $unit "m" }}{{ $amount = divf $amount 1000 }}{{ end }}
 {{- range get (dict "k" 1 "K" 1 "M" 2 "G" 3 "T" 4 "P" 5 "E" 6) (trimSuffix "i" $unit) | int | until }}
-  {{- $bytes = mulf $bytes $base }}
+  {{- $amount = mulf $amount $base }}
 {{- end }}
-{{- ceil $bytes | int64 }}
+{{- mulf $amount 1000 | ceil }}
+{{- end }}
+
+{{/* Refuses a request above its limit. Takes the name of a component and its resources. */}}
+{{- define "roster.checkResources" -}}
+{{- $component := first . }}
+{{- range $name, $limit := (last .).limits }}
+  {{- with and $limit (get ((last $).requests | default dict) $name) }}
+    {{- if gt (include "roster.amount" (toString .) | float64) (include "roster.amount" (toString $limit) | float64) }}
+      {{- fail (printf "%s.resources: the request for %s, %v, is above the limit of %v" $component $name . $limit) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{/* Refuses a change of the volume claim template, which is immutable. Takes the root and the role. */}}
@@ -48,7 +61,7 @@ highest number down, and only waits for the pods that it has passed. Takes the r
 {{- range and $nodes.count (dig "spec" "volumeClaimTemplates" list $running) | default list }}
   {{- $size := .spec.resources.requests.storage }}
   {{- $advice := "see \"Change the volumes\" in docs/operate/kubernetes.md" }}
-  {{- if ne (include "roster.bytes" $size) (include "roster.bytes" $nodes.storage.size) }}
+  {{- if ne (include "roster.amount" $size) (include "roster.amount" $nodes.storage.size) }}
     {{- fail (printf "cannot change %s.storage.size from %s in an upgrade: %s" $key $size $advice) }}
   {{- end }}
   {{- if ne (.spec.storageClassName | default "") ($nodes.storage.className | default "") }}

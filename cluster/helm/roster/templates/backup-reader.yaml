@@ -1,7 +1,7 @@
 {{- $backup := .Values.backup }}
 {{- if $backup.reader }}
-{{- $shared := pick .Values "image" "priorityClassName" "podSecurityContext" "securityContext" }}
-{{- $checksum := list $shared (pick $backup "claim" "resources" "nodeSelector" "tolerations") | toJson | sha256sum }}
+{{- $shared := pick .Values "priorityClassName" "podSecurityContext" "securityContext" }}
+{{- $checksum := list $shared (omit .Values.image "repository" "tag") (pick $backup "claim" "resources" "nodeSelector" "tolerations") | toJson | sha256sum }}
 {{- $running := lookup "v1" "Pod" .Release.Namespace (print .Release.Name "-backup-reader") }}
 {{- if ne (dig "metadata" "annotations" "roster/pod-checksum" $checksum $running) $checksum }}
   {{- fail "cannot change the backup reader, because a pod is immutable: upgrade with backup.reader=false first" }}

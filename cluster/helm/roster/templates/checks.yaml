@@ -20,6 +20,11 @@
 {{- if and (.Values.sync).enabled (not .Values.sync.cluster) }}
   {{- fail "sync.cluster is missing: name this Kubernetes cluster, differently from any other that feeds Roster" }}
 {{- end }}
+{{- range $key, $component := pick .Values "voters" "replicas" "agents" "backup" "sync" }}
+  {{- if or $component.enabled $component.reader (and $component.count (ne $key "sync")) }}
+    {{- include "roster.checkResources" (list $key ($component.resources | default dict)) }}
+  {{- end }}
+{{- end }}
 {{- $datacenters := list .Values.datacenter }}
 {{- range .Values.remotes }}
   {{- if has .name $datacenters }}

@@ -1,4 +1,5 @@
-//! The leases that hold the instances: one for each Kubernetes namespace.
+//! The leases that hold the instances: one for each service and Kubernetes namespace. A token can only renew a lease
+//! if it may write all its instances.
 //!
 //! A lease's id follows from the settings, so all replicas and restarts of a sync share it.
 
@@ -24,10 +25,10 @@ const CONCURRENT_RENEWALS: usize = 16;
 /// The id and the TTL of each lease that holds an instance of the sync.
 pub(super) type Leases = BTreeSet<(i64, Duration)>;
 
-pub(super) fn lease_id(config: &Config, kubernetes_namespace: &str) -> i64 {
+pub(super) fn lease_id(config: &Config, kubernetes_namespace: &str, service: &str) -> i64 {
     let (cluster, namespace, ttl_ms) = (&config.cluster, &config.namespace, config.ttl.as_millis());
     let hash = Sha256::digest(format!(
-        "kubernetes/{cluster}/{kubernetes_namespace}/{namespace}/{ttl_ms}"
+        "kubernetes/{cluster}/{kubernetes_namespace}/{namespace}/{service}/{ttl_ms}"
     ));
     let bits = i64::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"));
     CHOSEN_ID_MIN | (bits & (CHOSEN_ID_MIN - 1))
@@ -77,6 +78,6 @@ mod tests {
     /// Another id would leave the instances of an earlier version on their old lease.
     #[test]
     fn lease_id_is_stable() {
-        assert_eq!(lease_id(&Config::for_tests(), "shop"), 5_332_222_622_302_050_119);
+        assert_eq!(lease_id(&Config::for_tests(), "shop", "web"), 5_392_603_723_460_578_096);
     }
 }

@@ -36,21 +36,39 @@ pub(super) struct Status {
     pub(super) lists: u64,
 }
 
-pub(super) async fn serve(listener: Option<TcpListener>, status: &watch::Receiver<Status>) -> Infallible {
+impl Status {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            follows_kubernetes: self.follows_kubernetes && other.follows_kubernetes,
+            follows_roster: self.follows_roster && other.follows_roster,
+            instances: self.instances + other.instances,
+            differences: self.differences + other.differences,
+            problems: self.problems + other.problems,
+            writes: self.writes + other.writes,
+            lists: self.lists + other.lists,
+        }
+    }
+}
+
+pub(super) async fn serve(listener: Option<TcpListener>, statuses: &[watch::Receiver<Status>]) -> Infallible {
     if let Some(listener) = &listener {
         let started_at = SystemTime::now();
         let log = |error| tracing::debug!(target: "roster::sync", %error, "cannot accept a connection");
         let connections = stream::repeat(()).then(|()| listen::accept(listener, Ok, log));
         connections
-            .for_each_concurrent(CONNECTIONS_MAX, |(stream, _)| answer(stream, status, started_at))
+            .for_each_concurrent(CONNECTIONS_MAX, |(stream, _)| answer(stream, statuses, started_at))
             .await;
     }
     future::pending().await
 }
 
-async fn answer(stream: TcpStream, status: &watch::Receiver<Status>, started_at: SystemTime) {
+async fn answer(stream: TcpStream, statuses: &[watch::Receiver<Status>], started_at: SystemTime) {
     let service = service_fn(|request| {
-        let status = *status.borrow();
+        let status = statuses
+            .iter()
+            .map(|it| *it.borrow())
+            .reduce(Status::plus)
+            .unwrap_or_default();
         future::ok::<_, Infallible>(respond(request.uri().path(), &status, started_at))
     });
     let mut builder = http1::Builder::new();

@@ -3,16 +3,20 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
+    pin::pin,
     time::Duration,
 };
 
-use futures_util::{FutureExt as _, future::join_all};
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    future::{join_all, select_all, try_join_all},
+};
 use roster_api::v1;
-use roster_client::{Client, Step, WatchEvent, Watcher};
+use roster_client::{Client, Step, WatchEvent};
 use tokio::{
     net::TcpListener,
     sync::watch,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 
 use super::{
@@ -30,7 +34,6 @@ use crate::throttle::Throttle;
 const DISPUTE_GRACE: Duration = Duration::from_secs(1);
 /// The pause between two lists, for disputes and after errors.
 const LIST_INTERVAL_MIN: Duration = Duration::from_secs(2);
-const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONCURRENT_WRITES: usize = 128;
 /// The number of updates that may be handled at once, so that writes go on during a flood.
 const UPDATES_PER_ROUND: usize = 256;
@@ -38,12 +41,20 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Syncs until the future is dropped. Only fails if Roster refuses the first watch, or the configuration is invalid.
 pub async fn run(config: &Config, client: &Client, listener: Option<TcpListener>) -> Result<Infallible, Error> {
-    let sync = Syncer::new(Target { client, config }).await?;
-    let (leases, status) = (sync.leases.subscribe(), sync.published.subscribe());
+    // Each namespace has a loop of its own, so that one without a Role doesn't stop the others.
+    let only = |namespace: &String| Config {
+        from_namespaces: vec![namespace.clone()],
+        ..config.clone()
+    };
+    let mut scopes: Vec<_> = config.from_namespaces.iter().map(only).collect();
+    if scopes.is_empty() {
+        scopes.push(config.clone());
+    }
+    let syncers = try_join_all(scopes.iter().map(|config| Syncer::new(Target { client, config }))).await?;
+    let statuses: Vec<_> = syncers.iter().map(|sync| sync.published.subscribe()).collect();
     tokio::select! {
-        result = sync.run() => result,
-        never = leases::keep_renewing(client, leases) => Ok(never),
-        never = monitoring::serve(listener, &status) => Ok(never),
+        (result, ..) = select_all(syncers.into_iter().map(|sync| Box::pin(sync.run_and_renew()))) => result,
+        never = monitoring::serve(listener, &statuses) => Ok(never),
     }
 }
 
@@ -87,6 +98,7 @@ struct Syncer<'a> {
     status: Status,
     published: watch::Sender<Status>,
     leases: watch::Sender<Leases>,
+    has_new_lease: bool,
     kubernetes_warnings: Throttle,
     roster_warnings: Throttle,
 }
@@ -102,13 +114,22 @@ impl<'a> Syncer<'a> {
             status: Status::default(),
             published: watch::Sender::default(),
             leases: watch::Sender::default(),
+            has_new_lease: false,
             kubernetes_warnings: Throttle::new(WARNING_INTERVAL),
             roster_warnings: Throttle::new(WARNING_INTERVAL),
         })
     }
 
+    async fn run_and_renew(self) -> Result<Infallible, Error> {
+        let renewals = leases::keep_renewing(self.target.client, self.leases.subscribe());
+        tokio::select! {
+            result = self.run() => result,
+            never = renewals => Ok(never),
+        }
+    }
+
     async fn run(mut self) -> Result<Infallible, Error> {
-        let mut watcher = self.target.watch();
+        let mut events = pin!(self.target.watch());
         loop {
             let has_more_writes = self.write().await;
             let now = Instant::now();
@@ -124,13 +145,13 @@ impl<'a> Syncer<'a> {
             self.publish();
             tokio::select! {
                 biased;
-                event = watcher.next() => self.on_watch_event(event, &mut watcher).await?,
+                Some(event) = events.next() => self.on_watch_event(event)?,
                 update = self.source.next() => self.on_updates(update),
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
             }
             // Each write causes an event, so one event for each round would fall behind.
-            while let Some(event) = watcher.next().now_or_never() {
-                self.on_watch_event(event, &mut watcher).await?;
+            while let Some(Some(event)) = events.next().now_or_never() {
+                self.on_watch_event(event)?;
             }
         }
     }
@@ -159,22 +180,13 @@ impl<'a> Syncer<'a> {
         has_written
     }
 
-    async fn on_watch_event(
-        &mut self,
-        event: Result<WatchEvent, roster_client::Error>,
-        watcher: &mut Watcher,
-    ) -> Result<(), Error> {
+    fn on_watch_event(&mut self, event: Result<WatchEvent, roster_client::Error>) -> Result<(), Error> {
         match event {
             Ok(WatchEvent::Step(step)) => self.on_step(step),
             Ok(WatchEvent::Progress(_) | WatchEvent::Resumed(_)) => self.status.follows_roster = true,
             Ok(WatchEvent::Interrupted(error)) => self.on_roster_error(&error),
             Err(error) if self.listed_at.is_none() => return Err(error.into()),
-            // For example, the token has expired, and its file is about to get a new one.
-            Err(error) => {
-                self.on_roster_error(&error);
-                sleep(WATCH_RETRY_DELAY).await;
-                *watcher = self.target.watch();
-            }
+            Err(error) => self.on_roster_error(&error),
         }
         Ok(())
     }
@@ -191,17 +203,12 @@ impl<'a> Syncer<'a> {
         self.status.follows_roster = true;
         if step.snapshot {
             self.plan.reset_actual(self.target.snapshot(step), now);
-            self.leases.send_replace(leases::leases_of(self.plan.registered()));
+            self.has_new_lease = true;
             return self.start_list();
         }
         for change in step.changes() {
             let (key, record) = self.target.changed_record(change);
-            let new = leases::leases_of(record.iter());
-            if !new.is_subset(&self.leases.borrow()) {
-                // This also drops the leases that no longer hold an instance.
-                let leases = leases::leases_of(self.plan.registered().chain(&record));
-                self.leases.send_replace(leases);
-            }
+            self.has_new_lease |= !leases::leases_of(record.iter()).is_subset(&self.leases.borrow());
             self.plan.set_actual(&key, record, change.revision, now);
         }
     }
@@ -271,6 +278,10 @@ impl<'a> Syncer<'a> {
     }
 
     fn publish(&mut self) {
+        if std::mem::take(&mut self.has_new_lease) {
+            // This also drops the leases that no longer hold an instance.
+            self.leases.send_replace(leases::leases_of(self.plan.registered()));
+        }
         self.status.instances = self.plan.registered().len();
         self.status.differences = self.plan.difference_count();
         self.status.problems = self.plan.refusal_count() + self.problems.values().map(BTreeSet::len).sum::<usize>();

@@ -2,12 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::{Stream, stream};
 use roster_api::{
     error::Reason,
     time::duration_to_proto,
     v1::{self, register_request::Hold, selector::Scope, watch_request::Start},
 };
-use roster_client::{Client, Error, Step, Watcher};
+use roster_client::{Client, Error, Step, WatchEvent, Watcher};
+use tokio::time::sleep;
 
 use super::{
     Config, Key,
@@ -19,6 +21,7 @@ use crate::throttle::Throttle;
 
 /// Writes are conditional on what the watch has reported, so it must leave a node that is cut off.
 const WATCH_MAX_AGE: Duration = Duration::from_secs(2);
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
@@ -38,35 +41,42 @@ fn is_refusal(error: &Error) -> bool {
 }
 
 impl Target<'_> {
+    /// Returns the metadata by which the watch selects the records.
+    fn marks(self) -> BTreeMap<String, String> {
+        let mut marks = BTreeMap::from([(CLUSTER_KEY.into(), self.config.cluster.clone())]);
+        if let [namespace] = self.config.from_namespaces.as_slice() {
+            marks.insert(NAMESPACE_KEY.into(), namespace.clone());
+        }
+        marks
+    }
+
     fn selector(self) -> v1::Selector {
+        let to_match = |(key, value)| v1::Match {
+            field: format!("metadata.{key}"),
+            op: v1::r#match::Op::In.into(),
+            values: vec![value],
+        };
         v1::Selector {
             namespace: self.config.namespace.to_string(),
             scope: Some(Scope::AllServices(true)),
-            matches: vec![v1::Match {
-                field: format!("metadata.{CLUSTER_KEY}"),
-                op: v1::r#match::Op::In.into(),
-                values: vec![self.config.cluster.clone()],
-            }],
+            matches: self.marks().into_iter().map(to_match).collect(),
             ..Default::default()
         }
     }
 
-    /// Returns true if a sync with these settings has created the record. Metadata alone could be a copy.
+    /// Returns true if a sync with these settings has created the record. Metadata alone could be a copy, and an operator
+    /// may have edited it, so it only counts for a lease from before a change of the TTL.
     fn owns(self, record: &v1::Instance) -> bool {
-        let Config {
-            cluster,
-            from_namespaces,
-            ..
-        } = self.config;
-        let Some(namespace) = record.metadata.get(NAMESPACE_KEY) else {
+        let (config, (service, id)) = (self.config, key_of(record.key.as_ref()));
+        let mut parts = id.rsplit('.');
+        let (Some(cluster), Some(namespace)) = (parts.next(), parts.next()) else {
             return false;
         };
-        record.metadata.get(CLUSTER_KEY) == Some(cluster)
-            && (from_namespaces.is_empty() || from_namespaces.contains(namespace))
-            && key_of(record.key.as_ref())
-                .1
-                .ends_with(&format!(".{namespace}.{cluster}"))
-            && record.lease_id >= CHOSEN_ID_MIN
+        let is_in_scope = config.from_namespaces.is_empty() || config.from_namespaces.iter().any(|it| it == namespace);
+        let is_marked = record.metadata.get(CLUSTER_KEY) == Some(&config.cluster);
+        let has_own_lease =
+            (is_marked && record.lease_id >= CHOSEN_ID_MIN) || record.lease_id == lease_id(config, namespace, &service);
+        cluster == config.cluster && is_in_scope && has_own_lease
     }
 
     fn own_records(self, records: impl Iterator<Item = v1::Instance>) -> BTreeMap<Key, v1::Instance> {
@@ -82,7 +92,21 @@ impl Target<'_> {
         Ok(self.own_records(self.client.list_all(request).await?.instances.into_iter()))
     }
 
-    pub(super) fn watch(self) -> Watcher {
+    /// Never ends. Unlike a dropped call of `Watcher::next`, the stream keeps an attempt to connect between two polls.
+    pub(super) fn watch(self) -> impl Stream<Item = Result<WatchEvent, Error>> {
+        stream::unfold(Some(self.watcher()), move |watcher| async move {
+            if watcher.is_none() {
+                // For example, the token has expired, and its file is about to get a new one.
+                sleep(WATCH_RETRY_DELAY).await;
+            }
+            let mut watcher = watcher.unwrap_or_else(|| self.watcher());
+            let event = watcher.next().await;
+            let watcher = event.is_ok().then_some(watcher);
+            Some((event, watcher))
+        })
+    }
+
+    fn watcher(self) -> Watcher {
         let request = v1::WatchRequest {
             selector: Some(self.selector()),
             start: Some(Start::Snapshot(true)),
@@ -132,7 +156,11 @@ impl Target<'_> {
     }
 
     async fn register(self, record: &v1::Instance, mod_revision: i64) -> Result<Option<v1::Header>, Error> {
-        let lease_id = lease_id(self.config, &record.metadata[NAMESPACE_KEY]);
+        let lease_id = lease_id(
+            self.config,
+            &record.metadata[NAMESPACE_KEY],
+            &key_of(record.key.as_ref()).0,
+        );
         let request = v1::RegisterRequest {
             instance: Some(record.clone()),
             hold: Some(Hold::LeaseId(lease_id)),
@@ -169,6 +197,28 @@ impl Target<'_> {
             Some(record) if !self.owns(&record) => {
                 Outcome::Refused("somebody else has registered an instance with this id".into())
             }
+            Some(record)
+                if self
+                    .marks()
+                    .iter()
+                    .any(|(key, value)| record.metadata.get(key) != Some(value)) =>
+            {
+                self.mark(record).await
+            }
+            _ => Outcome::Retry,
+        }
+    }
+
+    /// Restores the marks that an operator has edited, so that the watch reports the record again.
+    async fn mark(self, record: v1::Instance) -> Outcome {
+        let request = v1::UpdateRequest {
+            key: record.key,
+            set_metadata: self.marks(),
+            expected_mod_revision: Some(record.mod_revision),
+            ..Default::default()
+        };
+        match self.client.update(request).await {
+            Err(error) if error.reason() == Some(Reason::NotAllowed) => Outcome::Refused(error.to_string()),
             _ => Outcome::Retry,
         }
     }
