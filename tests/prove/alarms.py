@@ -426,7 +426,7 @@ def delayed_stop(harness):
         for server in cluster:
             server.flags["stop_waits_for_voters"] = True
         cluster.start()
-        stopping, down, other = cluster.nodes
+        stopping, down, other = cluster
         down.kill()
         stopping.signal(signal.SIGTERM)
         expect_raised(stopping, "STOP_DELAYED", f"until {down.name} is up")
