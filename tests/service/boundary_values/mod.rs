@@ -410,6 +410,10 @@ const DEPENDENT_FIELDS: &[(&str, &str)] = &[
     ("create", "request"),
     ("cancel", "request"),
     ("revision", "at"),
+    ("share_progress", "request"),
+    ("resume", "request"),
+    ("resume.position_age.seconds", "resume.create"),
+    ("resume.position_age.nanos", "resume.create"),
 ];
 
 /// Returns true if mutating `mutated_field` can explain an error about `reported_field`. The reported field must be the
