@@ -177,6 +177,7 @@ impl RunningWatch {
             source: self.feed.source.clone(),
             names_datacenter: self.wanted.is_some(),
             idle_check: self.feed.watch.idle_check(),
+            max_age: self.max_age.or(self.wants_any().then_some(ANY_MAX_AGE)),
         }
     }
 
@@ -215,7 +216,10 @@ impl RunningWatch {
                         timer.as_mut().reset(deadline);
                     }
                 }
-                () = owes_message(self.progress.as_ref()) => self.send_progress(tx).await?,
+                () = owes_message(self.progress.as_ref()) => {
+                    self.send_progress(tx).await?;
+                    timer.as_mut().reset(Instant::now());
+                }
                 () = self.feed.retirement.wait() => timer.as_mut().reset(Instant::now()),
                 () = &mut timer => {
                     self.switch_if_needed(tx, None).await?;

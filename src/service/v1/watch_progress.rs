@@ -124,6 +124,8 @@ pub(super) struct FeedSummary {
     pub(super) source: Source,
     pub(super) names_datacenter: bool,
     pub(super) idle_check: IdleCheck,
+    /// Beyond this age, the watch's own task must decide. Its timer is late if the machine has been suspended.
+    pub(super) max_age: Option<Duration>,
 }
 
 impl Progress {
@@ -179,7 +181,8 @@ impl Progress {
                 groups.push(Group::read(node, &watch.feed));
                 groups.len() - 1
             });
-            if watch.feed.idle_check.is_idle() {
+            let is_too_old = |max_age| groups[index].age.is_none_or(|age| age > max_age);
+            if !watch.feed.max_age.is_some_and(is_too_old) && watch.feed.idle_check.is_idle() {
                 groups[index].watch_ids.push(id);
             } else {
                 watch.owes_message = true;
@@ -214,6 +217,7 @@ impl State {
 struct Group {
     source: Source,
     names_datacenter: bool,
+    age: Option<Duration>,
     response: WatchResponse,
     watch_ids: Vec<i64>,
 }
@@ -236,6 +240,7 @@ impl Group {
         Self {
             source,
             names_datacenter: feed.names_datacenter,
+            age,
             response,
             watch_ids: Vec::new(),
         }
