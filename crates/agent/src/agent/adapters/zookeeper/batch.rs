@@ -262,3 +262,48 @@ impl Limits {
         Some(result)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::draft::tests::{operations, with_draft},
+        *,
+    };
+
+    /// Returns the number of operations that fit into one batch, after the nodes `/a` and `/b` have been created.
+    fn batch_length(script: &str, shares_zxids: bool) -> usize {
+        with_draft(|draft| {
+            draft.run_all(&operations("create /a, create /b")).unwrap();
+            let mut limits = Limits {
+                shares_zxids,
+                ..Limits::default()
+            };
+            operations(script).iter().map_while(|it| limits.run(draft, it)).count()
+        })
+    }
+
+    #[test]
+    fn batch_ends_where_a_client_would_notice_a_shared_zxid() {
+        for (script, by_default, with_shared_zxids) in [
+            ("create /c, create /d", 1, 2),
+            ("delete /a, create /c, delete /b", 3, 3),
+            // A failed write leaves no zxid.
+            ("create /a, create /c", 2, 2),
+            ("set /a, set /a", 1, 1),
+            ("create /c, delete /c", 1, 1),
+            ("delete /a, delete /a", 2, 2),
+            ("create -e /a/x, create -e /a/y", 1, 2),
+            ("create -e -s /a/x, create -e -s /a/x", 1, 1),
+            ("create -e -s /a/x, create -e -s /b/x", 1, 2),
+        ] {
+            let lengths = (batch_length(script, false), batch_length(script, true));
+            assert_eq!(lengths, (by_default, with_shared_zxids), "{script}");
+        }
+    }
+
+    #[test]
+    fn batch_has_a_limited_size() {
+        let script = vec!["delete /missing"; WRITES_MAX + 1].join(", ");
+        assert_eq!(batch_length(&script, false), WRITES_MAX);
+    }
+}

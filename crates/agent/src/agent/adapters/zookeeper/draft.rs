@@ -198,3 +198,98 @@ impl Written {
             .for_each(|zxid| *zxid = revision);
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::{super::wire::Acl, *};
+    use crate::{agent::backend::Snapshot, mount::Mounts};
+
+    /// Runs `test` on a draft of an empty tree, with the lease 7.
+    pub(in super::super) fn with_draft<T>(test: impl FnOnce(&mut Draft<'_>) -> T) -> T {
+        let base = Tree {
+            mounts: &Mounts::new(Vec::new()).unwrap(),
+            snapshot: &Snapshot::default(),
+            stored: &StoredNodes::default(),
+            session: None,
+        };
+        test(&mut Draft::new(base, 7))
+    }
+
+    /// Parses the commands of zkCli, separated by commas: `create [-e] [-s] PATH`, and `set` or `delete PATH [VERSION]`.
+    pub(in super::super) fn operations(script: &str) -> Vec<Operation> {
+        script.split(", ").map(operation).collect()
+    }
+
+    fn operation(command: &str) -> Operation {
+        let words = Vec::from_iter(command.split(' '));
+        let (data, version) = (None, words.last().unwrap().parse().ok());
+        let mode = Mode {
+            is_ephemeral: words.contains(&"-e"),
+            is_sequential: words.contains(&"-s"),
+            is_container: false,
+        };
+        let action = match words[0] {
+            "create" => Action::Create {
+                data,
+                mode,
+                with_stat: false,
+                acl: Acl::Open,
+            },
+            "set" => Action::SetData { data, version },
+            _ => Action::Delete { version },
+        };
+        let path = words.iter().find(|word| word.starts_with('/')).unwrap().to_string();
+        Operation { path, action }
+    }
+
+    fn last_result(script: &str) -> Result<Written, ErrorCode> {
+        let operations = operations(script);
+        match with_draft(|draft| draft.run_all(&operations)) {
+            Ok(mut results) => Ok(results.pop().unwrap()),
+            Err((index, code)) => {
+                assert_eq!(index, operations.len() - 1, "{script}");
+                Err(code)
+            }
+        }
+    }
+
+    #[test]
+    fn errors_are_those_of_zookeeper() {
+        for (script, code) in [
+            ("create /a/b", ErrorCode::NoNode),
+            ("create /a, create /a", ErrorCode::NodeExists),
+            ("create -e /a, create /a/b", ErrorCode::NoChildrenForEphemerals),
+            ("create /a, create /a/", ErrorCode::BadArguments),
+            ("create /a, create /a/b, delete /a", ErrorCode::NotEmpty),
+            ("create /a, set /a 0, set /a 0", ErrorCode::BadVersion),
+            ("create /a, delete /a 1", ErrorCode::BadVersion),
+            ("create /a, delete /a 0, set /a", ErrorCode::NoNode),
+            ("delete /", ErrorCode::BadArguments),
+        ] {
+            assert_eq!(last_result(script).err(), Some(code), "{script}");
+        }
+    }
+
+    #[test]
+    fn sequence_numbers_count_all_created_children() {
+        let written = last_result("create /q, create /q/a, delete /q/a, create -s /q/n, create -s /q/");
+        assert_eq!(written.unwrap().path, "/q/0000000002");
+    }
+
+    #[test]
+    fn stats_count_versions_and_children() {
+        let stat = last_result("create /a, create /a/b, create /a/c, delete /a/b, set /a")
+            .unwrap()
+            .stat;
+        assert_eq!((stat.version, stat.children_version, stat.child_count), (1, 3, 1));
+    }
+
+    #[test]
+    fn failed_multi_changes_nothing_but_keeps_its_reads() {
+        with_draft(|draft| {
+            draft.run_all(&operations("create /a, delete /b")).unwrap_err();
+            assert!(draft.nodes.get("/a").is_none() && draft.events.is_empty());
+            assert!(draft.read.contains("/a") && draft.read.contains("/b"));
+        });
+    }
+}

@@ -212,3 +212,99 @@ impl Draft {
         vec![(key.clone(), entry)]
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Verb::{Cas, CheckIndex, CheckNotExists, CheckSession, DeleteCas, Get, GetOrEmpty, Set, Unlock},
+        *,
+    };
+    use crate::wire::etcd::LockHolder;
+
+    fn operation(verb: Verb, key: &str, index: u64, session: &str) -> Operation {
+        Operation {
+            verb,
+            key: key.into(),
+            value: Bytes::from_static(b"value"),
+            flags: 0,
+            index,
+            session: session.into(),
+        }
+    }
+
+    /// Has the sessions `a` and `b`, and since index 5 the keys `free` and `held`, which `a` holds. The next index is 6.
+    fn draft() -> Draft {
+        let mut draft = Draft {
+            index: 5,
+            ..Draft::default()
+        };
+        for (session, lease) in [("a", 1), ("b", 2)] {
+            let holder = LockHolder {
+                session: session.into(),
+                ..LockHolder::default()
+            };
+            draft.sessions.insert(session.into(), super::Lock { holder, lease });
+        }
+        let writes = [operation(Set, "free", 0, ""), operation(Verb::Lock, "held", 0, "a")];
+        draft.run(&writes).unwrap();
+        Draft { index: 6, ..draft }
+    }
+
+    #[test]
+    fn conditions_follow_consul() {
+        for (verb, key, index, session, succeeds) in [
+            (Cas, "new", 0, "", true),
+            (Cas, "free", 0, "", false),
+            (Cas, "free", 5, "", true),
+            (DeleteCas, "new", 9, "", true),
+            (DeleteCas, "free", 4, "", false),
+            (Verb::Lock, "held", 0, "a", true),
+            (Verb::Lock, "held", 0, "b", false),
+            (Verb::Lock, "free", 0, "unknown", false),
+            (Unlock, "held", 0, "b", false),
+            (Unlock, "free", 0, "", false),
+            (Get, "new", 0, "", false),
+            (GetOrEmpty, "new", 0, "", true),
+            (CheckIndex, "new", 0, "", false),
+            (CheckSession, "held", 0, "a", true),
+            (CheckNotExists, "free", 0, "", false),
+        ] {
+            let operation = operation(verb, key, index, session);
+            assert_eq!(
+                draft().run(std::slice::from_ref(&operation)).is_ok(),
+                succeeds,
+                "{operation:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_change_moves_the_indexes() {
+        for (steps, expected) in [
+            (&[(Verb::Lock, "a")][..], ("a", 1, 5)),
+            (&[(Unlock, "a")], ("", 1, 6)),
+            (&[(Unlock, "a"), (Verb::Lock, "b")], ("b", 2, 6)),
+            (&[(Set, "")], ("a", 0, 6)),
+        ] {
+            let mut draft = draft();
+            let operations = steps.iter().map(|&(verb, session)| operation(verb, "held", 0, session));
+            draft.run(&Vec::from_iter(operations)).unwrap();
+            let entry = &draft.entries["held"];
+            assert_eq!(
+                (entry.session(), entry.lock_index, entry.modify_index),
+                expected,
+                "{steps:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn all_failures_are_reported_unless_a_lock_is_delayed() {
+        let operations = [(Get, "new"), (Verb::Lock, "free"), (CheckNotExists, "held")];
+        let operations = operations.map(|(verb, key)| operation(verb, key, 0, "b"));
+        let failed = |mut draft: Draft| Vec::from_iter(draft.run(&operations).unwrap_err().iter().map(|it| it.0));
+        assert_eq!(failed(draft()), [0, 2]);
+        let delayed = ["free".to_owned()].into();
+        assert_eq!(failed(Draft { delayed, ..draft() }), [1]);
+    }
+}
