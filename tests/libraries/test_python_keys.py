@@ -203,15 +203,18 @@ def test_interrupted_waiter_leaves_the_queue(programs, store, wait):
 
 
 FORKING_PROGRAM = """
-import ctypes, os, sys, time, roster
+import os, sys, time
 
-# Without the hooks, a child inherits another thread's request for the GIL, which only arises after this interval.
-sys.setswitchinterval(60)
 name = sys.argv[1]
+if name != "hooks":
+    # After a fork in C, the interpreter itself hangs if another thread was waiting for the GIL.
+    os.register_at_fork = lambda **hooks: None
+import roster
+
 keys, value = roster.keys(), roster.watch(name)
 with roster.lock(name) as lock:
     keys.get(name)
-    child = os.fork() if name == "hooks" else ctypes.PyDLL(None).fork()
+    child = os.fork()
     if child:
         assert os.waitpid(child, 0)[1] == 0
         keys.put(name, "parent", fence=lock)
