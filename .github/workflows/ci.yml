@@ -112,7 +112,7 @@ jobs:
       - run: cargo install --locked cargo-deny@0.19.0
       - run: cargo deny --locked check --config .config/deny.toml advisories licenses sources
       - run: cargo install --locked cargo-cyclonedx@0.5.7
-      - run: cargo cyclonedx --format json
+      - run: cargo cyclonedx --format json --features roster/kubernetes
       - uses: actions/upload-artifact@v4
         with:
           name: sbom
