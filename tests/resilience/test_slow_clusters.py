@@ -67,10 +67,15 @@ def test_slow_disks_elect_and_keep_a_leader(new_cluster, size, sync_ms, limit_s)
     survivors = cluster.others(leader.name)
     slow_down_syncs(cluster, sync_ms)
     write(leader, "a", ttl=600)
+    term = leader.node.status().header.term
     leader.kill()
     killed_at = time.monotonic()
     write(survivors[0], "b")
-    assert time.monotonic() - killed_at < limit_s
+    elapsed = time.monotonic() - killed_at
+    # The timeouts are random, so a vote may split. Each further election repeats two of the four syncs.
+    split_votes = survivors[0].node.status().header.term - term - 1
+    assert split_votes <= 2
+    assert elapsed < limit_s * (1 + split_votes / 2)
     result = cli(survivors, "register web --id c --address 127.0.0.1 --permanent")
     assert result.returncode == 0, result.stderr
     assert_keeps_leader(survivors[0])
