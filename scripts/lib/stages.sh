@@ -129,13 +129,13 @@ stage_image() {
 
 # Alone, because they assert times.
 
-define_stage timed-prove behaviour alone 8 "the checks in tests/prove that assert a time or flood a node"
+define_stage timed-prove behaviour alone 6 "the checks in tests/prove that assert a time or flood a node"
 stage_timed_prove() { pytest_alone -m timed tests/prove --deselect prove/tools.py::compose-cluster-works; }
 
-define_stage timed-clients behaviour alone 3 "those in tests/clients"
+define_stage timed-clients behaviour alone 4 "those in tests/clients"
 stage_timed_clients() { pytest_alone -m timed tests/clients; }
 
-define_stage timed-others behaviour alone 5 "the other Python tests that run alone"
+define_stage timed-others behaviour alone 10 "the other Python tests that run alone"
 stage_timed_others() { pytest_alone -m timed tests --ignore=tests/{prove,clients}; }
 
 define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
@@ -174,7 +174,7 @@ ignore_paths '^(docs|clients)/|[.]md$|^tests/.*[.]py$' rust-slow rust-full simul
 
 # Other selections of the Python tests, which run only if they are named.
 
-define_stage python-timed - alone 17 "timed-prove, timed-clients, timed-others and compose-full"
+define_stage python-timed - alone 21 "timed-prove, timed-clients, timed-others and compose-full"
 stage_python_timed() { pytest_alone -m timed tests; }
 
 define_stage prove - alone 12 "each guarantee from end to end, and the runbooks for Compose"
