@@ -21,6 +21,12 @@ use crate::{
 
 /// The number of renewals that triggers a snapshot. Renewals take up little space in the log, but are slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
+/// The number of changes that triggers a snapshot once writes are quiet. A restart loads a snapshot on all cores, but
+/// replays the log on one.
+const SNAPSHOT_AFTER_CHANGES: u64 = 100_000;
+/// Writes are quiet if a period of this length has fewer than [`QUIET_CHANGES`].
+pub(super) const QUIET_PERIOD: Duration = Duration::from_secs(5);
+const QUIET_CHANGES: u64 = 500;
 /// When disk space is low, a snapshot is taken early if it would free enough space. The threshold is the larger of this
 /// value and `last_snapshot_bytes / RECLAIM_MIN_DIVISOR`.
 const RECLAIM_MIN_BYTES: u64 = 4 << 20;
@@ -61,6 +67,8 @@ struct LogGrowth {
     /// catches up.
     rejected_snapshot_bytes: u64,
     low_space: bool,
+    changes_in_period: u64,
+    was_quiet: bool,
     /// The end of the backoff after a snapshot ran out of disk space.
     backoff_until: Option<Instant>,
 }
@@ -71,6 +79,8 @@ struct GrowthCounters {
     entries: u64,
     log_bytes: u64,
     renewals: u64,
+    /// The changes of instances and keys.
+    changes: u64,
     instances: usize,
     dedup_bytes: u64,
     key_bytes: u64,
@@ -87,7 +97,10 @@ impl LogGrowth {
             threshold = threshold.min(RECLAIM_MIN_BYTES.max(self.last_snapshot_bytes / RECLAIM_MIN_DIVISOR));
             reclaimable_bytes += self.obsolete_bytes();
         }
-        reclaimable_bytes > threshold || self.current.renewals >= SNAPSHOT_AFTER_RENEWALS
+        let is_quiet = self.was_quiet && self.changes_in_period < QUIET_CHANGES;
+        reclaimable_bytes > threshold
+            || self.current.renewals >= SNAPSHOT_AFTER_RENEWALS
+            || (is_quiet && self.current.changes >= SNAPSHOT_AFTER_CHANGES)
     }
 
     /// Estimates how many bytes of the last snapshot are obsolete: removed instances and keys, and expired request ids.
@@ -224,6 +237,20 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
+    /// Accounts for an applied entry's changes of instances and keys.
+    pub(super) fn record_changes(&self, changes: usize) {
+        let mut growth = self.growth.lock();
+        growth.current.changes += changes as u64;
+        growth.changes_in_period += changes as u64;
+    }
+
+    /// Must be called once in each [`QUIET_PERIOD`].
+    pub(super) fn end_period(&self) {
+        let mut growth = self.growth.lock();
+        growth.was_quiet = std::mem::take(&mut growth.changes_in_period) < QUIET_CHANGES;
+        self.notify_if_due(&growth);
+    }
+
     /// Returns the number of log entries to retain, or `None` if the log's size doesn't require an early purge.
     pub(super) fn take_entry_limit(&self) -> Option<u64> {
         self.growth.lock().log_retention.take_entry_limit()
@@ -238,7 +265,8 @@ impl ApplyProgress {
             growth.current.entries,
             growth.current.log_bytes,
             growth.current.renewals,
-        ) = (0, 0, 0);
+            growth.current.changes,
+        ) = (0, 0, 0, 0);
     }
 
     pub(super) fn snapshot_finished(&self, bytes: u64) {
@@ -257,6 +285,7 @@ impl ApplyProgress {
         growth.current.entries += counters.entries;
         growth.current.log_bytes += counters.log_bytes;
         growth.current.renewals += counters.renewals;
+        growth.current.changes += counters.changes;
         growth.backoff_until = Some(Instant::now() + SNAPSHOT_NO_SPACE_BACKOFF);
         self.notify_if_due(&growth);
     }
@@ -314,6 +343,20 @@ mod tests {
 
     fn register_waiter(progress: &ApplyProgress, index: u64) -> Option<oneshot::Receiver<State>> {
         progress.state_at(LogIndex(index), || (LogIndex(0), State::default()))
+    }
+
+    #[test]
+    fn snapshot_is_due_after_many_changes_and_a_quiet_period() {
+        let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
+        let is_due_after = |changes| {
+            progress.record_changes(changes);
+            progress.end_period();
+            progress.snapshot_due().now_or_never().is_some()
+        };
+        assert_eq!([99_000, 0, 2_000, 100].map(is_due_after), [false, false, false, true]);
+        progress.snapshot_started(1);
+        progress.snapshot_finished(100 << 20);
+        assert!(!is_due_after(0));
     }
 
     #[test]

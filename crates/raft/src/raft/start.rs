@@ -30,7 +30,10 @@ use super::{
     read_index,
     shared::{ReadIndexSender, SharedState},
     state_machine::{Core, StateMachine},
-    tasks::{low_space::handle_low_space, snapshots::take_snapshots},
+    tasks::{
+        low_space::handle_low_space,
+        snapshots::{detect_quiet_writes, take_snapshots},
+    },
     types::Leadership,
     withdrawal,
 };
@@ -163,6 +166,7 @@ fn spawn_tasks(
         failover::handle_started_members(shared.clone()).boxed(),
         failover::handle_closed_connections(shared.clone(), closed_connections).boxed(),
         take_snapshots(shared.clone()).boxed(),
+        detect_quiet_writes(shared.clone()).boxed(),
         handle_low_space(shared.clone()).boxed(),
         shared.clone().serve_read_indexes(read_receiver).boxed(),
         persist_acknowledgements(shared.clone()).boxed(),

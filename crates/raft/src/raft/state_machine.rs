@@ -231,6 +231,8 @@ impl StateMachine {
                 let instances = self.registry.state().instance_count();
                 self.progress
                     .record_growth(entry.size_bytes(), entry.entry().renewals.len(), instances);
+                self.progress
+                    .record_changes(applied.changes.len() + applied.key_changes.len());
                 if responder.is_some() {
                     let now = self.registry.state().clock();
                     self.progress.stats.record_expiries(&applied.changes, now, &self.hub);

@@ -6,7 +6,7 @@ use crate::{
     blocking,
     model::Revision,
     raft::{
-        apply_progress::SNAPSHOT_NO_SPACE_BACKOFF,
+        apply_progress::{QUIET_PERIOD, SNAPSHOT_NO_SPACE_BACKOFF},
         shared::SharedState,
         snapshot::{SNAPSHOT_HEADROOM_BYTES, encoded_bytes},
     },
@@ -57,6 +57,14 @@ pub(in crate::raft) async fn take_snapshots(raft: Arc<SharedState>) {
             return;
         }
         tokio::time::sleep(TRIGGER_RETRY_DELAY).await;
+    }
+}
+
+/// Lets a snapshot become due when writes go quiet.
+pub(in crate::raft) async fn detect_quiet_writes(raft: Arc<SharedState>) {
+    loop {
+        tokio::time::sleep(QUIET_PERIOD).await;
+        raft.progress.end_period();
     }
 }
 
