@@ -50,7 +50,7 @@ impl FullDiskGate {
 fn carries_data(command: &Command) -> bool {
     let has_value = |write: &KeyWrite| match write {
         KeyWrite::Put(put) => put.value.as_ref().is_some_and(|value| !value.is_empty()),
-        KeyWrite::Delete(_) | KeyWrite::Nested(_) => false,
+        KeyWrite::Delete(_) | KeyWrite::Nested(_) | KeyWrite::NextRevision => false,
     };
     match command {
         Command::GrantLease { .. } | Command::GrantOwnedLease { .. } => false,

@@ -19,7 +19,7 @@ use roster::{
 use crate::support::invariants::assert_invariants;
 use crate::support::{
     entries::{any_entries, empty_registry, low_limits, with_guards},
-    naive::NaiveModel,
+    naive::{NaiveModel, steps},
 };
 
 type View = BTreeMap<InstanceKey, Arc<Instance>>;
@@ -108,8 +108,8 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
         }
         let delta = last.map(|last: Revision| reply.revision.0 - last.0);
         assert!(
-            delta.is_none_or(|delta| delta <= 1),
-            "a command advanced the revision by more than one"
+            delta.is_none_or(|delta| delta <= steps(&request.command)),
+            "a command advanced the revision by more than one for each step"
         );
         if reply.result.is_err() {
             assert!(

@@ -286,7 +286,7 @@ pub struct DeleteRangeResponse {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RequestOp {
-    #[prost(oneof = "request_op::Request", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "request_op::Request", tags = "1, 2, 3, 4, 1000")]
     pub request: ::core::option::Option<request_op::Request>,
 }
 /// Nested message and enum types in `RequestOp`.
@@ -301,8 +301,15 @@ pub mod request_op {
         RequestDeleteRange(super::DeleteRangeRequest),
         #[prost(message, tag = "4")]
         RequestTxn(super::TxnRequest),
+        #[prost(message, tag = "1000")]
+        NextRevision(super::NextRevision),
     }
 }
+/// An addition that needs log format 4. It ends a step of a transaction: the writes that follow get a revision of their
+/// own, and may write a key again. All comparisons still come first, and all steps are applied or none. Such a
+/// transaction has no reads and no `prev_kv`, and its header has the last revision. This operation's response is empty.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NextRevision {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResponseOp {
     #[prost(oneof = "response_op::Response", tags = "1, 2, 3, 4")]

@@ -494,7 +494,7 @@ impl Caller {
                     leases.extend(put.lease_id.flatten());
                 }
                 KeyWrite::Delete(range) => drop(self.authorize_stored_keys(Role::Write, range)?),
-                KeyWrite::Nested(_) => {}
+                KeyWrite::Nested(_) | KeyWrite::NextRevision => {}
             }
         }
         Ok(leases)

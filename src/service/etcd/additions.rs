@@ -1,5 +1,8 @@
 //! Converts Roster's additions to etcd's messages, which the agent and `roster import` use (ADR 38).
 
+use tonic::Status;
+
+use super::nested::operations;
 use crate::{
     model::KeyAttributes,
     wire::{
@@ -40,6 +43,23 @@ pub(super) fn origin_for_log(origin: etcd::KeyOrigin) -> internal::KeyOrigin {
         create_revision: origin.create_revision.cast_unsigned(),
         version: origin.version.cast_unsigned(),
     }
+}
+
+/// Fails if a transaction with several steps asks for keys, because a response only has those of one revision.
+pub(super) fn validate_steps(request: &TxnRequest) -> Result<(), Status> {
+    let returns_keys = |operation: &Operation| match operation {
+        Operation::RequestRange(_) => true,
+        Operation::RequestPut(put) => put.prev_kv,
+        Operation::RequestDeleteRange(delete) => delete.prev_kv,
+        Operation::RequestTxn(_) | Operation::NextRevision(_) => false,
+    };
+    let all = || operations(request).flatten();
+    if all().any(|operation| matches!(operation, Operation::NextRevision(_))) && all().any(returns_keys) {
+        return Err(Status::invalid_argument(
+            "a transaction with next_revision must not have a range or a prev_kv",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns true if a flattened transaction uses an addition.

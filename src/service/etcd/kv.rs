@@ -6,7 +6,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    AuthorizedCall, EtcdApi, error,
+    AuthorizedCall, EtcdApi,
+    additions::validate_steps,
+    error,
     nested::{operations, transactions},
 };
 use crate::{
@@ -30,6 +32,7 @@ use crate::{
             request_op::Request as Operation,
             response_op::Response as OpResponse,
         },
+        etcd_errors,
         request::{Consistency, ReadOptions},
     },
 };
@@ -161,15 +164,16 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
                     "a nested transaction must not have a min_revision, a request_id or a history_gap",
                 ));
             }
-            Some(Operation::RequestTxn(_)) => continue,
+            Some(Operation::RequestTxn(_) | Operation::NextRevision(_)) => continue,
             None => {
-                return Err(Status::invalid_argument("an operation has no request"));
+                return Err(Status::invalid_argument(etcd_errors::UNKNOWN_OPERATION));
             }
         });
     }
     if ranges.iter().any(|(_, range)| range.start.is_empty()) {
         return Err(error::invalid("key is not provided"));
     }
+    validate_steps(request)?;
     Ok(ranges)
 }
 

@@ -62,6 +62,7 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
                     written.push(KeyRange::new(&delete.key, &delete.range_end));
                 }
                 Operation::RequestTxn(_) => {}
+                Operation::NextRevision(_) => return unsupported("it has several steps"),
             }
         }
         // The conditional write only detects conflicts on its own key, so a branch that writes must not depend on any
@@ -130,6 +131,7 @@ impl AuthorizedCall {
                     (revision, response) = self.write_delete(&state, request, deadline).await?;
                     OpResponse::ResponseDeleteRange(response)
                 }
+                Operation::NextRevision(_) => unreachable!("the transaction has been validated"),
                 Operation::RequestTxn(_) => unreachable!("the transaction has been flattened"),
             };
             responses.push(ResponseOp {

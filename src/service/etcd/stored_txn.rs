@@ -202,6 +202,10 @@ impl AuthorizedCall {
                     self.node.hub().wait_for_revision(revision).await;
                     OpResponse::ResponseRange(self.read_stored_in_txn(read, revision, cursor).await?)
                 }
+                Operation::NextRevision(_) => {
+                    responses.push(ResponseOp::default());
+                    continue;
+                }
                 Operation::RequestTxn(_) => unreachable!("the transaction has been flattened"),
             };
             let response = ResponseOp {
@@ -307,6 +311,7 @@ fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
                 continue;
             }
             Operation::RequestTxn(nested) => key_write::Write::Nested(take_txn(nested)),
+            Operation::NextRevision(_) => key_write::Write::NextRevision(internal::NextRevision {}),
             Operation::RequestRange(_) => continue,
         };
         writes.push(internal::KeyWrite { write: Some(write) });

@@ -216,7 +216,7 @@ fn added_by_txn(txn: &Txn, state: Option<&State>) -> usize {
 fn added_bytes(write: &KeyWrite, state: Option<&State>) -> usize {
     let put = match write {
         KeyWrite::Put(put) => put,
-        KeyWrite::Delete(_) => return 0,
+        KeyWrite::Delete(_) | KeyWrite::NextRevision => return 0,
         KeyWrite::Nested(txn) => return added_by_txn(txn, state),
     };
     let value_bytes = put.value.as_ref().map_or(0, bytes::Bytes::len);

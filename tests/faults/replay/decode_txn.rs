@@ -35,6 +35,7 @@ pub(super) fn txn_from_command(txn: &registry::Txn) -> Txn {
         },
         KeyWrite::Delete(keys) => Operation::Delete(range(keys)),
         KeyWrite::Nested(_) => unreachable!("test clients nest no comparisons"),
+        KeyWrite::NextRevision => unreachable!("test clients send no steps"),
     };
     Txn {
         compares: txn.compares.iter().map(compare).collect(),

@@ -204,7 +204,8 @@ fn any_flat_txn() -> impl Strategy<Value = Txn> {
                 origin: None,
             })
         });
-        vec(prop_oneof![3 => put, 1 => range().prop_map(KeyWrite::Delete)], 0..4).prop_map(without_duplicate_keys)
+        let write = prop_oneof![6 => put, 2 => range().prop_map(KeyWrite::Delete), 1 => Just(KeyWrite::NextRevision)];
+        vec(write, 0..5).prop_map(without_duplicate_keys)
     };
     (vec(compare, 0..3), branch(), branch()).prop_map(|(compares, success, failure)| Txn {
         compares,

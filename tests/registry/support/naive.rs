@@ -32,6 +32,7 @@ const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
 
 type StoredKeys = BTreeMap<Arc<[u8]>, Arc<StoredKey>>;
 
+#[derive(Clone)]
 struct Lease {
     ttl: Ttl,
     deadline: LeaseTime,
@@ -46,6 +47,7 @@ impl Lease {
     }
 }
 
+#[derive(Clone)]
 pub struct NaiveModel {
     revision: Revision,
     compact_revision: Revision,
@@ -68,7 +70,7 @@ pub struct NaiveModel {
     wall_ms: u64,
     changes: Vec<Change>,
     key_changes: Vec<KeyChange>,
-    /// The number of writes that the latest transaction ran, including those that changed nothing.
+    /// The number of writes that the latest step of a transaction ran, including those that changed nothing.
     last_txn_writes: usize,
     history: history::NaiveHistory,
     timeline: timeline::NaiveTimeline,
@@ -100,11 +102,20 @@ pub fn without_duplicate_keys(writes: Vec<KeyWrite>) -> Vec<KeyWrite> {
     let conflicts = |a: &KeyWrite, b: &KeyWrite| leaves(a).iter().any(|a| leaves(b).iter().any(|b| conflicts(a, b)));
     let mut kept = Vec::new();
     for write in writes {
-        if !kept.iter().any(|earlier| conflicts(earlier, &write)) {
+        let mut step = kept.iter().rev().take_while(|it| **it != KeyWrite::NextRevision);
+        if !step.any(|earlier| conflicts(earlier, &write)) {
             kept.push(write);
         }
     }
     kept
+}
+
+/// Returns the highest number of revisions that a command may take.
+pub fn steps(command: &Command) -> u64 {
+    match command {
+        Command::Txn(txn) => 1 + txn.all_writes().filter(|it| **it == KeyWrite::NextRevision).count() as u64,
+        _ => 1,
+    }
 }
 
 fn leaves(write: &KeyWrite) -> Vec<&KeyWrite> {
@@ -489,7 +500,7 @@ impl NaiveModel {
             }
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
-            Command::Txn(txn) => self.txn(txn),
+            Command::Txn(txn) => self.txn(txn, |model| model.record_history(author, Some(command))),
             Command::Compact(revision) => {
                 let before = self.compact_revision;
                 self.compact_revision = before.max(self.revision.min(*revision));
@@ -503,7 +514,7 @@ impl NaiveModel {
         };
         self.record_history(author, Some(command));
         self.record_command(command, author, before);
-        assert!(self.revision <= before.next());
+        assert!(self.revision.0 <= before.0 + steps(command));
         let alive: BTreeSet<LeaseId> = self.records.values().filter_map(|record| record.lease_id()).collect();
         self.leases.retain(|id, lease| !lease.own || alive.contains(id));
         CommandReply {
@@ -899,19 +910,32 @@ impl NaiveModel {
         })
     }
 
-    /// Executes a transaction by applying its writes in order to a copy of the stored keys. Doesn't enforce the limit
-    /// on the number of keys that a transaction may examine.
-    fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let mut nested = Vec::new();
+    /// Runs the steps of a transaction on a copy of the model. Doesn't enforce the limit on the number of keys that a
+    /// transaction may examine.
+    fn txn(&mut self, txn: &Txn, after_step: impl Fn(&mut Self)) -> Result<Outcome, Rejection> {
+        let (mut copy, mut nested, mut deleted) = (self.clone(), Vec::new(), Vec::new());
         let writes = self.writes_to_run(txn, &mut nested);
-        let succeeded = nested.remove(0);
+        for step in writes.split(|write| **write == KeyWrite::NextRevision) {
+            deleted.extend(copy.txn_step(step)?);
+            after_step(&mut copy);
+        }
+        *self = copy;
+        Ok(Outcome::Txn {
+            succeeded: nested.remove(0),
+            deleted,
+            nested,
+        })
+    }
+
+    /// Applies writes in order to a copy of the stored keys. Returns the number of keys that each has deleted.
+    fn txn_step(&mut self, writes: &[&KeyWrite]) -> Result<Vec<u32>, Rejection> {
         self.last_txn_writes = writes.len();
         let (revision, mut keys) = (self.revision.next(), self.stored_keys.clone());
         let (mut changes, mut deleted) = (Vec::new(), Vec::new());
         for write in writes {
             let put = match write {
                 KeyWrite::Put(put) => put,
-                KeyWrite::Nested(_) => unreachable!("nested transactions have been resolved"),
+                KeyWrite::Nested(_) | KeyWrite::NextRevision => unreachable!("a step has only puts and deletes"),
                 KeyWrite::Delete(range) => {
                     let removed: Vec<_> = keys.extract_if(.., |key, _| range.contains(key)).collect();
                     deleted.push(u32::try_from(removed.len()).unwrap());
@@ -978,11 +1002,7 @@ impl NaiveModel {
             before,
             after,
         }));
-        Ok(Outcome::Txn {
-            succeeded,
-            deleted,
-            nested,
-        })
+        Ok(deleted)
     }
 
     fn writes_to_run<'a>(&self, txn: &'a Txn, results: &mut Vec<bool>) -> Vec<&'a KeyWrite> {

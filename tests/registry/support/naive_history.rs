@@ -26,7 +26,7 @@ pub(super) fn is_loss(event: &ServiceEvent) -> bool {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct NaiveHistory {
     instances: BTreeMap<ServiceKey, BTreeSet<InstanceKey>>,
     events: BTreeMap<ServiceKey, Vec<ServiceEvent>>,

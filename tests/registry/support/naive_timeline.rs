@@ -17,7 +17,7 @@ const MINUTE_MS: u64 = 60_000;
 const PREFIXES: [&str; 5] = ["", "a", "b", "c", "config/"];
 const KEPT_COPIES: usize = 30;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct NaiveTimeline {
     /// The `push` of a key is 0, unless its entry can be folded.
     entries: Vec<TimelineEntry>,

@@ -273,6 +273,10 @@ class EtcdLockHolder(_message.Message):
     keeps_key: bool
     def __init__(self, session: _Optional[str] = ..., delay_ms: _Optional[int] = ..., keeps_key: _Optional[bool] = ...) -> None: ...
 
+class EtcdNextRevision(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class EtcdPutRequest(_message.Message):
     __slots__ = ("key", "value", "lease", "prev_kv", "ignore_value", "ignore_lease", "attributes", "origin")
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -366,16 +370,18 @@ class EtcdRangeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[EtcdKeyValue, _Mapping]]] = ..., more: _Optional[bool] = ..., count: _Optional[int] = ...) -> None: ...
 
 class EtcdRequestOp(_message.Message):
-    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn")
+    __slots__ = ("request_range", "request_put", "request_delete_range", "request_txn", "next_revision")
     REQUEST_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_PUT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_TXN_FIELD_NUMBER: _ClassVar[int]
+    NEXT_REVISION_FIELD_NUMBER: _ClassVar[int]
     request_range: EtcdRangeRequest
     request_put: EtcdPutRequest
     request_delete_range: EtcdDeleteRangeRequest
     request_txn: EtcdTxnRequest
-    def __init__(self, request_range: _Optional[_Union[EtcdRangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[EtcdPutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[EtcdDeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[EtcdTxnRequest, _Mapping]] = ...) -> None: ...
+    next_revision: EtcdNextRevision
+    def __init__(self, request_range: _Optional[_Union[EtcdRangeRequest, _Mapping]] = ..., request_put: _Optional[_Union[EtcdPutRequest, _Mapping]] = ..., request_delete_range: _Optional[_Union[EtcdDeleteRangeRequest, _Mapping]] = ..., request_txn: _Optional[_Union[EtcdTxnRequest, _Mapping]] = ..., next_revision: _Optional[_Union[EtcdNextRevision, _Mapping]] = ...) -> None: ...
 
 class EtcdResponseHeader(_message.Message):
     __slots__ = ("cluster_id", "member_id", "revision", "raft_term")

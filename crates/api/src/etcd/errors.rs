@@ -15,6 +15,8 @@ pub const SERVER_STOPPED: &str = "etcdserver: server stopped";
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
 pub const TOO_MANY_OPERATIONS: &str = "etcdserver: too many operations in txn request";
 pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+/// Roster's own message for an operation of a transaction that is empty, or that only a later release knows.
+pub const UNKNOWN_OPERATION: &str = "an operation has no request";
 
 /// The etcd errors that guarantee that a write wasn't applied, each with Roster's equivalent reason.
 const DEFINITE_ERRORS: [(&str, Reason); 4] = [

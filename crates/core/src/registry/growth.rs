@@ -20,6 +20,10 @@ impl State {
                 .instance(&update.key)
                 .is_some_and(|before| self.grows_with_record(&update.applied_to(&before.spec))),
             Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => lease_id.is_none(),
+            // A key that shrinks in several steps must not make up for one that grows.
+            Command::Txn(txn) if txn.all_writes().any(KeyWrite::ends_step) => {
+                txn.all_writes().any(|write| self.write_growth(write) > 0)
+            }
             Command::Txn(txn) => self.key_growth(txn) > 0,
             _ => command.adds_data(),
         }
@@ -39,7 +43,7 @@ impl State {
     fn write_growth(&self, write: &KeyWrite) -> i64 {
         let put = match write {
             KeyWrite::Put(put) => put,
-            KeyWrite::Delete(_) => return 0,
+            KeyWrite::Delete(_) | KeyWrite::NextRevision => return 0,
             KeyWrite::Nested(txn) => return self.key_growth(txn),
         };
         let Some(value) = &put.value else { return 0 };

@@ -21,6 +21,9 @@ impl Command {
                 let id = lease_id.filter(|id| !id.is_caller_chosen()).map(|_| "this lease id");
                 id.or((ttl.as_ms() > TTL_MAX_MS).then_some("a TTL of more than 24 h"))
             }
+            Self::Txn(txn) if txn.all_writes().any(KeyWrite::ends_step) => {
+                return Some((Format::FOURTH, "a transaction with steps"));
+            }
             Self::Txn(txn) => second_format_feature(txn),
             Self::Compact(_) => Some("compaction on all nodes"),
             Self::ChangeAccess(AccessChange::CreateToken(token)) if token.grants.contains(&Grant::Backups) => {
@@ -68,7 +71,7 @@ fn second_format_feature(txn: &Txn) -> Option<&'static str> {
         KeyWrite::Put(put) => {
             (put.value.as_ref()?.len() > FIRST_VALUE_MAX_BYTES).then_some("a value of more than 512 KiB")
         }
-        KeyWrite::Delete(_) => None,
+        KeyWrite::Delete(_) | KeyWrite::NextRevision => None,
     })
 }
 

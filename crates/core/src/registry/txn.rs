@@ -1,6 +1,7 @@
 //! Transactions, the only command that writes stored keys (ADR 24).
 //!
-//! A transaction is fully validated before its first write, so a rejection is cheap and needs no rollback.
+//! A transaction has one *step*, unless [`KeyWrite::NextRevision`] divides it. Each step is fully validated before its
+//! first write, and has a revision of its own if it changes a key.
 
 use std::{cmp::Ordering, iter, sync::Arc};
 
@@ -16,7 +17,7 @@ const EXAMINED_KEYS_IN_BUSY_ENTRY_MAX: usize = 16;
 /// more for every `COMPARED_BYTES_PER_KEY` bytes in the range bounds and the compared value combined.
 const COMPARED_BYTES_PER_KEY: usize = 1 << 10;
 
-/// A transaction. Within a branch, a key that is put must not be put again or deleted.
+/// A transaction. Within a step, a key that is put must not be put again or deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
     pub compares: Vec<Compare>,
@@ -34,7 +35,7 @@ pub struct TxnPath<'a> {
     pub succeeded: bool,
     /// For each nested transaction that runs, true if its comparisons hold. A transaction precedes those within it.
     pub nested: Vec<bool>,
-    /// The puts and deletes that run, in order.
+    /// The puts, deletes and ends of steps that run, in order.
     pub(super) writes: Vec<&'a KeyWrite>,
 }
 
@@ -72,6 +73,14 @@ pub enum KeyWrite {
     Put(PutKey),
     Delete(KeyRange),
     Nested(Txn),
+    /// Ends a step.
+    NextRevision,
+}
+
+impl KeyWrite {
+    pub(crate) fn ends_step(&self) -> bool {
+        matches!(self, Self::NextRevision)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -166,7 +175,7 @@ impl Txn {
     pub fn estimate_examined_keys(&self, keys: &Keys, limit: usize) -> usize {
         let deletes = self.all_writes().filter_map(|write| match write {
             KeyWrite::Delete(range) => Some((range, 0)),
-            KeyWrite::Put(_) | KeyWrite::Nested(_) => None,
+            KeyWrite::Put(_) | KeyWrite::Nested(_) | KeyWrite::NextRevision => None,
         });
         let ranges = self.all_compares().map(|it| (&it.range, it.value_len())).chain(deletes);
         let mut scan_limit = ScanLimit::new(0);

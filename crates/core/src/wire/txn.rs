@@ -104,23 +104,34 @@ fn attributes_from_proto(attributes: internal::KeyAttributes) -> KeyAttributes {
     }
 }
 
-/// Returns the index of a write that puts a key which another write of the branch puts or deletes. The two branches of
+/// Returns the index of a write that puts a key which another write of the same step puts or deletes. The two branches of
 /// one nested transaction may write the same key.
 fn find_duplicate(branch: &[KeyWrite]) -> Option<usize> {
-    if branch.len() < 2 {
+    let mut start = 0;
+    for step in branch.split(KeyWrite::ends_step) {
+        if let Some(index) = find_duplicate_in_step(step) {
+            return Some(start + index);
+        }
+        start += step.len() + 1;
+    }
+    None
+}
+
+fn find_duplicate_in_step(step: &[KeyWrite]) -> Option<usize> {
+    if step.len() < 2 {
         return None;
     }
     let (mut puts, mut deletes) = (Vec::new(), Vec::new());
-    for (index, write) in branch.iter().enumerate() {
+    for (index, write) in step.iter().enumerate() {
         let nested = match write {
             KeyWrite::Nested(txn) => Some(txn.all_writes()),
-            KeyWrite::Put(_) | KeyWrite::Delete(_) => None,
+            KeyWrite::Put(_) | KeyWrite::Delete(_) | KeyWrite::NextRevision => None,
         };
         for write in nested.into_iter().flatten().chain([write]) {
             match write {
                 KeyWrite::Put(put) => puts.push((&*put.key, index)),
                 KeyWrite::Delete(range) => deletes.push((range, index)),
-                KeyWrite::Nested(_) => {}
+                KeyWrite::Nested(_) | KeyWrite::NextRevision => {}
             }
         }
     }
@@ -222,6 +233,7 @@ impl Validator {
             Write::Put(put) => self.put_key(path, put).map(KeyWrite::Put),
             Write::Delete(range) => self.key_range(path, range).map(KeyWrite::Delete),
             Write::Nested(txn) => self.txn_at(path, txn, depth + 1).map(KeyWrite::Nested),
+            Write::NextRevision(_) => Some(KeyWrite::NextRevision),
         }
     }
 
@@ -282,6 +294,22 @@ impl Validator {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn key_may_be_written_once_in_each_step() {
+        let put = || KeyWrite::Put(PutKey::default());
+        let nested = |success| {
+            KeyWrite::Nested(Txn {
+                success,
+                ..Txn::default()
+            })
+        };
+        assert_eq!(find_duplicate(&[put(), KeyWrite::NextRevision, put()]), None);
+        assert_eq!(find_duplicate(&[put(), KeyWrite::NextRevision, put(), put()]), Some(2));
+        // The nested transaction's other branch doesn't end the step.
+        let branch = [put(), nested(vec![KeyWrite::NextRevision]), put()];
+        assert_eq!(find_duplicate(&branch), Some(0));
+    }
 
     #[test]
     fn value_keeps_no_spare_capacity() {

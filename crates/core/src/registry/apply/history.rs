@@ -37,6 +37,7 @@ impl State {
         writes.iter().any(|write| match write {
             KeyWrite::Put(put) => self.is_versioned(&put.key),
             KeyWrite::Delete(_) | KeyWrite::Nested(_) => true,
+            KeyWrite::NextRevision => false,
         })
     }
 }

@@ -121,7 +121,8 @@ impl Registry {
 
 /// Applies a single entry and collects its changes.
 ///
-/// There is no rollback: a command must finish all checks that can reject it before it changes the state.
+/// A command must finish all checks that can reject it before it changes the state. Only a transaction with several steps
+/// is rolled back.
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,

@@ -12,22 +12,53 @@ use crate::{
 };
 
 impl Applier<'_> {
-    /// Runs a transaction. Its changes share one revision, and are in the order of its writes.
+    /// Runs all steps of a transaction, or none.
     pub(super) fn txn(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
-        let base = self.state.revision.max(txn.min_revision);
-        let (revision, mut scan_limit) = (base.next(), ScanLimit::new(self.examined_keys));
-        let plan = self.state.plan_txn(txn, revision, &mut scan_limit);
+        let mut scan_limit = ScanLimit::new(self.examined_keys);
+        let result = self.run_steps(txn, &mut scan_limit);
         self.examined_keys += scan_limit.examined;
-        let (
-            TxnPath {
-                succeeded,
-                nested,
-                writes,
-            },
-            puts,
-        ) = plan?;
+        result
+    }
+
+    fn run_steps(&mut self, txn: &Txn, scan_limit: &mut ScanLimit) -> Result<Outcome, Rejection> {
+        let TxnPath {
+            succeeded,
+            nested,
+            writes,
+        } = txn.path_within(&self.state.keys, scan_limit)?;
+        // A step is validated against the keys that its predecessors have written, so its rejection must undo those.
+        let has_steps = writes.iter().any(|write| write.ends_step());
+        let before = has_steps.then(|| (self.state.clone(), self.key_changes.len()));
+        let mut deleted = Vec::new();
+        for step in writes.split(|write| write.ends_step()) {
+            if let Err(rejection) = self.run_step(step, txn.min_revision, scan_limit, &mut deleted) {
+                if let Some((state, changes)) = before {
+                    *self.state = state;
+                    self.key_changes.truncate(changes);
+                }
+                return Err(rejection);
+            }
+        }
+        Ok(Outcome::Txn {
+            succeeded,
+            deleted,
+            nested,
+        })
+    }
+
+    /// The changes share one revision, and are in the order of the writes. Appends each write's number of deleted keys.
+    fn run_step(
+        &mut self,
+        writes: &[&KeyWrite],
+        min_revision: Revision,
+        scan_limit: &mut ScanLimit,
+        deleted: &mut Vec<u32>,
+    ) -> Result<(), Rejection> {
+        let base = self.state.revision.max(min_revision);
+        let revision = base.next();
+        let mut puts = self.state.plan_step(writes, revision, scan_limit)?.into_iter();
         self.state.revision = base;
-        let (mut puts, mut deleted, first_change) = (puts.into_iter(), Vec::new(), self.key_changes.len());
+        let first_change = self.key_changes.len();
         let is_one_write = writes.len() == 1;
         for write in writes {
             let KeyWrite::Delete(range) = write else {
@@ -48,11 +79,7 @@ impl Applier<'_> {
         if self.key_changes.len() > first_change {
             self.state.revision = revision;
         }
-        Ok(Outcome::Txn {
-            succeeded,
-            deleted,
-            nested,
-        })
+        Ok(())
     }
 
     pub(super) fn compact(&mut self, revision: Revision) -> Outcome {
@@ -81,7 +108,7 @@ impl Applier<'_> {
         }
     }
 
-    /// `is_alone` says that the command changes only one key.
+    /// `is_alone` says that the step changes only one key.
     fn change_keys(&mut self, changes: impl IntoIterator<Item = KeyChange>, is_alone: bool) {
         for change in changes {
             self.state.keys.apply(&change);
@@ -100,25 +127,23 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Validates a transaction without applying it. Returns the branches that it takes, and the changes that its puts
-    /// would make.
-    fn plan_txn<'a>(
+    /// Validates a step without applying it. Returns the changes that its puts would make.
+    fn plan_step(
         &self,
-        txn: &'a Txn,
+        writes: &[&KeyWrite],
         revision: Revision,
         scan_limit: &mut ScanLimit,
-    ) -> Result<(TxnPath<'a>, Vec<KeyChange>), Rejection> {
-        let path = txn.path_within(&self.keys, scan_limit)?;
+    ) -> Result<Vec<KeyChange>, Rejection> {
         let mut puts = Vec::new();
-        for write in &path.writes {
+        for write in writes {
             match write {
                 KeyWrite::Put(put) => puts.push(self.plan_put(put, revision)?),
                 KeyWrite::Delete(range) => self.keys.range(range).try_for_each(|_| scan_limit.examine(range, 0))?,
-                KeyWrite::Nested(_) => unreachable!("a path has only puts and deletes"),
+                KeyWrite::Nested(_) | KeyWrite::NextRevision => unreachable!("a step has only puts and deletes"),
             }
         }
         self.check_key_limits(&puts)?;
-        Ok((path, puts))
+        Ok(puts)
     }
 
     fn plan_put(&self, put: &PutKey, revision: Revision) -> Result<KeyChange, Rejection> {
@@ -162,8 +187,8 @@ impl State {
         })
     }
 
-    /// Checks that a transaction's puts won't exceed the limit on the total size of stored keys, or the limit on the
-    /// number of instances and keys per lease. Space that the same transaction frees by deleting keys isn't taken into
+    /// Checks that a step's puts won't exceed the limit on the total size of stored keys, or the limit on the
+    /// number of instances and keys per lease. Space that the same step frees by deleting keys isn't taken into
     /// account.
     fn check_key_limits(&self, changes: &[KeyChange]) -> Result<(), Rejection> {
         let (mut size_bytes, mut added) = (self.keys.size_bytes(), BTreeMap::<LeaseId, i64>::new());

@@ -86,6 +86,37 @@ fn repeated_put_changes_revision_and_version() {
 }
 
 #[test]
+fn each_step_that_changes_a_key_has_a_revision() {
+    let mut harness = RegistryHarness::default();
+    let steps = [
+        put("a", "1", None),
+        KeyWrite::Delete(range("b", "")),
+        put("a", "2", None),
+    ];
+    harness
+        .run(txn(steps.map(|write| vec![write]).join(&KeyWrite::NextRevision)))
+        .unwrap();
+    let stored = harness.registry.state().keys().get(b"a").unwrap();
+    assert_eq!(
+        (stored.create_revision.0, stored.mod_revision.0, stored.version),
+        (1, 2, 2)
+    );
+    assert_eq!(harness.revision(), Revision(2));
+}
+
+#[test]
+fn rejected_step_undoes_the_earlier_ones() {
+    let mut harness = RegistryHarness::default();
+    let writes = vec![
+        put("a", "", None),
+        KeyWrite::NextRevision,
+        put("b", "", Some(LeaseId(9))),
+    ];
+    assert_eq!(harness.run(txn(writes)), Err(Rejection::LeaseNotFound(LeaseId(9))));
+    assert_eq!((names(&harness).len(), harness.revision()), (0, Revision(0)));
+}
+
+#[test]
 fn overlapping_deletes_count_each_key_once() {
     let mut harness = RegistryHarness::default();
     harness

@@ -44,9 +44,11 @@ pub(super) fn writes() -> Vec<WriteRequest> {
             ("app/c", "1", 201),
             ("app/c", "2", 0),
         ]
-        .map(put),
+        .map(|it| write_keys([put(it)])),
     );
-    writes.push(write_key(Write::Delete(range_to_proto("app/b".into(), Vec::new()))));
+    writes.push(write_keys([Write::Delete(range_to_proto("app/b".into(), Vec::new()))]));
+    // The second transaction is rejected in its last step, for lack of the lease.
+    writes.extend([0, 77].map(|lease_id| put_in_steps([("app/d", "1", 0), ("app/d", "2", lease_id)])));
     writes
 }
 
@@ -127,18 +129,23 @@ fn instance_changes() -> Vec<WriteRequest> {
     ]
 }
 
-fn write_key(write: Write) -> WriteRequest {
+fn write_keys(writes: impl IntoIterator<Item = Write>) -> WriteRequest {
+    let success = writes.into_iter().map(|it| internal::KeyWrite { write: Some(it) });
     WriteRequest::Txn(internal::Txn {
-        success: vec![internal::KeyWrite { write: Some(write) }],
+        success: success.collect(),
         ..Default::default()
     })
 }
 
-fn put((key, value, lease_id): (&str, &str, u8)) -> WriteRequest {
-    write_key(Write::Put(internal::PutKey {
+fn put((key, value, lease_id): (&str, &str, u8)) -> Write {
+    Write::Put(internal::PutKey {
         key: key.into(),
         value: Some(value.into()),
         lease_id: Some(lease_id.into()),
         ..Default::default()
-    }))
+    })
+}
+
+fn put_in_steps([first, second]: [(&str, &str, u8); 2]) -> WriteRequest {
+    write_keys([put(first), Write::NextRevision(internal::NextRevision {}), put(second)])
 }
