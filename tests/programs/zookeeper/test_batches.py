@@ -4,7 +4,7 @@ import random
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
@@ -16,6 +16,7 @@ from .wire import EPHEMERAL, OPEN_ACL, PERSISTENT, RECURSIVE_WATCH, SEQUENTIAL, 
 pytestmark = pytest.mark.full
 
 FLAG = "--zookeeper-shared-zxids"
+RENEWALS = 'roster_renewals_total{outcome="renewed"}'
 SHARING, DEFAULT = 0, 1
 on_both_agents = pytest.mark.parametrize("agent", [SHARING, DEFAULT], ids=["shared-zxids", "default"])
 
@@ -72,12 +73,55 @@ def test_each_write_has_its_own_zxid_by_default(connect):
         assert len(set().union(*pool.map(write, sessions))) == 100
 
 
-def test_deletions_share_commits_by_default(connect):
-    session = connect(DEFAULT)
-    parents = [f"/emptied{number}" for number in range(50)]
-    stats(session.pipeline([create(parent + child) for parent in parents for child in ("", "/child")]))
-    assert {reply.error for reply in session.pipeline([("delete", f"{it}/child", -1) for it in parents])} == {"OK"}
-    assert len({stat.pzxid for stat in stats(session.pipeline([("getData", it, False) for it in parents]))}) < 10
+@contextmanager
+def counting(deployment, metric):
+    """Yields a function that returns the growth of a metric, summed over the nodes."""
+
+    def total():
+        return sum(node.metric(metric) for node in deployment.cluster)
+
+    before = total()
+    yield lambda: total() - before
+
+
+@pytest.mark.parametrize("write", ["create", "setData", "delete"])
+def test_writes_with_own_zxids_share_log_entries(deployment, connect, write):
+    session, reader, root = connect(DEFAULT), connect(), f"/entries-{write}"
+    paths = [f"{root}/{number}" for number in range(1000)]
+    stats(session.pipeline([create(path) for path in [root, *paths * (write != "create")]]))
+    requests = {"create": create, "setData": lambda it: ("setData", it, b"", 0), "delete": lambda it: ("delete", it, 0)}
+    before = session.ok("exists", root, False)[-1]
+    with counting(deployment, "roster_applied_index") as entries:
+        replies = session.pipeline(list(map(requests[write], paths)))
+        assert entries() / 3 < len(paths) / 10
+    reader.ok("sync", "/")
+    after = reader.ok("exists", root, False)[-1]
+    if write == "delete":
+        assert {reply.error for reply in replies} == {"OK"} and after.pzxid >= before.pzxid + len(paths)
+        return
+    zxids = [stat.mzxid for stat in stats(replies)]
+    assert zxids == sorted(set(zxids))
+    assert stats(reader.pipeline([("exists", path, False) for path in paths])) == stats(replies)
+
+
+def test_watchers_keep_up_with_a_fast_pipeline(connect):
+    writer, watchers = connect(DEFAULT), [connect(DEFAULT) for _ in range(20)]
+    writer.ok(*create("/watched"))
+    for watcher in watchers:
+        watcher.ok("addWatch", "/watched", RECURSIVE_WATCH)
+    # The agent closes a connection that falls behind by 1,024 revisions.
+    stats(writer.pipeline([create(f"/watched/{number}") for number in range(3000)]))
+    for watcher in watchers:
+        watcher.ok("sync", "/")
+        assert len(watcher.events) == 3000
+
+
+def test_short_session_is_not_renewed(deployment):
+    with counting(deployment, RENEWALS) as renewals:
+        for number in range(20):
+            with closing(Session(deployment.addresses[DEFAULT])) as session:
+                session.ok(*create(f"/short{number}", EPHEMERAL))
+        assert renewals() < 10
 
 
 @pytest.mark.parametrize("flags", [["--zookeeper=127.0.0.1:0"], ["--keys", "--consul=127.0.0.1:0"]])
@@ -117,8 +161,10 @@ def test_pipeline_equals_single_requests(connect, seed, agent):
     assert run(f"/together{agent}-{seed}", Session.pipeline) == one_by_one
 
 
-def test_each_version_of_a_node_has_its_own_zxid(connect):
-    replies = connect().pipeline([create("/versions"), *[("setData", "/versions", b"", -1)] * 20])
+@on_both_agents
+def test_each_version_of_a_node_has_its_own_zxid(connect, agent):
+    path = f"/versions{agent}"
+    replies = connect(agent).pipeline([create(path), *[("setData", path, b"", -1)] * 20])
     assert len({stat.mzxid for stat in stats(replies)}) == 21
 
 
@@ -136,10 +182,12 @@ def test_candidates_have_their_own_zxids_and_owners(connect, mode, count):
 
 
 @pytest.mark.expected_logs({"rejecting a ZooKeeper": "the test sends a restricted ACL and too long a path"})
-def test_refused_write_fails_alone(connect):
-    refused = [create("/mixed/secret", acl=[(1, "world", "anyone")]), create("/mixed/" + "x" * 20_000)]
-    requests = [create("/mixed"), refused[0], create("/mixed/a"), refused[1], create("/mixed/b")]
-    replies = connect().pipeline([*requests, ("getChildren", "/mixed", False)])
+@on_both_agents
+def test_refused_write_fails_alone(connect, agent):
+    root = f"/mixed{agent}"
+    refused = [create(f"{root}/secret", acl=[(1, "world", "anyone")]), create(f"{root}/" + "x" * 20_000)]
+    requests = [create(root), refused[0], create(f"{root}/a"), refused[1], create(f"{root}/b")]
+    replies = connect(agent).pipeline([*requests, ("getChildren", root, False)])
     assert [reply.error for reply in replies] == ["OK", "InvalidACL", "OK", "BadArguments", "OK", "OK"]
     assert replies[-1].fields == [["a", "b"]]
 

@@ -96,6 +96,12 @@ impl Error {
         }
     }
 
+    /// Returns true if a transaction was rejected for an operation that the node or the cluster's log format lacks.
+    pub(super) fn needs_newer_nodes(&self) -> bool {
+        self.reason() == Some(Reason::FormatNotActive)
+            || matches!(self, Self::Call(error) if error.to_string().contains(etcd_errors::UNKNOWN_OPERATION))
+    }
+
     /// Returns true if a write was rejected because its lease, its namespace or the cluster holds too much.
     pub(super) fn has_too_many_instances(&self) -> bool {
         match (self, self.reason()) {

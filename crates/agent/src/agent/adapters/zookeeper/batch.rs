@@ -1,12 +1,12 @@
 //! Commits the waiting writes to a node and its children together, in their order (ADR 60).
 //!
-//! Each write succeeds or fails by itself. Those of one batch share a zxid, so [`Limits`] keeps apart the ones that
-//! clients tell apart by it. Without `--zookeeper-shared-zxids`, those are all that leave their zxid in a node.
+//! Each write succeeds or fails by itself. [`Zxids`] says which of them share a zxid.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     mem,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -33,16 +33,38 @@ use crate::{
 
 /// Limits the writes of a batch, and the nodes and sessions that it compares. A transaction has room for a few more.
 pub(super) const WRITES_MAX: usize = 200;
+/// The same limit for a transaction with steps, in which each write takes six elements.
+const STEPS_MAX: usize = 150;
 pub(super) const MAX_BYTES: usize = 64 << 10;
+/// The time for which a cluster that has refused steps isn't asked again.
+const STEPS_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) type Results = Vec<Result<Written, ErrorCode>>;
+
+pub(super) enum Batched {
+    /// The results of the first operations, and at least of one.
+    Ran(Results),
+    /// The cluster has refused the batch. The first operation must run alone, to find out whether it was the cause.
+    Refused,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Zxids {
+    /// Each write is a step of the transaction, and has its own zxid.
+    #[default]
+    Separate,
+    /// For clusters before log format 4. A batch has one zxid, and at most one write that leaves it in a node.
+    OneStampedNode,
+    /// With `--zookeeper-shared-zxids`, a batch has one zxid.
+    Shared,
+}
 
 /// The next writes of a connection.
 struct Job {
     operations: Vec<Operation>,
     fence: Fence,
     queued_at: Instant,
-    reply: oneshot::Sender<Result<Results>>,
+    reply: oneshot::Sender<Result<Batched>>,
 }
 
 /// The contended path, and the name of the callers' token.
@@ -53,6 +75,7 @@ pub(super) struct Batches {
     pub(super) store: NodeStore,
     /// A lane is in the map for as long as a task commits its jobs.
     lanes: Mutex<BTreeMap<Lane, Vec<Job>>>,
+    steps_refused_at: Mutex<Option<Instant>>,
 }
 
 pub(super) fn size_bytes(Operation { path, action }: &Operation) -> usize {
@@ -73,6 +96,15 @@ impl Batches {
             store: NodeStore::new(context.backend.keys()),
             context,
             lanes: Mutex::default(),
+            steps_refused_at: Mutex::default(),
+        }
+    }
+
+    fn zxids(&self) -> Zxids {
+        match *self.steps_refused_at.lock() {
+            _ if self.context.config.zookeeper_shared_zxids => Zxids::Shared,
+            Some(at) if at.elapsed() < STEPS_RETRY_DELAY => Zxids::OneStampedNode,
+            _ => Zxids::Separate,
         }
     }
 
@@ -96,16 +128,16 @@ impl Batches {
 
     /// Returns true if the operation may join the batch of an earlier write of its connection.
     pub(super) fn accepts_as_next(&self, operation: &Operation) -> bool {
-        (self.context.config.zookeeper_shared_zxids || !stamps_node(&operation.action)) && self.accepts(operation)
+        (self.zxids() != Zxids::OneStampedNode || !stamps_node(&operation.action)) && self.accepts(operation)
     }
 
-    /// Runs the first operations, and returns their results. If there are none, the first one must run alone.
+    /// Runs as many of the operations as fit into the next batch.
     pub(super) async fn run(
         self: &Arc<Self>,
         fence: Fence,
         author: Option<&str>,
         operations: Vec<Operation>,
-    ) -> Result<Results> {
+    ) -> Result<Batched> {
         let lane = (contended_path(operations.first()).to_owned(), author.map(str::to_owned));
         let (reply, results) = oneshot::channel();
         let job = Job {
@@ -137,34 +169,32 @@ impl Batches {
                 author: lane.1.as_deref(),
             };
             // The highest number of jobs in any attempt.
-            let mut attempted = None;
+            let (mut attempted, zxids) = (None, self.zxids());
             let edit = |draft: &mut Draft<'_>| {
-                let limits = Limits {
-                    shares_zxids: self.context.config.zookeeper_shared_zxids,
+                let mut limits = Limits {
+                    zxids,
                     ..Limits::default()
                 };
                 // The lane only has the turn of its own path. Writes to others could conflict again and again.
-                let results = run_jobs(draft, &jobs, limits, attempted.map(|_| lane.0.as_str()));
+                let results = run_jobs(draft, &jobs, &mut limits, attempted.map(|_| lane.0.as_str()));
                 attempted = attempted.max(Some(results.len()));
-                results
+                (results, limits.steps_so_far)
             };
             match committer.commit(&lane.0, edit).await {
-                Ok((results, revision)) => {
-                    for (job, mut results) in jobs.drain(..results.len()).zip(results) {
-                        results
-                            .iter_mut()
-                            .flatten()
-                            .flatten()
-                            .for_each(|it| it.resolve_zxids(revision));
-                        drop(job.reply.send(results));
+                Ok(((mut results, steps_so_far), revision)) => {
+                    resolve_zxids(&mut results, &steps_so_far, revision);
+                    for (job, results) in jobs.drain(..results.len()).zip(results) {
+                        drop(job.reply.send(results.map(Batched::Ran)));
                     }
                 }
-                // After a definite error, each write finds out alone whether it was the cause.
+                Err(error) if zxids == Zxids::Separate && error.needs_newer_nodes() => {
+                    *self.steps_refused_at.lock() = Some(Instant::now());
+                }
                 Err(error) => {
                     let overdue = jobs.partition_point(|job| job.queued_at.elapsed() >= RETRY_TIMEOUT);
                     for job in jobs.drain(..attempted.unwrap_or(jobs.len()).max(overdue)) {
-                        let alone = (!error.is_temporary()).then(Vec::new);
-                        drop(job.reply.send(alone.ok_or_else(|| Error::Failed(error.to_string()))));
+                        let refused = (!error.is_temporary()).then_some(Batched::Refused);
+                        drop(job.reply.send(refused.ok_or_else(|| Error::Failed(error.to_string()))));
                     }
                 }
             }
@@ -183,9 +213,19 @@ impl Batches {
     }
 }
 
+/// Gives each write the revision of its step. The last step has `revision`.
+fn resolve_zxids(results: &mut [Result<Results>], steps_so_far: &[usize], revision: i64) {
+    let steps = steps_so_far.last().copied().unwrap_or(0);
+    for (result, so_far) in results.iter_mut().flatten().flatten().zip(steps_so_far) {
+        if let Ok(written) = result {
+            written.resolve_zxids(revision - i64::try_from(steps - so_far).expect("a batch has few steps"));
+        }
+    }
+}
+
 /// Returns the results of the first jobs, and at least of one. With `only`, a job ends before a write with another
 /// contended path.
-fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], mut limits: Limits, only: Option<&str>) -> Vec<Result<Results>> {
+fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], limits: &mut Limits, only: Option<&str>) -> Vec<Result<Results>> {
     let run = |job: &Job| {
         if let Err(error) = job.fence.check(draft.base.stored) {
             return Some(Err(error));
@@ -206,9 +246,10 @@ fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], mut limits: Limits, only: Optio
 /// Decides where a batch ends.
 #[derive(Default)]
 struct Limits {
-    shares_zxids: bool,
+    zxids: Zxids,
     has_stamped_node: bool,
-    writes: usize,
+    /// For each write that has run, the number of steps that had ended after it.
+    steps_so_far: Vec<usize>,
     bytes: usize,
     /// Each version of a node has a zxid of its own.
     written: BTreeMap<String, Event>,
@@ -220,90 +261,122 @@ struct Limits {
 impl Limits {
     /// Runs the operation, unless it has to wait for the next batch.
     fn run(&mut self, draft: &mut Draft<'_>, operation: &Operation) -> Option<Result<Written, ErrorCode>> {
-        let size = self.writes.max(draft.read.len() + draft.fences.len());
-        if size >= WRITES_MAX || self.bytes > MAX_BYTES {
+        let size = self.steps_so_far.len().max(draft.read.len() + draft.fences.len());
+        let fits = match self.zxids {
+            Zxids::Separate => size < STEPS_MAX && !draft.needs_earlier_zxid(operation),
+            Zxids::OneStampedNode if self.has_stamped_node && stamps_node(&operation.action) => false,
+            Zxids::OneStampedNode | Zxids::Shared => size < WRITES_MAX && self.may_share_zxid(draft.lease, operation),
+        };
+        if !fits || self.bytes > MAX_BYTES {
             return None;
         }
-        if self.has_stamped_node && stamps_node(&operation.action) && !self.shares_zxids {
-            return None;
+        let earlier_events = draft.events.len();
+        let result = draft.run(operation);
+        if self.zxids == Zxids::Separate {
+            draft.end_step();
+        } else {
+            self.has_stamped_node |= result.is_ok() && stamps_node(&operation.action);
+            let events = draft.events[earlier_events..].iter();
+            self.written.extend(events.map(|(event, path)| (path.clone(), *event)));
         }
+        self.bytes += size_bytes(operation);
+        self.steps_so_far.push(draft.steps.ended());
+        Some(result)
+    }
+
+    /// Returns false if clients tell the operation from an earlier one by its zxid.
+    fn may_share_zxid(&mut self, lease: i64, operation: &Operation) -> bool {
         match (&operation.action, self.written.get(&operation.path)) {
             // A second creation or deletion fails.
             (_, None)
             | (Action::Create { .. }, Some(Event::Created))
             | (Action::Delete { .. }, Some(Event::Deleted)) => {}
-            _ => return None,
+            _ => return false,
         }
         if let Action::Create { mode, .. } = operation.action
             && mode.is_ephemeral
         {
-            let (parent, owner) = (
-                path::split(&operation.path).0,
-                (!mode.is_sequential).then_some(draft.lease),
-            );
+            let (parent, owner) = (path::split(&operation.path).0, (!mode.is_sequential).then_some(lease));
             if self
                 .candidates
                 .get(parent)
                 .is_some_and(|earlier| owner.is_none() || *earlier != owner)
             {
-                return None;
+                return false;
             }
             self.candidates.insert(parent.into(), owner);
         }
-        (self.writes, self.bytes) = (self.writes + 1, self.bytes + size_bytes(operation));
-        let earlier_events = draft.events.len();
-        let result = draft.run(operation);
-        self.has_stamped_node |= result.is_ok() && stamps_node(&operation.action);
-        self.written.extend(
-            draft.events[earlier_events..]
-                .iter()
-                .map(|(event, path)| (path.clone(), *event)),
-        );
-        Some(result)
+        true
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        super::draft::tests::{operations, with_draft},
+        super::{
+            draft::tests::{operations, with_draft_of},
+            steps::tests::commit_each,
+            stored::StoredNodes,
+        },
         *,
     };
 
-    /// Returns the number of operations that fit into one batch, after the nodes `/a` and `/b` have been created.
-    fn batch_length(script: &str, shares_zxids: bool) -> usize {
-        with_draft(|draft| {
-            draft.run_all(&operations("create /a, create /b")).unwrap();
-            let mut limits = Limits {
-                shares_zxids,
-                ..Limits::default()
-            };
-            operations(script).iter().map_while(|it| limits.run(draft, it)).count()
-        })
+    /// Runs the operations that fit into one batch, on the nodes `/a` and `/b`.
+    fn run_batch(script: &str, zxids: Zxids) -> (Results, Limits) {
+        let mut nodes = StoredNodes::default();
+        commit_each(&mut nodes, &operations("create /a, create /b"));
+        let mut limits = Limits {
+            zxids,
+            ..Limits::default()
+        };
+        let results = with_draft_of(&nodes, |draft| {
+            operations(script)
+                .iter()
+                .map_while(|it| limits.run(draft, it))
+                .collect()
+        });
+        (results, limits)
+    }
+
+    fn batch_lengths(script: &str) -> [usize; 3] {
+        [Zxids::Separate, Zxids::OneStampedNode, Zxids::Shared].map(|zxids| run_batch(script, zxids).0.len())
     }
 
     #[test]
-    fn batch_ends_where_a_client_would_notice_a_shared_zxid() {
-        for (script, by_default, with_shared_zxids) in [
-            ("create /c, create /d", 1, 2),
-            ("delete /a, create /c, delete /b", 3, 3),
+    fn batch_ends_where_a_client_would_notice_a_wrong_zxid() {
+        for (script, lengths) in [
+            ("create /c, create /d", [2, 1, 2]),
+            ("delete /a, create /c, delete /b", [3, 3, 3]),
             // A failed write leaves no zxid.
-            ("create /a, create /c", 2, 2),
-            ("set /a, set /a", 1, 1),
-            ("create /c, delete /c", 1, 1),
-            ("delete /a, delete /a", 2, 2),
-            ("create -e /a/x, create -e /a/y", 1, 2),
-            ("create -e -s /a/x, create -e -s /a/x", 1, 1),
-            ("create -e -s /a/x, create -e -s /b/x", 1, 2),
+            ("create /a, create /c", [2, 2, 2]),
+            ("set /a, set /a", [2, 1, 1]),
+            ("create /c, delete /c", [2, 1, 1]),
+            ("delete /a, delete /a", [2, 2, 2]),
+            ("create -e /a/x, create -e /a/y", [2, 1, 2]),
+            ("create -e -s /a/x, create -e -s /a/x", [2, 1, 1]),
+            ("create -e -s /a/x, create -e -s /b/x", [2, 1, 2]),
+            // The parent's stats would hold the zxid of the first step.
+            ("create /c, create /c/x", [1, 1, 2]),
+            ("create /a/x, set /a", [1, 1, 2]),
         ] {
-            let lengths = (batch_length(script, false), batch_length(script, true));
-            assert_eq!(lengths, (by_default, with_shared_zxids), "{script}");
+            assert_eq!(batch_lengths(script), lengths, "{script}");
         }
     }
 
     #[test]
     fn batch_has_a_limited_size() {
         let script = vec!["delete /missing"; WRITES_MAX + 1].join(", ");
-        assert_eq!(batch_length(&script, false), WRITES_MAX);
+        assert_eq!(batch_lengths(&script), [STEPS_MAX, WRITES_MAX, WRITES_MAX]);
+    }
+
+    #[test]
+    fn only_writes_that_succeed_take_a_zxid() {
+        for (zxids, expected) in [(Zxids::Separate, [98, 99, 100]), (Zxids::Shared, [100; 3])] {
+            let (results, limits) = run_batch("create /c, create /a, set /b, create /d, delete /missing", zxids);
+            let mut results = [Ok(results)];
+            resolve_zxids(&mut results, &limits.steps_so_far, 100);
+            let written = results.iter().flatten().flatten().flatten();
+            assert_eq!(Vec::from_iter(written.map(|it| it.stat.modified_zxid)), expected);
+        }
     }
 }

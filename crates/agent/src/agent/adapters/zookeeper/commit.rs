@@ -1,20 +1,22 @@
 //! Writes a draft in one transaction, whose comparisons repeat what the draft has read.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    iter,
+    time::{Duration, SystemTime},
+};
 
-use bytes::Bytes;
 use prost::Message as _;
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::{
     draft::Draft,
     fence::Fence,
-    long_paths::{stored_key, stored_value},
+    long_paths::stored_key,
     path::{self, PATH_MAX_BYTES},
     reply::Event,
+    steps::{delete_node, keys_of},
     store::NodeStore,
-    stored::{CONTENTION_KEY, DATA_KEYS, EVENTS_KEY, PENDING, STATS_KEYS, Stats},
+    stored::CONTENTION_KEY,
     tree::Tree,
     wire::{Action, Operation},
 };
@@ -25,9 +27,7 @@ use crate::{
         shared::context::Context,
     },
     model::limits::{KEY_MAX_BYTES, MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX},
-    wire::etcd::{
-        Compare, DeleteRangeRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response,
-    },
+    wire::etcd::{Compare, RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response},
 };
 
 /// Each node takes four elements of a transaction.
@@ -49,7 +49,7 @@ pub(super) struct Committer<'a> {
 
 impl Committer<'_> {
     /// Runs `edit` on the agent's copy, until the cluster confirms that what it has read was current. Returns its result
-    /// and the revision, once the copy has reached that. `contended` is the node that others most likely write, too.
+    /// and the last revision, once the copy has reached that. `contended` is the node that others most likely write, too.
     pub(super) async fn commit<T>(
         self,
         contended: &str,
@@ -67,13 +67,13 @@ impl Committer<'_> {
                 stored,
                 session: self.fence.map(|fence| fence.lease_id),
             };
-            let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease));
+            let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease), SystemTime::now());
             let result = edit(&mut draft);
             if let Some(fence) = self.fence.filter(|_| !draft.events.is_empty()) {
                 fence.prepare_write(self.store).await?;
             }
             draft.fences.extend(self.fence.map(Fence::compare));
-            let mut txn = transaction(&draft, is_full)?;
+            let mut txn = transaction(&mut draft, is_full)?;
             let reports_contention = is_retry && !is_full && contended.len() <= KEY_MAX_BYTES;
             txn.failure
                 .extend(reports_contention.then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
@@ -132,64 +132,27 @@ fn only_deletes(draft: &Draft<'_>) -> bool {
     !draft.events.is_empty() && draft.events.iter().all(|(event, _)| matches!(event, Event::Deleted))
 }
 
-fn transaction(draft: &Draft<'_>, is_full: bool) -> Result<TxnRequest> {
+fn transaction(draft: &mut Draft<'_>, is_full: bool) -> Result<TxnRequest> {
     if draft.read.len() > NODES_MAX || draft.read.iter().any(|path| path.len() > PATH_MAX_BYTES) {
         return Err(Error::TooLarge(format!(
             "a write may involve {NODES_MAX} nodes, including parents, and a path may have {PATH_MAX_BYTES} bytes"
         )));
     }
-    let (mut compares, mut writes) = (draft.fences.clone(), Vec::new());
-    // If no node has two events, the order of the keys gives all of them.
-    let mut with_events = BTreeSet::new();
-    let in_order = Vec::from_iter(
-        draft
-            .events
-            .iter()
-            .map(|(_, path)| path)
-            .filter(|path| with_events.insert(*path)),
-    );
-    let others = draft.read.iter().filter(|path| !with_events.contains(path));
-    for path in others.chain(in_order).map(String::as_str) {
-        let [data_key, stats_key] = [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
-        let before = draft.base.stored.entries.get(path);
-        compares.push(compare_mod_revision(
-            &stored_key(&data_key),
-            before.map_or(0, |node| node.data_revision),
-        ));
-        compares.push(compare_mod_revision(
-            &stored_key(&stats_key),
-            before.map_or(0, |node| node.stats_revision),
-        ));
-        if draft
-            .nodes
-            .entries
-            .get(path)
-            .is_none_or(|node| node.stats_revision != PENDING)
-        {
-            continue;
-        }
-        let Some(node) = draft.nodes.get(path) else {
-            writes.extend([data_key, stats_key].map(|key| delete_node_key(&key)));
-            continue;
-        };
-        if node.data_revision == PENDING {
-            writes.push(put_node_key(&data_key, node.data.clone(), node.lease));
-        }
-        let stats = Stats {
-            children: node.children.len(),
-            ..node.stats
-        };
-        let stats = serde_json::to_vec(&stats).expect("the stats only have numbers and booleans");
-        writes.push(put_node_key(&stats_key, stats.into(), node.lease));
+    let mut compares = draft.fences.clone();
+    for path in &draft.read {
+        let before = draft.base.stored.entries.get(path.as_str());
+        let revisions = before.map_or([0, 0], |node| [node.data_revision, node.stats_revision]);
+        let keys = keys_of(path).into_iter().zip(revisions);
+        compares.extend(keys.map(|(key, revision)| compare_mod_revision(&stored_key(&key), revision)));
     }
-    if is_full && only_deletes(draft) {
+    let writes = if is_full && only_deletes(draft) {
         // Like the end of a session, this leaves the parents' stats alone. The order of the keys gives the events.
-        let keys_of = |path| [DATA_KEYS, STATS_KEYS].map(|prefix| format!("{prefix}{path}"));
-        let keys = draft.events.iter().flat_map(|(_, path)| keys_of(path));
-        writes = keys.map(|key| delete_node_key(&key)).collect();
-    } else if draft.events.len() > with_events.len() {
-        writes.push(put_operation(EVENTS_KEY, json!(draft.events).to_string(), 0));
-    }
+        draft.events.iter().flat_map(|(_, path)| delete_node(path)).collect()
+    } else if draft.steps.ended() > 1 {
+        merged_levels(draft.take_writes())
+    } else {
+        draft.take_writes()
+    };
     let txn = nest(compares, writes);
     if txn.encoded_len() > TXN_MAX_BYTES {
         return Err(Error::TooLarge("the paths of this multi are too long in total".into()));
@@ -197,18 +160,19 @@ fn transaction(draft: &Draft<'_>, is_full: bool) -> Result<TxnRequest> {
     Ok(txn)
 }
 
-fn put_node_key(key: &str, value: Bytes, lease: i64) -> RequestOp {
-    put_operation(&stored_key(key), stored_value(key, value), lease)
-}
-
-fn delete_node_key(key: &str) -> RequestOp {
-    let delete = DeleteRangeRequest {
-        key: stored_key(key).into(),
-        ..Default::default()
+/// Divides the writes among transactions without comparisons. A node merges those into one branch, and only within a
+/// branch may a later step write a key again.
+fn merged_levels(writes: Vec<RequestOp>) -> Vec<RequestOp> {
+    let mut writes = writes.into_iter().peekable();
+    let level = || {
+        writes.peek()?;
+        let request = Request::RequestTxn(TxnRequest {
+            success: writes.by_ref().take(TXN_OPERATIONS_MAX).collect(),
+            ..Default::default()
+        });
+        Some(RequestOp { request: Some(request) })
     };
-    RequestOp {
-        request: Some(Request::RequestDeleteRange(delete)),
-    }
+    iter::from_fn(level).collect()
 }
 
 /// Builds a transaction whose levels each stay within the limit on operations. The writes follow the last comparison.

@@ -1,12 +1,16 @@
 //! Runs ZooKeeper's write operations on a private copy of the stored nodes.
 
-use std::{collections::BTreeSet, time::UNIX_EPOCH};
+use std::{
+    collections::BTreeSet,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 
 use super::{
     path::{self, ROOT},
     reply::{ErrorCode, Event, Written},
+    steps::Steps,
     stored::{PENDING, Stats, StoredNode, StoredNodes},
     tree::Tree,
     wire::{Action, Mode, Operation, check_version},
@@ -19,6 +23,7 @@ pub(super) struct Draft<'a> {
     /// The nodes on which the results depend. That includes all changed ones.
     pub(super) read: BTreeSet<String>,
     pub(super) events: Vec<(Event, String)>,
+    pub(super) steps: Steps,
     /// The lease of ephemeral nodes, with its id in etcd's API.
     pub(super) lease: i64,
     /// The conditions that tie the writes to their sessions.
@@ -27,13 +32,14 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(base: Tree<'a>, lease: i64) -> Self {
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    pub(super) fn new(base: Tree<'a>, lease: i64, now: SystemTime) -> Self {
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
             base,
             nodes: base.stored.clone(),
             read: BTreeSet::new(),
             events: Vec::new(),
+            steps: Steps::default(),
             lease,
             fences: Vec::new(),
             now_ms: now.as_millis().try_into().unwrap_or(u64::MAX),
@@ -45,7 +51,7 @@ impl<'a> Draft<'a> {
         let run = |(index, operation)| self.run(operation).map_err(|code| (index, code));
         let results: Result<Vec<_>, _> = operations.iter().enumerate().map(run).collect();
         if results.is_err() {
-            (self.nodes, self.events) = (self.base.stored.clone(), Vec::new());
+            (self.nodes, self.events, self.steps) = (self.base.stored.clone(), Vec::new(), Steps::default());
         }
         results
     }
@@ -181,6 +187,7 @@ impl<'a> Draft<'a> {
     /// Marks a node's stats as changed.
     fn edit(&mut self, path: &str) -> &mut StoredNode {
         self.read.insert(path.into());
+        self.steps.note_edit(path);
         let node = self.nodes.entry(path);
         (node.stats.version, node.stats_revision) = (node.version(), PENDING);
         node
@@ -206,13 +213,17 @@ pub(super) mod tests {
 
     /// Runs `test` on a draft of an empty tree, with the lease 7.
     pub(in super::super) fn with_draft<T>(test: impl FnOnce(&mut Draft<'_>) -> T) -> T {
+        with_draft_of(&StoredNodes::default(), test)
+    }
+
+    pub(in super::super) fn with_draft_of<T>(stored: &StoredNodes, test: impl FnOnce(&mut Draft<'_>) -> T) -> T {
         let base = Tree {
             mounts: &Mounts::new(Vec::new()).unwrap(),
             snapshot: &Snapshot::default(),
-            stored: &StoredNodes::default(),
+            stored,
             session: None,
         };
-        test(&mut Draft::new(base, 7))
+        test(&mut Draft::new(base, 7, UNIX_EPOCH))
     }
 
     /// Parses the commands of zkCli, separated by commas: `create [-e] [-s] PATH`, and `set` or `delete PATH [VERSION]`.

@@ -8,7 +8,7 @@ use tracing::Instrument as _;
 use super::{
     acl::{check_acls, digest_id, is_honoured},
     authorize::Permissions,
-    batch::Batches,
+    batch::{Batched, Batches},
     commit::NODES_MAX,
     fence::Fence,
     imported::{check_path, check_request},
@@ -304,10 +304,11 @@ impl<'a> Handler<'a> {
             }
         }
         self.track_ephemeral_nodes(&operations);
-        let mut results = self
-            .call_cluster(batches.run(fence, access.token_name(), operations))
-            .await?
-            .into_iter();
+        let batch = batches.run(fence, access.token_name(), operations);
+        let Batched::Ran(results) = self.call_cluster(batch).await? else {
+            return Ok(None);
+        };
+        let mut results = results.into_iter();
         let (first, zxid) = (results.next(), self.position.zxid());
         for result in results {
             let Some((xid, Request::Write(operation))) = self.pipeline.pop() else {

@@ -3,8 +3,18 @@
 //! ```text
 //! handler ──► position ──► tree ◄── the agent's view, and `store`'s copy of the stored nodes
 //!    ├──────► writes ──┬─► instances
-//!    └──────► batch ───┴─► draft ──► commit
+//!    └──────► batch ───┴─► draft ──► steps ──► commit
 //! ```
+//!
+//! | job | modules |
+//! |---|---|
+//! | decoding and encoding | `wire`, `pipeline`, `reply`, `path`, `status` |
+//! | sessions, and their ties to connections | `session`, `provisional`, `fence` |
+//! | access checks | `authorize`, `acl`, `imported` |
+//! | a connection's requests, its state of the tree and its events | `handler`, `position`, `reads`, `watches` |
+//! | the tree, and the copy of the stored nodes | `tree`, `store`, `stored`, `long_paths` |
+//! | writes of instances | `writes`, `instances`, `version`, `other_data` |
+//! | writes of stored nodes | `batch`, `draft`, `steps`, `commit`, `turns`, `containers` |
 
 mod acl;
 mod authorize;
@@ -26,6 +36,7 @@ mod reads;
 mod reply;
 mod session;
 mod status;
+mod steps;
 mod store;
 mod stored;
 mod tree;

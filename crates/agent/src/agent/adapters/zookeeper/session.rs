@@ -256,7 +256,8 @@ impl Session {
     /// Renewals overlap, because one may take longer than the interval between two pings.
     pub(super) async fn keep_alive(&self, backend: &Backend) -> io::Error {
         let mut renewals = FuturesUnordered::new();
-        let mut next_renewal_at = Instant::now();
+        // The grant, or the renewal that has resumed the session, counts as the first one.
+        let mut next_renewal_at = *self.renewed_at.borrow() + self.timeout / 8;
         let mut unconfirmed_since = None;
         loop {
             let activity = async {

@@ -27,6 +27,8 @@ pub(super) const EVENTS_KEY: &str = "/zookeeper/events";
 pub(super) const CONTENTION_KEY: &str = "/zookeeper/contention";
 /// Stands for the revision of a write that isn't committed yet.
 pub(super) const PENDING: i64 = -1;
+/// Stands for the revision of an earlier step of the same transaction. It is never stored.
+pub(super) const EARLIER_STEP: i64 = -2;
 
 /// The state that a ZooKeeper node has, and a key lacks. Its JSON form is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +85,7 @@ impl StoredNode {
     /// Returns the version, which also grows if the data's key is written through another protocol.
     pub(super) fn version(&self) -> i32 {
         let unrecorded = match self.stats_revision {
-            PENDING => 0,
+            PENDING | EARLIER_STEP => 0,
             revision => self.data_revision.saturating_sub(revision.max(self.stats.czxid)),
         };
         self.stats.version.wrapping_add(to_version(unrecorded.max(0)))
