@@ -3,12 +3,14 @@
 #![allow(clippy::print_stderr, reason = "the output helps debug failures")]
 
 mod delayed_acks;
+mod fake_voter;
 mod format_upgrade;
 mod forwarding;
 mod membership;
 mod nodes;
 mod regressions;
 mod replication;
+mod rival_leaders;
 
 use std::{sync::Arc, time::Duration};
 

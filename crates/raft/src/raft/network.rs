@@ -83,6 +83,27 @@ fn check_term(vote: &Vote) -> RpcResult<()> {
     term_limit::check(vote).map_err(|status| rpc_error(&status))
 }
 
+/// Returns the vote with which `leader` steps down, after node `from` has rejected it and named `vote`.
+///
+/// Either node's disk may be old. The majority may then elect another leader in the term of `vote`, whom a committed
+/// vote would reject for good. And a vote for the leader itself would keep it leading.
+fn vote_to_step_down(leader: &Vote, from: NodeId, vote: &Vote) -> RpcResult<Vote> {
+    check_term(vote)?;
+    let (term, candidate) = (vote.leader_id.term, vote.leader_id.voted_for);
+    if term <= leader.leader_id.term {
+        // openraft would take any other response to a snapshot for an acknowledgement.
+        return Err(Unreachable::from_string(format!("node {from} follows another leader in term {term}")).into());
+    }
+    Ok(Vote::new(
+        term,
+        if candidate == leader.leader_id.voted_for {
+            from.0
+        } else {
+            candidate
+        },
+    ))
+}
+
 impl Network {
     fn connection(&self, target: u64, address: &NodeAddress, class: ConnectionClass) -> RaftConnection {
         if !address.peer_address.is_empty() {
@@ -119,7 +140,10 @@ impl Network {
             Err(StreamAppendError::Conflict(id)) if self.acknowledgements.handle_conflict(from, term, *id) => {
                 return Err(quarantine_error(from).into());
             }
-            Err(StreamAppendError::HigherVote(vote)) => check_term(vote)?,
+            Err(StreamAppendError::HigherVote(vote)) => {
+                let vote = vote_to_step_down(&Vote::new_committed(term, self.node_id.0), from, vote)?;
+                return Ok(Err(StreamAppendError::HigherVote(vote).into()));
+            }
             Ok(None) | Err(_) => {}
         }
         Ok(result.map_err(Into::into))
@@ -351,8 +375,10 @@ impl NetSnapshot<TypeConfig> for RaftConnection {
         let send = async {
             let status = match tokio::time::timeout(SNAPSHOT_TIMEOUT, client.install_snapshot(request)).await {
                 Ok(Ok(response)) => {
-                    let vote = codec::vote_from_proto(response.get_ref().vote.as_ref())?;
-                    return check_term(&vote).map(|()| vote);
+                    return match codec::vote_from_proto(response.get_ref().vote.as_ref())? {
+                        accepted if accepted == vote => Ok(accepted),
+                        other => vote_to_step_down(&vote, self.target, &other),
+                    };
                 }
                 Ok(Err(status)) => status,
                 Err(_elapsed) => return Err(self.timeout_error(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT).into()),
@@ -464,5 +490,18 @@ fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition | Code::ResourceExhausted => Unreachable::new(status).into(),
         _ => NetworkError::new(status).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejection_only_moves_a_leader_to_a_later_term_without_a_leader() {
+        let leader = Vote::new_committed(4, 1);
+        let step_down = |(term, winner)| vote_to_step_down(&leader, NodeId(3), &Vote::new_committed(term, winner)).ok();
+        let expected = [None, None, Some(Vote::new(5, 2)), Some(Vote::new(5, 3))];
+        assert_eq!([(3, 2), (4, 2), (5, 2), (5, 1)].map(step_down), expected);
     }
 }
