@@ -57,8 +57,8 @@ const PRE_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_QUEUE_CAPACITY: usize = 2;
-/// The delay before resending a snapshot to a node that is out of disk space.
-const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
+/// The delay before resending a snapshot to a node that is out of disk space, or follows a rival leader.
+const SNAPSHOT_REFUSAL_BACKOFF: Duration = Duration::from_secs(10);
 /// The successive retry delays for an unreachable node, in milliseconds. The last delay is used for all further
 /// retries.
 const BACKOFF_MS: [u64; 3] = [50, 100, 200];
@@ -377,7 +377,13 @@ impl NetSnapshot<TypeConfig> for RaftConnection {
                 Ok(Ok(response)) => {
                     return match codec::vote_from_proto(response.get_ref().vote.as_ref())? {
                         accepted if accepted == vote => Ok(accepted),
-                        other => vote_to_step_down(&vote, self.target, &other),
+                        other => {
+                            let result = vote_to_step_down(&vote, self.target, &other);
+                            if result.is_err() {
+                                tokio::time::sleep(SNAPSHOT_REFUSAL_BACKOFF).await;
+                            }
+                            result
+                        }
                     };
                 }
                 Ok(Err(status)) => status,
@@ -395,7 +401,7 @@ impl NetSnapshot<TypeConfig> for RaftConnection {
                 );
             }
             if status.code() == Code::ResourceExhausted {
-                tokio::time::sleep(SNAPSHOT_DISK_FULL_BACKOFF).await;
+                tokio::time::sleep(SNAPSHOT_REFUSAL_BACKOFF).await;
             }
             Err(rpc_error(&status))
         };
