@@ -24,6 +24,8 @@ use crate::raft::Leadership;
 /// this time, so their calls are still batched. Without this threshold, a single slow batch could raise the target
 /// batch size, and calls that arrive at a low, fixed rate would from then on be delayed until a batch fills up.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(5);
+/// About the time that a cluster takes to answer one of many callers, and to receive its next call.
+const WINDOW_PER_CALL: Duration = Duration::from_micros(80);
 /// The delay before the calls of a failed batch are retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -94,11 +96,28 @@ pub(super) trait Call {
 pub(super) struct BatchThreshold {
     size: usize,
     window: Duration,
+    window_max: Duration,
 }
 
 impl BatchThreshold {
     pub(super) const fn new(size: usize, window: Duration) -> Self {
-        Self { size, window }
+        Self {
+            size,
+            window,
+            window_max: window,
+        }
+    }
+
+    /// Lets the window grow by [`WINDOW_PER_CALL`], up to `window_max`.
+    pub(super) const fn growing_to(self, window_max: Duration) -> Self {
+        Self { window_max, ..self }
+    }
+
+    fn window_for(&self, expected_size: usize) -> Duration {
+        let calls = u32::try_from(expected_size).unwrap_or(u32::MAX);
+        WINDOW_PER_CALL
+            .saturating_mul(calls)
+            .clamp(self.window, self.window_max)
     }
 }
 
@@ -186,7 +205,8 @@ impl<C: Call> Queue<C> {
     /// Returns the time the next batch is due, or `None` if the queue is empty or too many batches are in flight.
     pub(super) fn next_batch_at(&self, in_flight: usize) -> Option<Instant> {
         let &(arrived_at, _) = self.waiting.front()?;
-        let &BatchThreshold { size, window } = self.thresholds.get(in_flight)?;
+        let threshold = self.thresholds.get(in_flight)?;
+        let (size, window) = (threshold.size, threshold.window_for(self.expected_size));
         let (target_size, window_start) = match in_flight {
             0 if arrived_at > self.last_completed_at + IDLE_THRESHOLD => (0, arrived_at),
             // Wait for the callers of the last batch to send their next calls. Otherwise, the callers would split into
@@ -313,6 +333,19 @@ mod tests {
         assert_eq!(queue.wait_ms(0), None);
         queue.send(0..1);
         assert_eq!(queue.wait_ms(0), Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn window_only_grows_with_many_callers() {
+        const GROWING: &[BatchThreshold] =
+            &[BatchThreshold::new(256, Duration::from_millis(2)).growing_to(Duration::from_millis(5))];
+        for (callers, expected) in [(1, 0), (16, 2), (25, 2), (50, 4), (128, 5), (10_000, 5)] {
+            let (mut queue, sender) = Queue::new(10, GROWING);
+            queue.record_completion(callers);
+            let mut queue = TestQueue(queue, sender);
+            queue.send(0..1);
+            assert_eq!(queue.wait_ms(0), Some(expected), "{callers} callers");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -43,7 +43,7 @@ use crate::{
 /// The maximum number of entries in flight. A higher limit would only produce smaller batches.
 const IN_FLIGHT_MAX: usize = 2;
 const WRITE_THRESHOLDS: &[BatchThreshold; IN_FLIGHT_MAX] =
-    &[BatchThreshold::new(256, Duration::from_millis(2)); IN_FLIGHT_MAX];
+    &[BatchThreshold::new(256, Duration::from_millis(2)).growing_to(Duration::from_millis(5)); IN_FLIGHT_MAX];
 /// Renewals get a longer window than writes, because they arrive continuously and aren't latency-sensitive.
 const RENEWAL_THRESHOLDS: &[BatchThreshold; IN_FLIGHT_MAX] = &[
     BatchThreshold::new(256, Duration::from_millis(20)),
