@@ -188,7 +188,12 @@ impl Batches {
                     }
                 }
                 Err(error) if zxids == Zxids::Separate && error.needs_newer_nodes() => {
-                    *self.steps_refused_at.lock() = Some(Instant::now());
+                    if self.steps_refused_at.lock().replace(Instant::now()).is_none() {
+                        tracing::info!(
+                            target: "roster::agent::zookeeper",
+                            "each ZooKeeper create takes a commit of its own until the cluster uses log format 4"
+                        );
+                    }
                 }
                 Err(error) => {
                     let overdue = jobs.partition_point(|job| job.queued_at.elapsed() >= RETRY_TIMEOUT);
