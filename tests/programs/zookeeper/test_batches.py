@@ -1,14 +1,17 @@
 """Writes that wait are committed together, with the results and events that they would have one by one."""
 
 import random
+import re
 import subprocess
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
 from clients.agent import Agent
+from prove.checks import http_get
 
 from .deployment import Deployment
 from .wire import EPHEMERAL, OPEN_ACL, PERSISTENT, RECURSIVE_WATCH, SEQUENTIAL, Session
@@ -17,6 +20,7 @@ pytestmark = pytest.mark.full
 
 FLAG = "--zookeeper-shared-zxids"
 RENEWALS = 'roster_renewals_total{outcome="renewed"}'
+CALLS = r'^roster_requests_total\{method="[^"]*/(\w+)".* (\d+)$'
 SHARING, DEFAULT = 0, 1
 on_both_agents = pytest.mark.parametrize("agent", [SHARING, DEFAULT], ids=["shared-zxids", "default"])
 
@@ -122,6 +126,27 @@ def test_short_session_is_not_renewed(deployment):
             with closing(Session(deployment.addresses[DEFAULT])) as session:
                 session.ok(*create(f"/short{number}", EPHEMERAL))
         assert renewals() < 10
+
+
+def count_calls(deployment):
+    calls = Counter()
+    for node in deployment.cluster:
+        with http_get(f"http://{node.client_address}/metrics") as page:
+            for method, count in re.findall(CALLS, page.read().decode(), re.MULTILINE):
+                calls[method] += int(count)
+    return calls
+
+
+def test_session_that_registers_makes_four_writes_and_reads_no_key(deployment, connect):
+    connect(DEFAULT).pipeline([create("/services"), create("/services/counted")])
+    sessions, before = 20, count_calls(deployment)
+    for number in range(sessions):
+        with closing(Session(deployment.addresses[DEFAULT])) as session:
+            session.ok(*create(f"/services/counted/10.0.0.{number}:80", EPHEMERAL, b"{}"))
+            session.ok("close")
+    calls = count_calls(deployment) - before
+    assert [calls[method] for method in ("GrantLease", "Txn", "Register", "RevokeLease")] == [sessions] * 4
+    assert calls["Range"] < sessions
 
 
 @pytest.mark.parametrize("flags", [["--zookeeper=127.0.0.1:0"], ["--keys", "--consul=127.0.0.1:0"]])

@@ -39,13 +39,25 @@ impl Backend {
     where
         F: Future<Output = Result<T>>,
     {
+        self.retry_on_conflict_from(self.view.sync().await?, attempt).await
+    }
+
+    /// Like [`Self::retry_on_conflict`], for a caller that already has an up-to-date snapshot.
+    pub(in crate::agent) async fn retry_on_conflict_from<T, F>(
+        &self,
+        mut snapshot: Arc<Snapshot>,
+        attempt: impl Fn(Arc<Snapshot>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
         for _ in 1..ATTEMPTS_MAX {
-            match attempt(self.view.sync().await?).await {
-                Err(error) if error.is_conflict() => {}
+            match attempt(snapshot).await {
+                Err(error) if error.is_conflict() => snapshot = self.view.sync().await?,
                 result => return result,
             }
         }
-        attempt(self.view.sync().await?).await
+        attempt(snapshot).await
     }
 
     /// Returns a client whose writes name the token `author` in the history, next to the agent's (ADR 55).
@@ -211,16 +223,18 @@ impl Backend {
     }
 
     pub(in crate::agent) async fn revoke(&self, lease_id: LeaseId) -> Result<()> {
-        self.revoke_for(None, lease_id).await
+        self.revoke_for(None, lease_id).await.map(drop)
     }
 
-    pub(in crate::agent) async fn revoke_for(&self, author: Option<&str>, lease_id: LeaseId) -> Result<()> {
+    /// Returns a revision at which the lease is gone.
+    pub(in crate::agent) async fn revoke_for(&self, author: Option<&str>, lease_id: LeaseId) -> Result<i64> {
         let header = self.client_for(author).revoke_lease(lease_id.as_i64()).await?.header;
+        let revision = header.as_ref().map_or(0, |header| header.revision);
         tokio::select! {
             biased;
-            result = self.wait_until_visible(header) => result,
+            result = self.wait_until_visible(header) => result.map(|()| revision),
             // If the lease had no instances, the watch doesn't report the revision before its next progress message.
-            Ok(_) = self.view.sync() => Ok(()),
+            Ok(_) = self.view.sync() => Ok(revision),
         }
     }
 

@@ -206,29 +206,27 @@ impl<'a> Handler<'a> {
             }
             Request::Sync { path } => {
                 self.call_cluster(context.backend.sync()).await?;
-                self.sync_stored_nodes().await?;
+                if let Some(store) = self.nodes {
+                    self.call_cluster(store.sync()).await?;
+                }
                 Ok(Writer::default().bytes(path))
             }
             Request::Authenticate(credentials) => Ok(self.log_in(&credentials).await.map(|()| Writer::default())?),
             Request::Close if self.session.is_provisional => Ok(Writer::default()),
             Request::Close => {
                 let access = access.clone();
-                self.call_cluster(context.backend.revoke_for(access.token_name(), lease_id))
-                    .await?;
-                self.sync_stored_nodes().await?;
+                let revoke = context.backend.revoke_for(access.token_name(), lease_id);
+                let revision = self.call_cluster(revoke).await?;
+                if let Some(store) = self.nodes {
+                    // The revocation has deleted the session's key.
+                    self.call_cluster(store.wait_for_write(revision)).await?;
+                }
                 Ok(Writer::default())
             }
             Request::Acknowledge => Ok(Writer::default()),
             Request::Unimplemented => Err(ErrorCode::Unimplemented),
             Request::TooLarge => return Err(Error::TooLarge(format!("a multi may involve {NODES_MAX} nodes"))),
         })
-    }
-
-    async fn sync_stored_nodes(&mut self) -> Result<()> {
-        match self.nodes {
-            Some(store) => self.call_cluster(store.sync()).await.map(drop),
-            None => Ok(()),
-        }
     }
 
     /// Follows the tree during a call, so that the connection doesn't fall behind, and then sees the call's effect.

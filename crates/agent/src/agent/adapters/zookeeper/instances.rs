@@ -86,7 +86,13 @@ impl MountedNode<'_> {
         }))
     }
 
-    pub(super) async fn create(self, spec: &InstanceSpec, lease_id: Option<LeaseId>) -> RequestResult<Written> {
+    /// `latest` must include all writes that were acknowledged before the client's request.
+    pub(super) async fn create(
+        self,
+        latest: Arc<Snapshot>,
+        spec: &InstanceSpec,
+        lease_id: Option<LeaseId>,
+    ) -> RequestResult<Written> {
         let attempt = |snapshot: Arc<Snapshot>| async move {
             match self.visible(&snapshot) {
                 Some(current) if current.spec.annotations.get(IMPORTED_ANNOTATION).is_none() => {
@@ -95,7 +101,7 @@ impl MountedNode<'_> {
                 _ => self.put(&snapshot, spec, lease_id).await,
             }
         };
-        self.backend.retry_on_conflict(attempt).await
+        self.backend.retry_on_conflict_from(latest, attempt).await
     }
 
     pub(super) async fn set_data(self, data: Option<&[u8]>, expected: Option<i32>) -> RequestResult<Written> {

@@ -121,16 +121,19 @@ impl<'a> Writes<'a> {
         spec: &InstanceSpec,
         is_ephemeral: bool,
     ) -> RequestResult<Written> {
+        let backend = &self.context.backend;
+        let latest = backend.sync().await?;
         if let Some(committer) = self.committer()
-            && store_parents(committer, node.path).await?
+            && store_parents(committer, node.path, latest.revision.as_i64()).await?
         {
             return Ok(Err(ErrorCode::NodeExists));
         }
         let lease_id = is_ephemeral.then_some(self.session.lease_id);
-        let result = node.create(spec, lease_id).await.map_err(explain_full)?;
-        // A node that has been stored at this path in the meantime takes precedence.
+        let result = node.create(latest, spec, lease_id).await.map_err(explain_full)?;
+        // A node that has been stored at this path before the instance's revision takes precedence.
+        let revision = backend.snapshot()?.revision.as_i64();
         if let (Ok(_), Some(store)) = (&result, self.nodes)
-            && store.sync().await?.get(node.path).is_some()
+            && store.wait_for_revision(revision).await?.get(node.path).is_some()
         {
             drop(node.delete(None).await?);
             return node
@@ -183,9 +186,10 @@ impl<'a> Writes<'a> {
     }
 }
 
-/// Stores the parents of an instance, which must outlive it as in ZooKeeper. Returns true if a stored node has its path.
-async fn store_parents(committer: Committer<'_>, path: &str) -> Result<bool> {
-    let (parent, nodes) = (path::split(path).0, committer.store.sync().await?);
+/// Stores the parents of an instance, which must outlive it as in ZooKeeper. Returns true if a stored node has its path
+/// at `revision` or later.
+async fn store_parents(committer: Committer<'_>, path: &str, revision: i64) -> Result<bool> {
+    let (parent, nodes) = (path::split(path).0, committer.store.wait_for_revision(revision).await?);
     committer.fence.map(|fence| fence.check(&nodes)).transpose()?;
     if nodes.get(parent).is_some() {
         return Ok(nodes.get(path).is_some());
