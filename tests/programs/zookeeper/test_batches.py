@@ -137,7 +137,7 @@ def count_calls(deployment):
     return calls
 
 
-def test_session_that_registers_makes_four_writes_and_reads_no_key(deployment, connect):
+def test_session_that_registers_makes_four_writes_and_one_read_of_keys(deployment, connect):
     connect(DEFAULT).pipeline([create("/services"), create("/services/counted")])
     sessions, before = 20, count_calls(deployment)
     for number in range(sessions):
@@ -146,7 +146,7 @@ def test_session_that_registers_makes_four_writes_and_reads_no_key(deployment, c
             session.ok("close")
     calls = count_calls(deployment) - before
     assert [calls[method] for method in ("GrantLease", "Txn", "Register", "RevokeLease")] == [sessions] * 4
-    assert calls["Range"] < sessions
+    assert calls["Range"] < 2 * sessions
 
 
 @pytest.mark.parametrize("flags", [["--zookeeper=127.0.0.1:0"], ["--keys", "--consul=127.0.0.1:0"]])

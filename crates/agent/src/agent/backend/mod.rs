@@ -57,6 +57,7 @@ pub(super) struct Backend {
     old_passwords: OldPasswords,
     /// True once the cluster is known to use log format 2.
     is_upgraded: AtomicBool,
+    format_read: SharedRead<bool>,
 }
 
 impl Backend {
@@ -70,6 +71,7 @@ impl Backend {
             tokens: TokenCache::default(),
             old_passwords: OldPasswords::default(),
             is_upgraded: false.into(),
+            format_read: SharedRead::default(),
         }
     }
 

@@ -68,7 +68,8 @@ impl Backend {
     }
 
     async fn has_second_format(&self) -> Result<bool> {
-        if !self.is_upgraded.load(Ordering::Relaxed) && self.accepts_second_format().await? {
+        let read = || Box::pin(self.format_read.run(self.accepts_second_format()));
+        if !self.is_upgraded.load(Ordering::Relaxed) && read().await? {
             self.is_upgraded.store(true, Ordering::Relaxed);
         }
         Ok(self.is_upgraded.load(Ordering::Relaxed))

@@ -121,8 +121,7 @@ impl<'a> Writes<'a> {
         spec: &InstanceSpec,
         is_ephemeral: bool,
     ) -> RequestResult<Written> {
-        let backend = &self.context.backend;
-        let latest = backend.sync().await?;
+        let latest = self.context.backend.sync().await?;
         if let Some(committer) = self.committer()
             && store_parents(committer, node.path, latest.revision.as_i64()).await?
         {
@@ -130,10 +129,9 @@ impl<'a> Writes<'a> {
         }
         let lease_id = is_ephemeral.then_some(self.session.lease_id);
         let result = node.create(latest, spec, lease_id).await.map_err(explain_full)?;
-        // A node that has been stored at this path before the instance's revision takes precedence.
-        let revision = backend.snapshot()?.revision.as_i64();
+        // A node that has been stored at this path in the meantime takes precedence.
         if let (Ok(_), Some(store)) = (&result, self.nodes)
-            && store.wait_for_revision(revision).await?.get(node.path).is_some()
+            && store.sync().await?.get(node.path).is_some()
         {
             drop(node.delete(None).await?);
             return node
