@@ -14,9 +14,10 @@ use crate::{
 pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     for watch in &input.history.key_watches {
         let mut position = watch.start_revision - 1;
+        let compacted = [Some(watch.start_revision), overtaken_at(watch)];
         for response in &watch.responses {
             findings.count_checked("K4", 1);
-            if let Some(problem) = find_problem(input, watch, position, response) {
+            if let Some(problem) = find_problem(input, watch, &compacted, position, response) {
                 let description = Description::new(format!(
                     "at {}, the watch of client {} on {} for {:?} from revision {} {problem}",
                     format_time(response.at),
@@ -33,10 +34,25 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Describes what is wrong with a response to a watch that has received all changes through `position`.
+/// Returns the revision that the node's history may have dropped just before the watch read it. Such a revision begins
+/// a response. That is rare, so a second one in the same watch counts as a violation.
+fn overtaken_at(watch: &KeyWatch) -> Option<i64> {
+    let lacks_previous = |change: &KeyChange| {
+        let is_creation = (change.after.as_ref()).is_some_and(|after| after.create_revision == change.revision);
+        change.before.is_none() && !is_creation && change.revision != watch.start_revision
+    };
+    watch.responses.iter().find_map(|response| {
+        let first = response.changes.chunk_by(|a, b| a.revision == b.revision).next()?;
+        first.iter().any(lacks_previous).then_some(first[0].revision)
+    })
+}
+
+/// Describes what is wrong with a response to a watch that has received all changes through `position`. The events of
+/// the `compacted` revisions need no previous pairs.
 fn find_problem(
     input: &CheckInput<'_>,
     watch: &KeyWatch,
+    compacted: &[Option<i64>],
     position: i64,
     response: &KeyWatchResponse,
 ) -> Option<String> {
@@ -52,8 +68,7 @@ fn find_problem(
     let changes = input.replay.keys.changes(position + 1, response.revision).iter();
     let expected: Vec<&KeyChange> = changes.filter(|change| watch.range.contains(&change.key)).collect();
     let differs = |at: &usize| match (received.get(*at), expected.get(*at)) {
-        // The events of a compacted start revision have no previous pairs.
-        (Some(got), Some(want)) if got.revision == watch.start_revision && got.before.is_none() => {
+        (Some(got), Some(want)) if compacted.contains(&Some(got.revision)) && got.before.is_none() => {
             (got.revision, &got.key, &got.after) != (want.revision, &want.key, &want.after)
         }
         (got, want) => got != want,

@@ -88,6 +88,16 @@ fn every_defect_is_reported_by_its_checker() {
 }
 
 #[test]
+fn revision_that_begins_a_response_may_lack_its_previous_pairs() {
+    let mut history = read_fixture("K4", "good");
+    let responses = watch_responses_mut(&mut history);
+    responses[1].changes = responses[0].changes.split_off(1);
+    (responses[0].revision, responses[1].changes[0].before) = (1, None);
+    let report = check(&history, &CheckOptions::default());
+    assert_eq!(report.violation_count, 0, "{report}");
+}
+
+#[test]
 fn missing_key_events_fail_the_coverage() {
     let options = CheckOptions {
         coverage: RequiredCoverage {
