@@ -94,8 +94,9 @@ impl Log {
     }
 
     async fn sync_vote(&self, bytes: Bytes) -> io::Result<()> {
+        let started_at = Instant::now();
         write_durably(|done| self.store.set_marker(Marker::Vote, bytes, Some(done))).await?;
-        self.elections.record_synced_vote();
+        self.elections.record_synced_vote(started_at.elapsed());
         Ok(())
     }
 

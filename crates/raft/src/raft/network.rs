@@ -343,7 +343,10 @@ impl NetVote<TypeConfig> for RaftConnection {
     async fn pre_vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
         let elections = &self.network.log.elections;
         let in_progress = || Err(Unreachable::from_string("another election is in progress").into());
-        if elections.is_paused(self.network.timings.heartbeat) || elections.awaits_vote_of(self.target) {
+        if elections.is_paused(self.network.timings.heartbeat)
+            || elections.preferred_candidate().is_some()
+            || elections.awaits_vote_of(self.target)
+        {
             return in_progress();
         }
         let (term, sent_at) = (request.vote.leader_id.term, Instant::now());

@@ -248,9 +248,15 @@ impl SharedState {
     ) -> Result<VoteResponse<TypeConfig>, Status> {
         let (term, elections) = (request.vote.leader_id.term, &self.log.elections);
         let mut response = self.core.pre_vote(request).await.map_err(shutting_down)?;
-        response.vote_granted &= !elections.is_paused(self.options.timings.heartbeat);
-        if response.vote_granted && from < self.node_id {
-            elections.yield_once(term);
+        response.vote_granted &= !elections.is_paused(self.options.timings.heartbeat)
+            && elections
+                .preferred_candidate()
+                .is_none_or(|preferred| from <= preferred);
+        if response.vote_granted {
+            elections.record_granted_pre_vote(term, from);
+            if from < self.node_id {
+                elections.yield_once(term);
+            }
         }
         Ok(response)
     }
