@@ -307,9 +307,10 @@ impl Cluster {
         self.find_node(false).await?.ok_or_else(|| "no follower found".into())
     }
 
-    pub(super) async fn find_leader_pid(&self) -> Result<u32, Error> {
+    /// Returns the client address and the process id of the leader.
+    pub(crate) async fn find_leader(&self) -> Result<(&str, u32), Error> {
         let leader = self.find_node(true).await?.and_then(|index| self.nodes().nth(index));
-        Ok(leader.ok_or("no leader found")?.1)
+        Ok(leader.ok_or("no leader found")?)
     }
 
     async fn find_node(&self, is_leader: bool) -> Result<Option<usize>, Error> {

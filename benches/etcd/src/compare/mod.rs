@@ -13,7 +13,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Stdio,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use clap::Args;
@@ -68,6 +68,8 @@ pub(crate) struct CompareArgs {
 }
 
 const JVM_WARMUP_SECONDS: &str = "40";
+/// The time without writes in which Roster's nodes notice that, and save a snapshot of a million instances.
+const QUIET_TIME: Duration = Duration::from_secs(20);
 
 /// The results of all rounds, keyed by workload id and system name.
 type Results = BTreeMap<(&'static str, &'static str), Vec<Value>>;
@@ -160,7 +162,7 @@ impl CompareArgs {
             Some("libraries") => {
                 let mut command = own_command(&cluster, setup, arguments)?;
                 command.args(["--library", &system.name().to_lowercase()]);
-                command.args(["--leader-pid", &cluster.find_leader_pid().await?.to_string()]);
+                command.args(["--leader-pid", &cluster.find_leader().await?.1.to_string()]);
                 command
             }
             Some("lookup") => self.lookup_command(&cluster, setup, arguments)?,
@@ -184,6 +186,10 @@ impl CompareArgs {
             for (field, all) in [("restart_one_us", false), ("restart_all_us", true)] {
                 let elapsed = cluster.restart(all).await?;
                 result[field] = u64::try_from(elapsed.as_micros())?.into();
+            }
+            if system == System::Roster {
+                tokio::time::sleep(QUIET_TIME).await;
+                result["restart_quiet_us"] = u64::try_from(cluster.restart(true).await?.as_micros())?.into();
             }
         }
         drop(cluster);

@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn row_has_medians_ratio_and_verdict() {
-        let result = |rate: f64| json!({ "per_second": rate, "p99_us": 2_000 });
+        let result = |rate: f64| json!({ "per_second": rate, "p99_us": 2.0 * rate });
         let mut results = Results::new();
         results.insert(("register-1", "Roster"), vec![result(900.0), result(1_100.0)]);
         results.insert(("register-1", "etcd"), vec![result(250.0)]);
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(rate[2], "1000/s (900/s–1100/s)");
         assert_eq!((rate[4].as_str(), rate[6].as_str()), ("4.00 ×", "yes"));
         let p99 = row_cells(&results, workload, &workload.metrics[1], false).expect("measured");
-        assert_eq!((p99[4].as_str(), p99[6].as_str()), ("1.00 ×", "NO"));
+        assert_eq!((p99[4].as_str(), p99[6].as_str()), ("4.00 ×", "NO"));
         assert!(
             row_cells(&results, workload, &workload.metrics[2], false).is_none(),
             "not measured"

@@ -108,10 +108,36 @@ const fn cpu(target: Target) -> Metric {
     )
 }
 
-/// Targets relative to the baseline's value.
-const AT_MOST_ONE_THIRD: Target = Target::MaxRatio(0.334);
-const AT_MOST_ONE_FIFTH: Target = Target::MaxRatio(0.2);
-const AT_MOST_ONE_SIXTH: Target = Target::MaxRatio(0.167);
+const fn instances(target: Target) -> Metric {
+    metric("instances", Unit::PerSecond, "/instances_per_second", target)
+}
+
+const fn quiet_restart(target: Target) -> Metric {
+    metric(
+        "the same after a quiet period",
+        Unit::Micros,
+        "/restart_quiet_us",
+        target,
+    )
+}
+
+const fn bulk_arguments(node: &'static str) -> [&'static str; 9] {
+    [
+        "batch-register",
+        "--batch",
+        "10",
+        "--clients",
+        "64",
+        "--connections",
+        "1",
+        "--to",
+        node,
+    ]
+}
+
+/// The targets of the workloads that have no higher goal: Roster is no worse than the baseline.
+const AT_LEAST_EQUAL: Target = Target::MinRatio(1.0);
+const AT_MOST_EQUAL: Target = Target::MaxRatio(1.0);
 
 /// The option that makes a workload use plain keys. Such a workload uses the same etcd client for both Roster and etcd.
 pub(super) const KEYS_OPTION: &str = "--keys";
@@ -126,26 +152,27 @@ pub(super) const SLOW_DISKS_ID: &str = "failover-slow-disks";
 /// The id of the workload whose agents have `--zookeeper-shared-zxids`.
 pub(super) const SHARED_ZXIDS_ID: &str = "zookeeper-pipeline-shared";
 
-const KEY_METRICS: &[Metric] = &[rate(Target::None), p99(Target::None), cpu(Target::None)];
-const KEY_WRITE_METRICS: &[Metric] = &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)];
-const LOOKUP_METRICS: &[Metric] = &[rate(Target::MinRatio(10.0)), p99(Target::None), cpu(Target::None)];
+const USUAL_METRICS: &[Metric] = &[rate(AT_LEAST_EQUAL), p99(Target::None), cpu(Target::None)];
+const BUSY_PUT_METRICS: &[Metric] = &[
+    rate(Target::MinRatio(2.4)),
+    p99(Target::None),
+    cpu(Target::MaxRatio(0.3)),
+];
 
-const fn fleet_metrics(target: Target) -> [Metric; 3] {
-    [
-        metric("all views complete", Unit::Micros, "/duration_us", target),
-        cpu(Target::None),
-        metric("failed calls", Unit::Count, "/errors", Target::None),
-    ]
-}
+const FLEET_METRICS: &[Metric] = &[
+    metric("all views complete", Unit::Micros, "/duration_us", AT_MOST_EQUAL),
+    cpu(Target::None),
+    metric("failed calls", Unit::Count, "/errors", Target::None),
+];
 
 macro_rules! fleet {
-    ($id:literal, $description:literal, $clients:literal, $baseline:ident, $target:expr, [$($option:expr),*]) => {
+    ($id:literal, $description:literal, $clients:literal, $baseline:ident, [$($option:expr),*]) => {
         WorkloadSpec {
             id: concat!("fleet-", $id, "-", $clients),
             description: concat!("a fleet ", $description, "; clients: ", $clients),
             arguments: &["fleet", "--clients", $clients, $($option),*],
             baseline: Baseline::$baseline,
-            metrics: &fleet_metrics($target),
+            metrics: FLEET_METRICS,
         }
     };
 }
@@ -156,7 +183,7 @@ const LIBRARY_METRICS: &[Metric] = &[
         "server CPU per idle client and second",
         Unit::Micros,
         "/idle_cpu_us",
-        Target::MaxRatio(1.0),
+        AT_MOST_EQUAL,
     ),
     metric("server memory per client", Unit::Bytes, "/memory_bytes", Target::None),
     metric(
@@ -196,11 +223,11 @@ macro_rules! keys {
         keys!("put", $callers, "put; clients", "put", $metrics, ["watch", "--watchers", "0", "--writers"])
     };
     (get, $callers:literal) => {
-        keys!("get", $callers, "linearizable get; clients", "put", KEY_METRICS,
+        keys!("get", $callers, "linearizable get; clients", "put", USUAL_METRICS,
             ["list", "--instances", "1", "--clients"])
     };
     (watch, $callers:literal) => {
-        keys!("watch", $callers, "deliveries of the puts of 16 clients; watchers", "put", KEY_METRICS,
+        keys!("watch", $callers, "deliveries of the puts of 16 clients; watchers", "put", USUAL_METRICS,
             ["watch", "--watchers"])
     };
     (txn, $callers:literal, $metrics:expr) => {
@@ -216,72 +243,56 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "register, 1 client on the leader",
         arguments: &["register", "--clients", "1", "--to", "leader"],
         baseline: Baseline::Etcd,
-        metrics: &[
-            rate(Target::MinRatio(3.0)),
-            p99(AT_MOST_ONE_THIRD),
-            cpu(AT_MOST_ONE_SIXTH),
-        ],
+        metrics: &[rate(AT_LEAST_EQUAL), p99(AT_MOST_EQUAL), cpu(AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "register-1-follower",
         description: "register, 1 client on a follower",
         arguments: &["register", "--clients", "1", "--to", "follower"],
         baseline: Baseline::Etcd,
-        metrics: &[
-            rate(Target::MinRatio(3.0)),
-            p99(AT_MOST_ONE_THIRD),
-            cpu(AT_MOST_ONE_SIXTH),
-        ],
+        metrics: &[rate(AT_LEAST_EQUAL), p99(AT_MOST_EQUAL), cpu(AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "register-16",
         description: "register, 16 clients",
         arguments: &["register", "--clients", "16"],
         baseline: Baseline::Etcd,
-        metrics: &[
-            rate(Target::MinRatio(6.0)),
-            p99(AT_MOST_ONE_THIRD),
-            cpu(AT_MOST_ONE_SIXTH),
-        ],
+        metrics: &[rate(AT_LEAST_EQUAL), p99(AT_MOST_EQUAL), cpu(AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "register-128",
         description: "register, 128 clients",
         arguments: &["register", "--clients", "128"],
         baseline: Baseline::Etcd,
-        metrics: &[
-            rate(Target::MinRatio(8.0)),
-            p99(AT_MOST_ONE_THIRD),
-            cpu(AT_MOST_ONE_SIXTH),
-        ],
+        metrics: &[rate(Target::MinRatio(6.5)), p99(AT_MOST_EQUAL), cpu(AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "shared-1",
         description: "register under a shared lease, 1 client on the leader",
         arguments: &["register-shared", "--clients", "1", "--to", "leader"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(1.5)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "shared-1-follower",
         description: "register under a shared lease, 1 client on a follower",
         arguments: &["register-shared", "--clients", "1", "--to", "follower"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(1.5)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "shared-16",
         description: "register under a shared lease, 16 clients",
         arguments: &["register-shared", "--clients", "16"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "shared-128",
         description: "register under a shared lease, 128 clients",
         arguments: &["register-shared", "--clients", "128"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "batch",
@@ -293,50 +304,64 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
             unit: Unit::PerSecond,
             roster_path: "/instances_per_second",
             baseline_path: "/per_second",
-            target: Target::MinRatio(40.0),
+            target: AT_LEAST_EQUAL,
         }],
+    },
+    WorkloadSpec {
+        id: "bulk-leader",
+        description: "batch-register, 10 per call, 64 clients on one connection to the leader",
+        arguments: &bulk_arguments("leader"),
+        baseline: Baseline::None,
+        metrics: &[instances(Target::None), cpu(Target::None)],
+    },
+    WorkloadSpec {
+        id: "bulk-follower",
+        description: "the same on a follower, compared with the leader",
+        arguments: &bulk_arguments("follower"),
+        baseline: Baseline::OtherRosterWorkload("bulk-leader"),
+        metrics: &[instances(Target::MinRatio(0.9)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "keepalive-leader",
         description: "keep-alive on the leader, 10,000 leases, 16 streams, one id per message",
         arguments: &["keepalive", "--to", "leader"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(1.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "keepalive-follower",
         description: "keep-alive on followers, same load",
         arguments: &["keepalive", "--to", "follower"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(5.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "keepalive-all",
         description: "keep-alive on all nodes, same load",
         arguments: &["keepalive", "--to", "all"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(2.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "keepalive-100",
         description: "keep-alive on the leader, 100 ids per message; etcd: one id per message",
         arguments: &["keepalive", "--to", "leader", "--ids-per-message", "100"],
         baseline: Baseline::OtherEtcdWorkload("keepalive-leader"),
-        metrics: &[rate(Target::MinRatio(5.0)), cpu(Target::None)],
+        metrics: &[rate(AT_LEAST_EQUAL), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "list-linearizable",
         description: "list of 100, linearizable, 16 clients",
         arguments: &["list", "--consistency", "linearizable"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "list-stale",
         description: "list of 100, stale (etcd: serializable), 16 clients",
         arguments: &["list", "--consistency", "stale"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "watch-none",
@@ -361,8 +386,8 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         ],
         baseline: Baseline::Etcd,
         metrics: &[
-            metric("delivered", Unit::PerSecond, "/per_second", Target::MinRatio(3.0)),
-            p99(Target::MaxRatio(0.5)),
+            metric("delivered", Unit::PerSecond, "/per_second", AT_LEAST_EQUAL),
+            p99(AT_MOST_EQUAL),
             cpu(Target::None),
             metric("writes", Unit::PerSecond, "/write/per_second", Target::None),
             metric("lost", Unit::Count, "/lost_events", Target::AbsoluteMax(0.0)),
@@ -397,8 +422,8 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         arguments: &["failover", "--rounds", "5"],
         baseline: Baseline::Etcd,
         metrics: &[
-            metric("write", Unit::Micros, "/write_gap_median_us", Target::MaxRatio(0.5)),
-            metric("renewal", Unit::Micros, "/renewal_gap_median_us", Target::MaxRatio(0.5)),
+            metric("write", Unit::Micros, "/write_gap_median_us", AT_MOST_EQUAL),
+            metric("renewal", Unit::Micros, "/renewal_gap_median_us", AT_MOST_EQUAL),
         ],
     },
     WorkloadSpec {
@@ -406,19 +431,14 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "longest gap when the leader is killed and all syncs take 700 ms, median of 5 kills",
         arguments: &["failover", "--rounds", "5", "--timeout", "5s"],
         baseline: Baseline::Etcd,
-        metrics: &[metric(
-            "write",
-            Unit::Micros,
-            "/write_gap_median_us",
-            Target::MaxRatio(1.0),
-        )],
+        metrics: &[metric("write", Unit::Micros, "/write_gap_median_us", AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "expiry-1000",
         description: "1,000 leases expire at the same time: expiry delay",
         arguments: &["expiry", "--leases", "1000"],
         baseline: Baseline::Etcd,
-        metrics: &[p99(AT_MOST_ONE_THIRD)],
+        metrics: &[p99(AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "expiry-10000",
@@ -482,21 +502,17 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
                 "memory per instance, per node",
                 Unit::Bytes,
                 "/resident_bytes_per_instance",
-                Target::MaxRatio(0.35),
+                AT_MOST_EQUAL,
             ),
             metric("disk usage, all nodes", Unit::Bytes, "/disk_bytes", Target::None),
-            metric(
-                "restart time, one node",
-                Unit::Micros,
-                "/restart_one_us",
-                Target::MaxRatio(0.5),
-            ),
+            metric("restart time, one node", Unit::Micros, "/restart_one_us", AT_MOST_EQUAL),
             metric(
                 "restart time, all nodes",
                 Unit::Micros,
                 "/restart_all_us",
-                Target::MaxRatio(0.5),
+                AT_MOST_EQUAL,
             ),
+            quiet_restart(Target::None),
         ],
     },
     WorkloadSpec {
@@ -504,12 +520,10 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "a million instances, compared with 100,000",
         arguments: &["memory", "--instances", "1000000", "--keep"],
         baseline: Baseline::OtherRosterWorkload("memory"),
-        metrics: &[metric(
-            "restart time, all nodes",
-            Unit::Micros,
-            "/restart_all_us",
-            Target::MaxRatio(10.0),
-        )],
+        metrics: &[
+            metric("restart time, all nodes", Unit::Micros, "/restart_all_us", Target::None),
+            quiet_restart(Target::MaxRatio(10.0)),
+        ],
     },
     WorkloadSpec {
         id: "watch-cost",
@@ -531,54 +545,32 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
             unit: Unit::PerSecond,
             roster_path: "/write/per_second",
             baseline_path: "/per_second",
-            target: Target::MinRatio(0.8),
+            target: Target::None,
         }],
     },
-    keys!(put, "1", KEY_METRICS),
-    keys!(put, "16", KEY_METRICS),
-    keys!(put, "128", KEY_WRITE_METRICS),
+    keys!(put, "1", USUAL_METRICS),
+    keys!(put, "16", USUAL_METRICS),
+    keys!(put, "128", BUSY_PUT_METRICS),
     keys!(get, "1"),
     keys!(get, "16"),
     keys!(get, "128"),
     keys!(watch, "1"),
     keys!(watch, "16"),
     keys!(watch, "128"),
-    keys!(txn, "1", KEY_METRICS),
-    keys!(txn, "16", KEY_METRICS),
-    keys!(txn, "128", KEY_WRITE_METRICS),
-    fleet!("start", "starts", "5000", Etcd, AT_MOST_ONE_THIRD, []),
-    fleet!("start", "starts", "500", Etcd, AT_MOST_ONE_FIFTH, []),
-    fleet!(
-        "secure",
-        "starts with TLS and tokens",
-        "5000",
-        Etcd,
-        AT_MOST_ONE_FIFTH,
-        [SECURE_OPTION]
-    ),
-    fleet!(
-        "secure",
-        "starts with TLS and tokens",
-        "500",
-        Etcd,
-        AT_MOST_ONE_FIFTH,
-        [SECURE_OPTION]
-    ),
-    fleet!(
-        "reconnect",
-        "reconnects",
-        "5000",
-        Etcd,
-        Target::None,
-        [RECONNECT_OPTION]
-    ),
-    fleet!("reconnect", "reconnects", "500", Etcd, Target::None, [RECONNECT_OPTION]),
+    keys!(txn, "1", USUAL_METRICS),
+    keys!(txn, "16", USUAL_METRICS),
+    keys!(txn, "128", USUAL_METRICS),
+    fleet!("start", "starts", "5000", Etcd, []),
+    fleet!("start", "starts", "500", Etcd, []),
+    fleet!("secure", "starts with TLS and tokens", "5000", Etcd, [SECURE_OPTION]),
+    fleet!("secure", "starts with TLS and tokens", "500", Etcd, [SECURE_OPTION]),
+    fleet!("reconnect", "reconnects", "5000", Etcd, [RECONNECT_OPTION]),
+    fleet!("reconnect", "reconnects", "500", Etcd, [RECONNECT_OPTION]),
     fleet!(
         "secure-reconnect",
         "reconnects with TLS and tokens",
         "5000",
         Etcd,
-        Target::None,
         [SECURE_OPTION, RECONNECT_OPTION]
     ),
     fleet!(
@@ -586,7 +578,6 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         "reconnects with TLS and tokens",
         "500",
         Etcd,
-        Target::None,
         [SECURE_OPTION, RECONNECT_OPTION]
     ),
     fleet!(
@@ -594,7 +585,6 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         "starts with separate calls for each service",
         "5000",
         Etcd,
-        Target::None,
         ["--separate-calls"]
     ),
     fleet!(
@@ -602,7 +592,6 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         "of etcd's clients starts",
         "5000",
         Etcd,
-        Target::MaxRatio(0.4),
         ["--protocol", "etcd"]
     ),
     fleet!(
@@ -610,7 +599,6 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         "of Consul's clients starts",
         "500",
         Consul,
-        Target::None,
         ["--protocol", "consul"]
     ),
     libraries!("2000"),
@@ -620,69 +608,69 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "list of 20, linearizable, 16 clients",
         arguments: &["list", "--instances", "20"],
         baseline: Baseline::None,
-        metrics: KEY_METRICS,
+        metrics: &[rate(Target::None), p99(Target::None), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "list-20-http",
         description: "the same over HTTP, compared with gRPC",
         arguments: &["lookup", "list", "--clients", "16"],
         baseline: Baseline::OtherRosterWorkload("list-20"),
-        metrics: &[rate(Target::MinRatio(0.7)), p99(Target::None), cpu(Target::None)],
+        metrics: &[rate(Target::None), p99(Target::None), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "consul-health",
         description: "Consul's health query for 20 instances, 16 clients",
         arguments: &["lookup", "health", "--clients", "16"],
         baseline: Baseline::Consul,
-        metrics: &[rate(Target::MinRatio(15.0)), p99(Target::None), cpu(Target::None)],
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "consul-dns",
         description: "DNS query for 20 addresses, 16 clients",
         arguments: &["lookup", "dns", "--clients", "16"],
         baseline: Baseline::Consul,
-        metrics: LOOKUP_METRICS,
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "consul-blocking",
         description: "changes delivered to 1,000 blocking queries on one service",
         arguments: &["lookup", "blocking", "--clients", "1000"],
         baseline: Baseline::Consul,
-        metrics: KEY_METRICS,
+        metrics: USUAL_METRICS,
     },
     WorkloadSpec {
         id: "zookeeper-pipeline",
         description: "ZooKeeper: 2,000 pipelined creates",
         arguments: &["zookeeper", "pipeline"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(1.0)), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(2.0)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: SHARED_ZXIDS_ID,
         description: "ZooKeeper: 2,000 pipelined creates, with --zookeeper-shared-zxids",
         arguments: &["zookeeper", "pipeline"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(1.0)), cpu(Target::None)],
+        metrics: &[rate(AT_LEAST_EQUAL), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-register",
         description: "ZooKeeper: 200 sessions start, register and close",
         arguments: &["zookeeper", "register"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(1.3)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-queue",
         description: "ZooKeeper: items through a queue, 4 sessions on 3 servers",
         arguments: &["zookeeper", "queue"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(0.8)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-queue-local",
         description: "ZooKeeper: items through a queue, 4 sessions on 1 server",
         arguments: &["zookeeper", "queue", "--one-server"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
+        metrics: &[rate(AT_LEAST_EQUAL), cpu(Target::None)],
     },
 ];

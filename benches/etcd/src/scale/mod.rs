@@ -146,7 +146,8 @@ impl ScaleArgs {
             ..Default::default()
         };
         let mut cluster = Cluster::start_with(kind, &self.roster, dir, setup).await?;
-        let client = Client::new(cluster.endpoints().parse()?, Options::default());
+        // A random node would make runs incomparable, because a follower forwards each write.
+        let client = Client::new(cluster.find_leader().await?.0.parse()?, Options::default());
         let load = load_generator(client, Arc::default(), self.instances);
         let leases: Vec<Arc<Mutex<Vec<i64>>>> = (0..RENEWER_COUNT).map(|_| Arc::default()).collect();
         let mut renewers = JoinSet::new();
