@@ -127,6 +127,7 @@ class Server(Process):
         self.advertised_port = free_port() if cluster.proxied else self.peer_port
         self.flags: dict = {}  # overrides for every start; see `command`
         self.env: dict = {}  # additional environment variables
+        self.started_binaries: set[str] = set()
         self.node: NodeClient | None = None
 
     @property
@@ -169,6 +170,7 @@ class Server(Process):
 
     def start(self, **overrides) -> "Server":
         """Starts the node, and creates a client for it."""
+        self.started_binaries.add(self.cluster.binary)
         self.spawn(self.command(**overrides), child_env(ROSTER_LOG=self.cluster.log_level, **self.env))
         self.connect()
         return self

@@ -63,6 +63,8 @@ LAST_NODE_LOGS = dict.fromkeys(
     ["timed out waiting for calls in flight", "timed out waiting for client connections to close"],
     "a leader without a quorum may hold an entry that can't be committed",
 )
+# The harness allows this once a node was started with another binary than the tested one.
+MIXED_VERSION_LOGS = {"alarm raised kind=UPGRADE_INCOMPLETE": "a node runs an earlier release, or has done so"}
 # For the tests that stop several of the chart's voters, or one while another is down.
 STOP_DELAYED_LOGS = {"alarm raised kind=STOP_DELAYED": "the test stops a voter while another is down or stopping"}
 # For the checks that make calls without the necessary token.

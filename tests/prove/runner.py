@@ -11,7 +11,7 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from .logs import INTERRUPTION_LOGS, LAST_NODE_LOGS, LogScanner
+from .logs import INTERRUPTION_LOGS, LAST_NODE_LOGS, MIXED_VERSION_LOGS, LogScanner
 from .stubs import generate_stubs
 
 REPO_ROOT = Path(__file__).resolve().parents[2]
@@ -60,6 +60,8 @@ class Harness:
             expected = INTERRUPTION_LOGS | expected
         if any(process.was_stopped_without_quorum for process in servers + self._processes):
             expected = LAST_NODE_LOGS | expected
+        if any(server.started_binaries - {self.binary} for server in servers):
+            expected = MIXED_VERSION_LOGS | expected
         return self._log_scanner.scan([process.log for process in servers + self._processes], expected)
 
     def new_process(self, name: str):

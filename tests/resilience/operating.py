@@ -17,7 +17,6 @@ from prove.stubs import pb
 
 # Far longer than anything takes, even on a busy machine.
 TIMEOUT_S = 60
-MIXED_VERSION_LOGS = {"kind=UPGRADE_INCOMPLETE": "a node runs the last release"}
 
 
 def wait(description, probe):

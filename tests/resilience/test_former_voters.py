@@ -3,7 +3,6 @@
 import pytest
 
 from operating import (
-    MIXED_VERSION_LOGS,
     TIMEOUT_S,
     assert_unchanged,
     cli,
@@ -212,7 +211,6 @@ def test_removed_nodes_with_a_later_configuration_quarantine_no_sole_voter(new_c
 
 
 @full
-@pytest.mark.expected_logs(MIXED_VERSION_LOGS)
 def test_former_sole_voter_on_the_last_release_blocks_no_election(new_cluster):
     cluster = new_cluster(size=1, upgraded=True)
     (first,), intact = grow(cluster, 3, rolled_back=1)

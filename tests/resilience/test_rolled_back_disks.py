@@ -5,7 +5,6 @@ import grpc
 import pytest
 
 from operating import (
-    MIXED_VERSION_LOGS,
     alarms,
     assert_unchanged,
     cli,
@@ -138,7 +137,6 @@ def test_follower_that_has_the_write_prevents_an_election_without_it(new_cluster
 
 
 @full
-@pytest.mark.expected_logs(MIXED_VERSION_LOGS)
 def test_learner_on_the_last_release_prevents_an_election_without_its_write(new_cluster):
     cluster = new_cluster(NO_JOIN, upgraded=True)
     with last_release(cluster):
