@@ -46,7 +46,7 @@ define_stage python-full behaviour suites 34 "all Python tests that aren't timed
 stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 # In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
-define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations and regression seeds"
+define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations, damaged logs and regression seeds"
 stage_rust_slow() { scripts/check --slow-tests; }
 
 # The lane `processes` has long ended by now, so these two only share the cores with the lane `idle`.
@@ -56,8 +56,8 @@ stage_sensitive_scenarios() { scripts/faults --seed 1 --untimed --only "${SENSIT
 define_stage random-faults behaviour suites 4 "overlapping random faults, without time limits"
 stage_random_faults() { scripts/faults --untimed "${RANDOM_FAULTS[@]}"; }
 
-define_stage faults default,shipping processes 3 "a killed leader, a partition and a power cut, with real processes"
-stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader power-cut-all; }
+define_stage faults default,shipping processes 2 "a killed leader and a partition, with real processes"
+stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader; }
 
 define_stage readme default,behaviour processes 1 "the README's examples"
 stage_readme() { scripts/test-readme; }
@@ -68,8 +68,8 @@ stage_robust_scenarios() { scripts/faults --seed 1 --untimed --only "${ROBUST_SC
 define_stage compose default,shipping processes 1 "the Compose cluster with a killed leader"
 stage_compose() { scripts/compose-test --quick; }
 
-define_stage simulation default idle 4 "six simulated clusters, two of them with membership changes"
-stage_simulation() { scripts/simulate --first 1 --seeds 4 && scripts/simulate --first 1 --seeds 2 --members; }
+define_stage simulation default idle 2 "three simulated clusters, one of them with membership changes"
+stage_simulation() { scripts/simulate --first 1 --seeds 2 && scripts/simulate --first 1 --seeds 1 --members; }
 
 define_stage simulation-full behaviour idle 25 "130 simulated clusters, 30 of them with membership changes"
 stage_simulation_full() { scripts/simulate --first 1 --seeds 100 && scripts/simulate --first 1 --seeds 30 --members; }

@@ -89,6 +89,8 @@ LONGEST_FILES = (
     "resilience/test_rolled_back_disks.py",
     "resilience/test_host_names.py",
     "resilience/test_lost_disks.py",
+    "releases/test_data.py",
+    "releases/test_second_format.py",
 )
 
 

@@ -48,6 +48,7 @@ fn assert_corrupt(directory: &Path, substrings: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "full tier: opens 400 databases"]
 fn torn_tail_loses_no_earlier_records() {
     let template = crashed_log();
     let length = fs::metadata(wal_path(template.path())).unwrap().len();

@@ -193,6 +193,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "full tier: scans the log once for each flip"]
     fn flipped_bit_is_reported_at_its_record() {
         let log = log();
         let last = log.len() - HEADER_BYTES - 100;

@@ -218,6 +218,7 @@ fn correct_histories_are_accepted() {
 }
 
 #[test]
+#[ignore = "full tier: checks many histories for each mutation"]
 fn mutated_histories_are_rejected() {
     for mutation in MUTATIONS {
         let (mut mutated, mut undetected) = (0, 0);
