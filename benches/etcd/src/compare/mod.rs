@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod process;
 mod security;
+mod spec;
 mod system;
 mod table;
 mod workloads;
@@ -26,9 +27,8 @@ use tokio::{
 
 use self::{
     cluster::{Cluster, Setup, System},
-    workloads::{
-        KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SHARED_ZXIDS_ID, SLOW_DISKS_ID, WORKLOADS, WorkloadSpec,
-    },
+    spec::WorkloadSpec,
+    workloads::{KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SHARED_ZXIDS_ID, SLOW_DISKS_ID, WORKLOADS},
 };
 use crate::error::{Error, ResultExt as _};
 

@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use super::{
     Results,
-    workloads::{Baseline, Metric, Target, Unit, WORKLOADS, WorkloadSpec},
+    spec::{Baseline, Metric, Target, Unit, WorkloadSpec},
+    workloads::WORKLOADS,
 };
 
 /// A metric's values across all rounds, in ascending order.
