@@ -330,7 +330,7 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
 #[tokio::test]
 async fn requesting_follower_counts_towards_read_quorum() {
     let mut cluster = Cluster::with_size(3).await;
-    // Write two batches. By the end of the second, the leader has received every acknowledgement of the first.
+    // Write several batches, so that the followers acknowledge entries after these have been committed.
     for numbers in [0..10, 10..20] {
         let last = cluster.register(numbers).await;
         cluster.assert_equal_states_at(last).await;
@@ -350,6 +350,11 @@ async fn requesting_follower_counts_towards_read_quorum() {
     );
     assert_eq!(other.confirm_leader(Term(term.0 - 1), id), None);
     assert_eq!(other.confirm_leader(Term(term.0 + 1), id), None);
+    // A follower can apply entries before it has synced and acknowledged them.
+    eventually("the leader has recorded the follower's acknowledgements", async || {
+        (!raft.is_log_intact(other_id, LogIndex(1))).then_some(())
+    })
+    .await;
 
     // By requesting a read index, a follower also confirms that it still recognizes the leader. That follower and the
     // leader form a quorum, so the request succeeds even though the leader can't contact any follower.
@@ -371,10 +376,7 @@ async fn requesting_follower_counts_towards_read_quorum() {
     }
     // A follower that is missing entries it had acknowledged has lost data. The leader must not count that follower
     // towards the quorum.
-    eventually("an incomplete log is rejected", async || {
-        raft.read_index_for(other_id, term, LogIndex(1)).await.err()
-    })
-    .await;
+    raft.read_index_for(other_id, term, LogIndex(1)).await.unwrap_err();
     assert!(raft.read_index_for(other_id, term, last).await.unwrap() >= last);
 
     cluster.start(follower).await;
