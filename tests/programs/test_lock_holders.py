@@ -133,6 +133,15 @@ def test_kazoo_stays_connected_with_slow_syncs(harness):
         assert [client.states for client in clients] == [[]] * len(clients)
 
 
+def test_key_is_written_although_commits_outlast_the_first_attempts(harness):
+    slow = SlowCluster(harness, 1)
+    client = Client(start_agent(harness, slow.cluster.endpoints, "a").address("consul"))
+    assert client.put("key", "fast")
+    slow.slow_down(2_400)
+    assert client.put("key", "slow")
+    slow.slow_down(0)
+
+
 @pytest.mark.parametrize("sync_ms", [0, SYNC_MS])
 @pytest.mark.parametrize("fault", ["cut", "pause"])
 def test_kazoo_learns_of_a_lost_connection_first(harness, fault, sync_ms):

@@ -4,6 +4,7 @@ use std::{error::Error as StdError, fmt, iter, time::Duration};
 
 use roster_api::{
     error::{ApiError, Reason, WriteOutcome, code_name},
+    etcd::errors::TIMED_OUT,
     time::format_duration,
 };
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
@@ -141,6 +142,14 @@ impl Error {
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         self.code() == Code::Unavailable
+    }
+
+    /// Returns true if a node responded that it didn't finish the call in time. For a write, its commit may still follow.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        match &self.kind {
+            ErrorKind::Grpc(Code::Unavailable, message) => message == TIMED_OUT,
+            _ => self.reason() == Some(Reason::OutcomeUnknown),
+        }
     }
 
     /// Returns true if an immediate retry on another node may succeed.

@@ -186,9 +186,11 @@ impl<'a> RetryState<'a> {
     /// Records a failed attempt. Returns the delay before the next attempt, or the final error of the call.
     pub(crate) fn on_failure(&mut self, error: Error, now: Instant) -> Result<Duration, Error> {
         self.maybe_applied |= !error.is_not_applied();
-        self.slow_commits += u32::from(error.reason() == Some(Reason::OutcomeUnknown));
+        // etcd's API reports a slow commit as `UNAVAILABLE`, although the cluster may be making progress.
+        let is_slow_commit = error.is_unfinished();
+        self.slow_commits += u32::from(is_slow_commit);
         self.all_attempts_unreachable &= matches!(error.kind, ErrorKind::Unreachable(_));
-        self.last_error_was_unavailable = error.is_unavailable();
+        self.last_error_was_unavailable = error.is_unavailable() && !is_slow_commit;
         let delay = match (self.backoff.on_failure(), error.detail()) {
             // Only honor the suggested delay if the node is overloaded. During an election, a short delay lets the
             // client find the new leader sooner.
@@ -239,7 +241,8 @@ impl<'a> RetryState<'a> {
 mod tests {
     use std::sync::LazyLock;
 
-    use roster_api::error::ApiError;
+    use roster_api::{error::ApiError, etcd::errors::TIMED_OUT};
+    use tonic::Code;
 
     use super::*;
 
@@ -399,6 +402,20 @@ mod tests {
             attempts.next_timeout(now + Duration::from_secs(9)),
             Duration::from_secs(1)
         );
+    }
+
+    #[test]
+    fn slow_commits_of_either_api_get_a_longer_attempt() {
+        let of_etcd = Error::new("n1:7400", ErrorKind::Grpc(Code::Unavailable, TIMED_OUT.into()));
+        for error in [api_error(Reason::OutcomeUnknown, Some(WriteOutcome::Unknown)), of_etcd] {
+            let (mut attempts, mut now) = new_retry_state(CallKind::Write);
+            for _ in 0..SLOW_COMMITS_MIN {
+                assert_eq!(attempts.next_timeout(now), ATTEMPT_TIMEOUT_MAX);
+                now += ATTEMPT_TIMEOUT_MAX;
+                attempts.on_failure(error.clone(), now).unwrap();
+            }
+            assert_eq!(attempts.next_timeout(now), SLOW_ATTEMPT_TIMEOUT_MAX, "{error}");
+        }
     }
 
     #[test]
