@@ -40,6 +40,7 @@ type Client struct {
 	logf      func(format string, args ...any)
 	nodes     *nodes
 	renewer   *renewer
+	turns     turns
 	cancel    context.CancelFunc
 	logOff    sync.Once
 

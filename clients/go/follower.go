@@ -48,6 +48,7 @@ type follower struct {
 	nodes    *nodes
 	selector selector
 	view     *view
+	turn     turn
 	onError  func(err error, failures int)
 
 	list         *listing
@@ -58,8 +59,7 @@ type follower struct {
 // run even retries rejections, because the alternative is a frozen list.
 func (f *follower) run(ctx context.Context) {
 	for {
-		n := f.nodes.current()
-		err := f.load(ctx, n)
+		n, err := f.loadInTurn(ctx)
 		if err == nil {
 			err = f.watch(ctx, n)
 		}
@@ -74,6 +74,21 @@ func (f *follower) run(ctx context.Context) {
 }
 
 func (f *follower) patience() time.Duration { return f.tried.patience(f.nodes.count()) }
+
+// loadInTurn chooses the node after the wait, because the previous follower may have failed over. The first list has a
+// caller with a deadline, so it doesn't wait.
+func (f *follower) loadInTurn(ctx context.Context) (*node, error) {
+	if f.list != nil {
+		select {
+		case f.turn <- struct{}{}:
+			defer func() { <-f.turn }()
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	n := f.nodes.current()
+	return n, f.load(ctx, n)
+}
 
 func (f *follower) load(ctx context.Context, n *node) error {
 	list, err := f.selector.list(ctx, n, false, f.patience())

@@ -119,6 +119,28 @@ func TestBurstOfDiscoveriesEndsOnOneStream(t *testing.T) {
 	Eventually(t, "[]", openStreams(proxy))
 }
 
+func TestDiscoveriesTakeTurnsToListAgain(t *testing.T) {
+	proxy := NewProxy(t)
+	discoveries := discoverMany(t, proxy, 16)
+	Eventually(t, "[16]", openStreams(proxy))
+	var running atomic.Int32
+	proxy.Intercept(func(path string, _ *string) int {
+		if strings.HasSuffix(path, "/List") {
+			if count := running.Add(1); count > 2 {
+				t.Errorf("%d lists run at once", count)
+			}
+			// A slow node lets the lists overlap.
+			time.Sleep(50 * time.Millisecond)
+			running.Add(-1)
+		}
+		return 0
+	})
+	proxy.Disconnect()
+	Register(t, proxy.Direct, roster.RegisterOptions{Port: 1})
+	waitForInstances(t, discoveries, 1)
+	Eventually(t, "[16]", openStreams(proxy))
+}
+
 func TestFurtherStreamCarriesWatchesBeyondTheLimit(t *testing.T) {
 	proxy := NewProxy(t)
 	discoveries := discoverMany(t, proxy, 1001)

@@ -1,0 +1,28 @@
+package roster
+
+import "sync"
+
+// A larger group needs fewer connections, and a smaller one fewer round trips to recover.
+const followersPerTurn = 8
+
+// turn lets one follower of a group at a time list again. The followers of a stream fail together, and each list needs
+// a connection. Without turns, the clients of a node that has stalled would keep it too busy to renew their leases.
+type turn chan struct{}
+
+// turns divides a client's followers into groups.
+type turns struct {
+	mu        sync.Mutex
+	last      turn
+	followers int
+}
+
+// join returns the turn for a new follower.
+func (t *turns) join() turn {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.followers%followersPerTurn == 0 {
+		t.last = make(turn, 1)
+	}
+	t.followers++
+	return t.last
+}
