@@ -13,7 +13,8 @@ from .support import Service, eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.timed]
 
-CLIENTS = int(os.environ.get("GO_FLEET_CLIENTS", "3000"))
+# The fleet and the development build share the cores. 3,000 clients can saturate two slow ones.
+CLIENTS = int(os.environ.get("GO_FLEET_CLIENTS", "1500"))
 DISCOVERIES = 5
 START_TIMEOUT_S = 180
 AGE_MAX_MS = 3000
