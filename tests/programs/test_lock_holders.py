@@ -157,7 +157,9 @@ def test_kazoo_learns_of_a_lost_connection_first(harness, fault, sync_ms):
         (path,) = holder.get_children("/lock")
         suspended_at, deleted_at = [], []
         holder.add_listener(lambda _: suspended_at.append(time.monotonic()))
-        waiter.exists(f"/lock/{path}", lambda _: deleted_at.append(time.monotonic()))
+        # Otherwise the other agent may lack the node, and the watch would report its creation.
+        waiter.sync("/lock")
+        assert waiter.exists(f"/lock/{path}", lambda _: deleted_at.append(time.monotonic()))
         slow.slow_down(sync_ms)
         assert_stays(lambda: not holder.states, 10)
         if fault == "cut":
