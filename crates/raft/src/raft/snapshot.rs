@@ -84,10 +84,20 @@ pub(super) fn read(file: &SnapshotFile, fatal: &FatalErrorSlot) -> Result<(Snaps
 }
 
 pub(super) fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
+    decode_body(file).map_err(|error| corruption_or(error, file))
+}
+
+/// The checksum is verified last, so damage can first look like any other error, or like data of a newer version.
+fn corruption_or(error: CodecError, file: &SnapshotFile) -> CodecError {
+    file.verify_checksum()
+        .map_or_else(|damage| DecodeError::from(damage).into(), |()| error)
+}
+
+fn decode_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     let mut bodies = [(); DECODER_THREADS].map(|()| file.body_reader());
     let mut meta = SnapshotMeta::default();
     for body in &mut bodies {
-        meta = read_meta(body)?;
+        meta = decode_meta(body)?;
     }
     let mut format = None;
     let state = thread::scope(|scope| {
@@ -135,8 +145,12 @@ fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<S
     }
 }
 
-/// Reads the metadata at the start of a snapshot's body, without verifying the checksum.
-pub(super) fn read_meta(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
+/// Reads the metadata at the start of a snapshot. Only verifies the checksum if that fails.
+pub(super) fn read_meta(file: &SnapshotFile) -> Result<SnapshotMeta, CodecError> {
+    decode_meta(&mut file.body_reader()).map_err(|error| corruption_or(error, file))
+}
+
+fn decode_meta(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
     codec::meta_from_proto(read_meta_message(body)?)
 }
 
@@ -334,6 +348,34 @@ mod tests {
         let error = read(&file.commit().unwrap(), &fatal).unwrap_err().to_string();
         assert!(error.contains("requires Roster 9.8.7"), "{error}");
         assert_eq!(fatal.reason(), Some(error));
+    }
+
+    #[test]
+    fn flipped_bit_is_reported_as_corruption_of_the_file() {
+        let mut registry = Registry::new();
+        registry.apply(&Entry {
+            stamp: LeaseTime(1),
+            wall_ms: 1,
+            renewals: Vec::new(),
+            // With more than a read buffer of data, the first items are decoded before the checksum is known.
+            requests: (0..100).map(register).collect(),
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
+        let file = write(&store, &SnapshotMeta::default(), registry.state()).unwrap();
+        let intact = std::fs::read(&file.path).unwrap();
+        let expected = format!("{} is corrupt: snapshot checksum mismatch", file.path.display());
+        for offset in 0..200 {
+            let mut damaged = intact.clone();
+            damaged[offset] ^= 1 << (offset % 8);
+            std::fs::write(&file.path, damaged).unwrap();
+            let fatal = FatalErrorSlot::default();
+            let errors = [read(&file, &fatal).unwrap_err()].into_iter();
+            for error in errors.chain(read_meta(&file).err()) {
+                assert!(error.to_string().contains(&expected), "byte {offset}: {error}");
+            }
+            assert_eq!(fatal.reason(), None, "byte {offset}");
+        }
     }
 
     #[test]

@@ -322,7 +322,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Some((meta, _)) => meta,
             None => {
                 let file = latest.clone();
-                blocking::run(move || snapshot::read_meta(&mut file.body_reader())).await??
+                blocking::run(move || snapshot::read_meta(&file)).await??
             }
         };
         self.current_snapshot = Some((meta.clone(), latest.path.clone()));

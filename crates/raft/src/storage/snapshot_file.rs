@@ -112,12 +112,17 @@ impl SnapshotFile {
     pub fn open_backup(path: &Path) -> io::Result<Self> {
         let invalid = |reason| io::Error::other(format!("the file is incomplete, or not a backup: {reason}"));
         let file = Self::open(0, path)?.map_err(invalid)?;
-        match io::copy(&mut file.body_reader(), &mut io::sink()) {
+        match file.verify_checksum() {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 Err(io::Error::other("the file is damaged: checksum mismatch"))
             }
-            result => result.map(|_| file),
+            result => result.map(|()| file),
         }
+    }
+
+    /// Reads the whole body. Fails with [`io::ErrorKind::InvalidData`] if it is damaged.
+    pub(crate) fn verify_checksum(&self) -> io::Result<()> {
+        io::copy(&mut self.body_reader(), &mut io::sink()).map(drop)
     }
 
     pub fn checksum(&self) -> u32 {
