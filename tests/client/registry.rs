@@ -32,6 +32,8 @@ pub(crate) struct State {
     /// The revision through which the history is compacted.
     pub(crate) compacted_revision: i64,
     tombstones: BTreeMap<Key, i64>,
+    /// As in a real node, a registration that its deregistration has overtaken is fenced.
+    deregistered_incarnations: BTreeMap<Key, i64>,
     last_lease_id: i64,
 }
 
@@ -164,6 +166,9 @@ impl Registry {
             if state.tombstones.get(&map_key).copied().unwrap_or_default() > instance.incarnation {
                 return Err(rejection(Reason::Fenced, "the record has a greater incarnation"));
             }
+            if state.deregistered_incarnations.get(&map_key) == Some(&instance.incarnation) {
+                return Err(rejection(Reason::Fenced, "this incarnation was deregistered"));
+            }
             state.register(map_key, instance, request.hold)
         };
         self.notify_subscribers();
@@ -185,6 +190,9 @@ impl Registry {
             let instance = state.instances.remove(&map_key);
             if let Some(instance) = &instance {
                 state.leases.remove(&instance.lease_id);
+                if request.incarnation != 0 {
+                    state.deregistered_incarnations.insert(map_key, request.incarnation);
+                }
                 let key = instance.key.clone().unwrap_or_default();
                 state.record_removal(key, change::Reason::Deregistered);
             }
