@@ -450,14 +450,18 @@ fn purge_keeps_table_containing_first_retained_entry() {
 
 #[test]
 fn log_matches_model_after_random_operations() {
-    for seed in 0..8 {
-        println!("seed {seed}");
-        run_random_operations(seed);
-    }
+    (0..2).for_each(run_random_operations);
+}
+
+#[test]
+#[ignore = "full tier: more seeds"]
+fn log_matches_model_with_more_seeds() {
+    (2..8).for_each(run_random_operations);
 }
 
 /// Runs random writes, restarts and crashes, and compares the log with an in-memory model after each step.
 fn run_random_operations(seed: u64) {
+    println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut directory = tempfile::tempdir().unwrap();
     let mut log = open_with(directory.path(), SMALL_LIMITS);
