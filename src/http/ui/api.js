@@ -63,18 +63,6 @@ export async function post(path, message) {
   return response.json();
 }
 
-/** Awaits a read of the history. If the cluster has none yet, returns `empty` with the reason as `unsupported`. */
-export async function unlessUnsupported(response, empty) {
-  try {
-    return await response;
-  } catch (error) {
-    if (error.reason === "FORMAT_NOT_ACTIVE") return { ...empty, unsupported: error.message };
-    // Behind a load balancer, another node may answer than the one that served the page.
-    if (error.status === 404) return { ...empty, unsupported: "this node runs an earlier release" };
-    throw error;
-  }
-}
-
 /** Fails unless the node accepts `token`. */
 export async function verifyToken(token) {
   await request("/v1/caller", {}, { token, signal: AbortSignal.timeout(SLOW_REQUEST_TIMEOUT_MS) });

@@ -64,8 +64,7 @@ function toolbar() {
     filter("since", "Period", PERIODS));
 }
 
-function rows({ rows: all, unsupported, problem, restricted, hasMore, completeSince }) {
-  if (unsupported) return emptyState("list", "No timeline yet", `Not available: ${unsupported}.`);
+function rows({ rows: all, problem, restricted, hasMore, completeSince }) {
   if (problem) return emptyState("search", "These filters can't be used", `${problem}.`);
   const more = hasMore && ROW_COUNTS.find((count) => count > wantedRows());
   const extent = hasMore ? "Older changes aren't shown."

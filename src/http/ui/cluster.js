@@ -222,7 +222,7 @@ function settingsCard({ header, settings, format }) {
     ["Max. leases", number(settings.maxLeases)],
     ["Max. instances per lease", number(settings.maxInstancesPerLease)],
     ["Max. size of stored keys", byteSize(settings.maxTotalKeyBytes)],
-    ["Versioned keys", format >= 3 && tags(versioned.map((prefix) => `${prefix}*`))],
+    ["Versioned keys", tags(versioned.map((prefix) => `${prefix}*`))],
     ...(settings.namespaceQuotas ?? []).map(({ namespace, maxInstances }) =>
       [`Quota of ${namespace}`, `${number(maxInstances)} instances`]),
     ...(settings.expiryGuards ?? []).map(({ namespace, service, maxPercent, keepFor }) => [

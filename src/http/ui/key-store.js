@@ -3,7 +3,7 @@
 // A version is a StoredKey of keys.proto. Those that the cluster keeps also have `time` and `author`. The node's own
 // history adds the versions of other keys, and older ones.
 
-import { getSlowly, post, unlessUnsupported } from "./api.js";
+import { getSlowly, post } from "./api.js";
 import { keyBytes, toValue, valueBytes } from "./bytes.js";
 
 /** etcd's lease ids are Roster's with this bit inverted. */
@@ -13,7 +13,7 @@ export const hasLease = (version) => Boolean(version) && version.leaseId !== "0"
 
 /** Returns the `wanted` newest versions, and as `kept` the response of the cluster. */
 export async function loadHistory(key, wanted) {
-  const [kept, local] = await Promise.all([unlessUnsupported(loadKept(key), { versions: [] }), loadLocal(key, wanted)]);
+  const [kept, local] = await Promise.all([loadKept(key), loadLocal(key, wanted)]);
   const versions = merge(local.versions, kept.versions);
   const hasMore = Boolean(local.nextPageToken) || versions.length > wanted;
   return { versions: versions.slice(0, wanted), kept, wanted, hasMore, firstRevision: Number(local.firstRevision) };

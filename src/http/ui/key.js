@@ -109,8 +109,7 @@ function buttons(editor, current, target, { kept }) {
     current && button("Delete…", () => editor.delete(current)));
 }
 
-function retention({ unsupported, isVersioned }, current) {
-  if (unsupported) return `Times and authors aren't available: ${unsupported}.`;
+function retention({ isVersioned }, current) {
   if (hasLease(current)) return "The cluster records no versions while a key has a lease.";
   if (isVersioned) return "The cluster keeps the last 20 versions of this key.";
   return "To keep versions with times and authors, add a prefix of this key to the cluster setting versioned-keys.";

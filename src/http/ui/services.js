@@ -1,7 +1,7 @@
 // The services screen: every service with its instance counts, those with problems first.
 
 import { dismissal } from "./actions.js";
-import { getSlowly, unlessUnsupported } from "./api.js";
+import { getSlowly } from "./api.js";
 import { datacenterPicker, mirrorSelector } from "./datacenters.js";
 import { h, param, remember, setParam } from "./dom.js";
 import { compareText, count, eventAddress, isFailure, isServing, number } from "./format.js";
@@ -20,7 +20,7 @@ const UNSTABLE_FAILURES_MIN = 3;
 /** The conditions of a service, from worst to best. The first that applies counts. */
 const HEALTH = [
   { word: "Lost", tone: "down", applies: (counts) => counts.expiry },
-  { word: "Unavailable", tone: "down", applies: (counts) => servingOf(counts) === 0 },
+  { word: "Unavailable", tone: "down", applies: ({ serving }) => serving === 0 },
   { word: "Unstable", tone: "draining", applies: isUnstable },
   { word: "Degraded", tone: "draining", applies: (counts) => counts.down > 0 || counts.kept > 0 },
   { word: "Changing", tone: "starting", applies: (counts) => counts.starting + counts.draining > 0 },
@@ -44,7 +44,7 @@ export function openServices(sources, scope) {
     applyEvent(map, event);
     if (event.services.some((service) => totalOf(service) === 0)) lost.refresh();
   });
-  const lost = sources.poll(LOST_INTERVAL_MS, () => unlessUnsupported(loadLost(selector), { services: [] }));
+  const lost = sources.poll(LOST_INTERVAL_MS, () => loadLost(selector));
   const dismiss = dismissal(sources, lost);
   const matches = instanceSearch(sources, selector);
   const lostRows = () => (lost.data?.services ?? [])
@@ -57,7 +57,6 @@ export function openServices(sources, scope) {
     services.data && (lost.data || lost.error)
       ? serviceList([...lostRows(), ...services.data.values()], scope, matches) ?? h("div.card", welcome(scope))
       : loading(),
-    lost.data?.unsupported && h("p.footnote", `Lost services can't be shown: ${lost.data.unsupported}.`),
   ];
   return { title: "Services", view };
 }
@@ -109,8 +108,6 @@ function applyEvent(services, event) {
 
 const keyOf = ({ namespace, service }) => `${namespace}/${service}`;
 const totalOf = ({ up, starting, draining, down }) => up + starting + draining + down;
-/** Nodes of earlier releases don't count the serving instances. */
-const servingOf = ({ serving, up }) => serving ?? up;
 /** The node only sends a service again when it changes, so its failures may have aged since. */
 const failuresOf = ({ failures, lastFailureAt }) =>
   Date.now() - new Date(lastFailureAt ?? 0) < FAILURES_PERIOD_MS ? failures : 0;
@@ -198,7 +195,7 @@ function nameCell(service) {
     service.kept > 0 && h("span.tag", { title: "Kept by the expiry guard" }, `${number(service.kept)} kept`),
     failuresOf(service) > 0 &&
       h("span.tag", { title: "Failed or expired instances in the last hour" }, count(service.failures, "failure")),
-    service.up > 0 && servingOf(service) === 0 && h("span.tag", { title: "No instance gets traffic" }, "weight 0"),
+    service.up > 0 && service.serving === 0 && h("span.tag", { title: "No instance gets traffic" }, "weight 0"),
   ];
 }
 

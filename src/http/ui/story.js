@@ -1,6 +1,6 @@
 // The replicated history of a service: which instances it lost, when, and through whom.
 
-import { apiPath, get, unlessUnsupported } from "./api.js";
+import { apiPath, get } from "./api.js";
 import { h, param, setParam } from "./dom.js";
 import { REMOVALS, ago, byAuthor, count, duration, eventAddress, isFailure, number } from "./format.js";
 import { card, exactTime, instanceHref } from "./parts.js";
@@ -10,8 +10,7 @@ const EVENTS_SHOWN = 10;
 const PHRASES = { ...REMOVALS, RETURNED: "Registered", DISMISSED: "Dismissed" };
 
 export function followStory(sources, { namespace, service }) {
-  return sources.poll(INTERVAL_MS, () =>
-    unlessUnsupported(get(apiPath("history", service), { namespace, stale: true }), { events: [] }));
+  return sources.poll(INTERVAL_MS, () => get(apiPath("history", service), { namespace, stale: true }));
 }
 
 /** Describes an event: "Deregistered by alice". */
@@ -24,8 +23,7 @@ export function storyCard(key, story) {
   return card("Removals and outages", story ? eventList(key, story) : h("p.muted", "Loading…"));
 }
 
-function eventList(key, { events, unsupported }) {
-  if (unsupported) return h("p.muted", `Not available: ${unsupported}.`);
+function eventList(key, { events }) {
   if (events.length === 0) return h("p.muted", "None are recorded for the last 72 hours.");
   const shown = param("events") === "all" ? events : events.slice(0, EVENTS_SHOWN);
   return [

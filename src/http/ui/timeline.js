@@ -1,7 +1,7 @@
 // Reads the cluster's timeline, and describes its rows.
 
 import { mayWriteKey } from "./access.js";
-import { post, unlessUnsupported } from "./api.js";
+import { post } from "./api.js";
 import { keyText } from "./bytes.js";
 import { h } from "./dom.js";
 import { ago, byAuthor, count, dateTime, number, qualifiedName } from "./format.js";
@@ -36,11 +36,7 @@ const KINDS = {
 };
 
 /** Returns the newest `wanted` rows. The result has `hasMore` if the timeline goes on. */
-export function loadTimeline(filter, wanted) {
-  return unlessUnsupported(loadPages(filter, wanted), { rows: [] });
-}
-
-async function loadPages(filter, wanted) {
+export async function loadTimeline(filter, wanted) {
   const request = { ...filter, read: { consistency: "STALE" } };
   const rows = [];
   for (;;) {

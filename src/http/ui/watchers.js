@@ -1,6 +1,6 @@
 // The clients that watch a service, and thus depend on it.
 
-import { apiPath, getSlowly, unlessUnsupported } from "./api.js";
+import { apiPath, getSlowly } from "./api.js";
 import { h } from "./dom.js";
 import { count, number } from "./format.js";
 import { card } from "./parts.js";
@@ -9,15 +9,14 @@ import { card } from "./parts.js";
 const INTERVAL_MS = 3000;
 
 export function followWatchers(sources, { namespace, service }) {
-  return sources.poll(INTERVAL_MS, () => unlessUnsupported(getSlowly(apiPath("watchers", service), { namespace })));
+  return sources.poll(INTERVAL_MS, () => getSlowly(apiPath("watchers", service), { namespace }));
 }
 
 export function watchersCard(response) {
   return card("Watchers", response ? watcherList(response) : h("p.muted", "Loading…"));
 }
 
-function watcherList({ nodes, unsupported }) {
-  if (unsupported) return h("p.muted", `Not available: ${unsupported}.`);
+function watcherList({ nodes }) {
   const watchers = nodes.flatMap(({ node, watchers }) => watchers.map((watcher) => ({ ...watcher, node })));
   return [
     h("ul.watchers", watchers.sort((a, b) => b.byName - a.byName).map(entry)),
