@@ -1,6 +1,7 @@
 package roster
 
 import (
+	"bytes"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -11,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 )
 
 const (
@@ -19,7 +21,10 @@ const (
 	byteOrderMark       = "\ufeff"
 )
 
-var tokenPattern = regexp.MustCompile(`^[!-~]+$`)
+var (
+	tokenPattern = regexp.MustCompile(`^[!-~]+$`)
+	errNotUTF8   = errors.New("invalid encoding: expected UTF-8; if the file is in UTF-16, save it as UTF-8")
+)
 
 // credentials follows the files of the token and the CA. If one is unusable, its previous content stays in use,
 // because it may be in the middle of being replaced.
@@ -94,33 +99,27 @@ func parseToken(text string) (string, error) {
 }
 
 func readToken(path string) (string, error) {
-	text, err := readASCII(path)
+	data, err := readFile(path, credentialMaxBytes)
 	if err != nil {
 		return "", err
 	}
-	return parseToken(text)
+	if !utf8.Valid(data) {
+		return "", errNotUTF8
+	}
+	return parseToken(string(data))
 }
 
+// readCA ignores the text around the certificates, whatever its encoding.
 func readCA(path string) (*x509.CertPool, error) {
-	text, err := readASCII(path)
+	data, err := readFile(path, credentialMaxBytes)
 	if err != nil {
 		return nil, err
 	}
 	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM([]byte(text)) {
-		return nil, errors.New("expected a certificate in PEM format")
+	if !roots.AppendCertsFromPEM(bytes.TrimPrefix(data, []byte(byteOrderMark))) {
+		return nil, errors.New("expected a certificate in PEM format, saved as UTF-8 and not as UTF-16")
 	}
 	return roots, nil
-}
-
-// readASCII reads a small text file. Windows tools write a byte order mark, and some write UTF-16.
-func readASCII(path string) (string, error) {
-	data, err := readFile(path, credentialMaxBytes)
-	text := string(data)
-	if strings.HasPrefix(text, "\xff\xfe") || strings.HasPrefix(text, "\xfe\xff") {
-		text = strings.ReplaceAll(text[2:], "\x00", "")
-	}
-	return strings.TrimPrefix(text, byteOrderMark), err
 }
 
 func readFile(path string, maxBytes int64) ([]byte, error) {

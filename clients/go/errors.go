@@ -33,7 +33,6 @@ const (
 type callError struct {
 	kind        errorKind
 	reason      string
-	status      int   // The HTTP status, if the error is a response.
 	incarnation int64 // For FENCED, the incarnation that has won.
 	cause       error
 }

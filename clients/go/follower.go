@@ -2,7 +2,6 @@ package roster
 
 import (
 	"context"
-	"net/http"
 	"time"
 )
 
@@ -28,7 +27,6 @@ type event struct {
 	Position *position
 	Reset    struct{ Reason string }
 
-	// Only a shared stream sets the remaining fields.
 	WatchID  integer
 	WatchIDs []integer
 	Clock    struct {
@@ -42,8 +40,7 @@ func (e *event) isStep() bool { return e.Kind == "SNAPSHOT" || e.Kind == "CHANGE
 
 // follower keeps a view up to date, on one node after another.
 //
-// It lists before each watch. A private stream doesn't tell the node the age of a position, so it would resume in the
-// wrong history after the disks have been rolled back.
+// It lists before each watch, because only a linearizable list shows which cluster and history are the current ones.
 type follower struct {
 	nodes    *nodes
 	selector selector
@@ -117,7 +114,6 @@ func (f *follower) load(ctx context.Context, n *node) error {
 type stream struct {
 	*follower
 	node                               *node
-	probe                              *ageProbe // Nil on a shared stream.
 	step                               []*event
 	openedAt, receivedAt, healthySince time.Time
 }
@@ -129,78 +125,46 @@ func (f *follower) watch(ctx context.Context, n *node) error {
 			// Only a linearizable list shows which cluster is the current one.
 			return newError(unavailable, "%s belongs to another cluster", n.endpoint)
 		}
-		s.receive(ctx, message)
+		s.receive(message)
 		return s.checkHealth(message.Header)
 	}
-	// After a failure, the node may have been upgraded.
-	if !n.lacksSharedStreams.Load() || f.tried.failures > 0 {
-		n.lacksSharedStreams.Store(false)
-		err := n.shared.watch(ctx, f.selector.message(), newCursor(f.list.position, f.positionedAt), f.patience, receive)
-		if !lacksRoute(err) {
-			return err
-		}
-		n.lacksSharedStreams.Store(true)
-	}
-	s.startProbe(ctx)
-	defer func() { s.probe.stop() }()
-	return n.watch(ctx, f.selector.watchPath(f.list.position), f.patience, receive)
+	return n.shared.watch(ctx, f.selector.message(), newCursor(f.list.position, f.positionedAt), f.patience, receive)
 }
 
-// lacksRoute reports whether a node is older than release 0.4.0, or a proxy only lets the routes of such nodes pass.
-func lacksRoute(err error) bool {
-	status := details(err).status
-	isRefused := status == http.StatusForbidden || status == http.StatusMethodNotAllowed
-	return status == http.StatusNotFound || isRefused && Reason(err) == ""
-}
-
-func (s *stream) startProbe(ctx context.Context) {
-	s.probe = startAgeProbe(ctx, s.node, s.selector.probeRequest(s.list.datacenter), probeInterval-since(s.list.currentAt))
-}
-
-func (s *stream) receive(ctx context.Context, message *event) {
+func (s *stream) receive(message *event) {
 	if message.isStep() {
 		if message.Reset.Reason != "" || len(s.step) > 0 && s.step[0].Kind != message.Kind {
 			s.step = nil
 		}
 		s.step = append(s.step, message)
 		if !message.More {
-			s.applyStep(ctx)
+			s.applyStep()
 		}
 	}
 	if len(s.step) == 0 && message.Position != nil {
 		s.list.position, s.positionedAt = *message.Position, now()
-		currentAt := message.currentAt
-		if s.probe != nil {
-			currentAt = s.probe.advance(s.list.position)
-		}
-		if currentAt.After(s.list.currentAt) {
-			s.list.currentAt = currentAt
-			s.view.confirm(currentAt)
+		if message.currentAt.After(s.list.currentAt) {
+			s.list.currentAt = message.currentAt
+			s.view.confirm(message.currentAt)
 		}
 	}
 }
 
-func (s *stream) applyStep(ctx context.Context) {
+func (s *stream) applyStep() {
 	first := s.step[0]
 	if first.Reset.Reason == "OTHER_CLUSTER" {
 		s.list.datacenter, s.list.currentAt = first.Datacenter, time.Time{}
-		if s.probe != nil {
-			s.probe.stop()
-			s.startProbe(ctx)
-		}
 	}
 	if first.Kind == "SNAPSHOT" {
 		s.list.instances = map[string]*Instance{}
 	}
 	for _, message := range s.step {
 		for _, change := range message.Changes {
-			switch instance := change.Instance.instance(); {
-			case change.Kind == "REMOVE":
+			switch change.Kind {
+			case "REMOVE":
 				delete(s.list.instances, change.Removed.ID)
-			case change.Kind == "PUT" && s.selector.accepts(instance):
-				s.list.instances[instance.ID] = instance
-			case change.Kind == "PUT":
-				delete(s.list.instances, instance.ID)
+			case "PUT":
+				s.list.instances[change.Instance.Key.ID] = change.Instance.instance()
 			}
 		}
 	}

@@ -33,7 +33,6 @@ type node struct {
 
 	failedAt           atomic.Pointer[time.Time]
 	needsAddressAsHost atomic.Bool
-	lacksSharedStreams atomic.Bool
 }
 
 func newNode(all *nodes, at endpoint, clusterID string) *node {
@@ -64,21 +63,6 @@ func (n *node) call(ctx context.Context, req request, timeout time.Duration, res
 		}
 	}
 	return n.explain(ctx, attempt, timeout, err)
-}
-
-// watch passes the messages of a private stream to receive, until that fails or the node is silent for too long.
-func (n *node) watch(ctx context.Context, path string, patience func() time.Duration, receive func(*event) error) error {
-	attempt, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silence := time.AfterFunc(patience(), cancel)
-	defer silence.Stop()
-	body, err := n.open(attempt, request{http.MethodGet, path, acceptEvents, nil})
-	if err == nil {
-		defer body.Close()
-		// Any byte counts as a sign of life, so a large message gets through a slow link.
-		err = n.readEvents(observedReader{body, func() { silence.Reset(patience()) }}, receive, func([]byte, error) {})
-	}
-	return n.explain(ctx, attempt, patience(), err)
 }
 
 type observedReader struct {
@@ -218,11 +202,10 @@ func (n *node) parseError(status int, data []byte, sentToken string) error {
 		if contains([]int{http.StatusUnauthorized, http.StatusForbidden, http.StatusNotImplemented}, status) {
 			err.kind = rejected
 		}
-		err.status = status
 		return err
 	}
 	err := newError(rejected, "%s: %s", body.Reason, body.Message)
-	err.reason, err.status = body.Reason, status
+	err.reason = body.Reason
 	err.incarnation, _ = body.Details.Metadata.Incarnation.Int64()
 	hasNewToken := isAboutToken(err) && n.all.credentials.token(0) != sentToken
 	if contains(temporaryCodes, strings.ToUpper(body.Code)) || body.Reason == "FORMAT_NOT_ACTIVE" || hasNewToken {

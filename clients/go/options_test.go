@@ -76,7 +76,6 @@ func TestInvalidOptionsNameTheCause(t *testing.T) {
 	for text, options := range map[string]DiscoverOptions{
 		"invalid policy":     {Policy: "fast"},
 		"invalid datacenter": {Datacenter: "a,b"},
-		"can't be combined":  {Datacenter: "any", Version: "1"},
 		"invalid EmptyGrace": {EmptyGrace: -1},
 		"invalid cache file": {CacheFile: filepath.Join(t.TempDir(), "missing", "cache")},
 	} {
@@ -85,14 +84,27 @@ func TestInvalidOptionsNameTheCause(t *testing.T) {
 	}
 }
 
-func TestTokenFileMayComeFromWindows(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "token")
-	for _, content := range []string{"\ufeffab\r\n", "\xff\xfea\x00b\x00\n\x00"} {
-		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := readToken(path); got != "ab" {
-			t.Errorf("%q: got %q and %v", content, got, err)
-		}
+func writeTemporary(t *testing.T, content string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+func TestTokenFileMayHaveByteOrderMarkAndCRLF(t *testing.T) {
+	if got, err := readToken(writeTemporary(t, "\ufeffab\r\n")); got != "ab" {
+		t.Errorf("got %q and %v", got, err)
+	}
+}
+
+func TestErrorNamesUTF16(t *testing.T) {
+	for _, content := range []string{"\xff\xfea\x00b\x00\n\x00", "\xfe\xff\x00a\x00b\x00\n"} {
+		path := writeTemporary(t, content)
+		_, err := readToken(path)
+		wantError(t, err, "UTF-16")
+		_, err = readCA(path)
+		wantError(t, err, "UTF-16")
 	}
 }

@@ -268,10 +268,6 @@ func (r *Registration) deregister(sent *record, failure string, timeout time.Dur
 		body["failure"] = failure
 	}
 	err := r.client.nodes.call(ctx, rpc("Registry/Deregister", body), &envelope{}, shouldRetry)
-	// Nodes before release 0.4.0 reject the unknown field.
-	if failure != "" && Reason(err) == "INVALID_FIELD" {
-		err = r.client.nodes.call(ctx, rpc("Registry/Deregister", sent.write()), &envelope{}, shouldRetry)
-	}
 	if Reason(err) == "FENCED" {
 		return nil
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/url"
 	"regexp"
 	"sort"
 	"strings"
@@ -35,54 +34,16 @@ func newSelector(namespace, service string, o DiscoverOptions) (selector, error)
 	if !datacenterPattern.MatchString(s.Datacenter) {
 		check.add(fmt.Errorf(`invalid datacenter %q: expected "any", or 1 to 63 letters, digits, - or _`, o.Datacenter))
 	}
-	// The node chooses the datacenter, so its watch needs all filters.
-	if s.Datacenter == "any" && (s.Version != "" || !fitsURL(strings.Join(sortedKeys(s.Metadata), ""))) {
-		check.add(errors.New(`the datacenter "any" can't be combined with Version, or a metadata key with : or =`))
-	}
 	return s, check.err
-}
-
-// fitsURL reports whether a metadata key is free of the separators of the parameter meta.
-func fitsURL(key string) bool { return !strings.ContainsAny(key, ":=") }
-
-// watchPath is the path of a private stream. It has all filters that a URL can express. The method accepts applies the others.
-func (s selector) watchPath(after position) string {
-	query := url.Values{
-		"namespace":         {s.Namespace},
-		"serving":           {"true"},
-		"tag":               s.Tags,
-		"after":             {fmt.Sprintf("%s:%d", after.ClusterID, after.Revision)},
-		"progress-interval": {"500ms"},
-		// The follower checks the age, with a limit that changes while the stream is open.
-		"max-age": {"0s"},
-	}
-	if s.Datacenter != "" {
-		query.Set("dc", s.Datacenter)
-	}
-	for key, value := range s.Metadata {
-		if fitsURL(key) {
-			query.Add("meta", key+":"+value)
-		}
-	}
-	return "/v1/services/" + s.Service + "?" + query.Encode()
-}
-
-func (s selector) accepts(instance *Instance) bool {
-	for key, wanted := range s.Metadata {
-		if value, ok := instance.Metadata[key]; !ok || value != wanted {
-			return false
-		}
-	}
-	return s.Version == "" || s.Version == instance.Version
 }
 
 func match(field, operator, value string) object {
 	return object{"field": field, "op": operator, "values": []string{value}}
 }
 
-// message returns the selector of a list or of a shared watch.
-func (s selector) message(further ...object) object {
-	matches := append([]object{}, further...)
+// message returns the selector of a list or a watch.
+func (s selector) message() object {
+	matches := []object{}
 	if s.Datacenter != "" {
 		matches = append(matches, match("datacenter", "IN", s.Datacenter))
 	}
@@ -100,18 +61,12 @@ func (s selector) message(further ...object) object {
 }
 
 // listRequest asks for a linearizable list unless stale is set. The list of a datacenter is always stale.
-func (s selector) listRequest(stale bool, pageToken string, further ...object) request {
-	body := object{"selector": s.message(further...), "pageSize": pageSize, "pageToken": pageToken}
+func (s selector) listRequest(stale bool, pageToken string) request {
+	body := object{"selector": s.message(), "pageSize": pageSize, "pageToken": pageToken}
 	if stale || s.Datacenter != "" {
 		body["read"] = object{"consistency": "STALE"}
 	}
 	return rpc("Registry/List", body)
-}
-
-// probeRequest asks for a list that needs no further grant, and matches nothing.
-func (s selector) probeRequest(datacenter string) request {
-	unfiltered := selector{Namespace: s.Namespace, Service: s.Service, Datacenter: datacenter}
-	return unfiltered.listRequest(false, "", match("zone", "IN", "age-probe"), match("zone", "NOT_IN", "age-probe"))
 }
 
 type page struct {

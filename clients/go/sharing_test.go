@@ -222,40 +222,6 @@ func TestCanceledWatchAffectsOnlyItsDiscovery(t *testing.T) {
 	}
 }
 
-func TestOldNodeGetsPrivateStreamsUntilItsUpgrade(t *testing.T) {
-	proxy := NewProxy(t)
-	proxy.Intercept(func(path string, _ *string) int {
-		if path == sharedPath {
-			return http.StatusNotFound
-		}
-		return 0
-	})
-	discoveries := discoverMany(t, proxy, 1)
-	Eventually(t, 1, func() int { return len(proxy.Requests("/v1/services/web")) })
-	discoveries = append(discoveries, discoverMany(t, proxy, 1)...)
-	Register(t, proxy.Direct, roster.RegisterOptions{Port: 1})
-	waitForInstances(t, discoveries, 1)
-	waitForProgress(t, discoveries[1], 0)
-	if got := len(proxy.Requests(sharedPath)); got != 1 {
-		t.Errorf("got %d attempts to share", got)
-	}
-	proxy.Intercept(nil)
-	proxy.Disconnect()
-	Eventually(t, "[2]", openStreams(proxy))
-}
-
-func TestProxyMayForbidTheSharedRoute(t *testing.T) {
-	proxy := NewProxy(t)
-	proxy.Intercept(func(path string, _ *string) int {
-		if path == sharedPath {
-			return http.StatusForbidden
-		}
-		return 0
-	})
-	discoverMany(t, proxy, 1)
-	Eventually(t, 1, func() int { return len(proxy.Requests("/v1/services/web")) })
-}
-
 func TestLateClockIsRestarted(t *testing.T) {
 	const delay = 1100 * time.Millisecond
 	proxy := NewProxy(t)

@@ -50,6 +50,13 @@ def test_datacenters_share_a_stream(sites, tmp_path, request):
     eventually(lambda: event_streams(sites.east), 1)
     sites.east.add("web/e2")
     eventually(lists, [["e2"], ["w1", "w2"], ["e2"]])
+
+    # A filter takes part in the choice of the datacenter.
+    sites.west.add("web/w3", version="2", metadata={"a:b": "c"})
+    driver.discover("filtered", service="web", datacenter="any", version="2", metadata={"a:b": "c"})
+    eventually(lambda: driver.ids("filtered"), ["w3"])
+    sites.east.add("web/e3", version="2", metadata={"a:b": "c"})
+    eventually(lambda: driver.ids("filtered"), ["e3"])
     assert driver.log.read_text() == ""
 
 

@@ -1,9 +1,8 @@
-"""Counts the messages of idle clients, and checks that the age is still an upper bound without probes."""
+"""Counts the messages of idle clients, and checks that the age is an upper bound."""
 
 import queue
 import re
 import socket
-import subprocess
 import threading
 import time
 from contextlib import ExitStack, suppress
@@ -12,12 +11,8 @@ import pytest
 
 from clients.support import request
 from programs.links import Link
-from prove.logs import REJECTED_CALL_LOGS
-from prove.operations import Authority
 from prove.ports import free_port
-from prove.runner import REPO_ROOT
 
-from .drivers import DriverError
 from .support import Service, eventually
 
 DISCOVERIES = 5
@@ -67,10 +62,6 @@ def start_tapped(start_driver, cluster):
             return start_driver(f"127.0.0.1:{tap.port}"), tap
 
         yield start
-
-
-def last_release() -> str:
-    return subprocess.check_output([REPO_ROOT / "scripts/build-release", "18740b0c"], text=True).strip()
 
 
 def list_calls(server) -> int:
@@ -134,64 +125,3 @@ def test_age_includes_the_time_in_transit(start_tapped, service):
             return False
 
         eventually(has_arrived)
-
-
-@pytest.mark.full
-def test_libraries_work_with_a_node_of_the_last_release(start_driver, harness):
-    cluster = harness.new_cluster("old", size=1)
-    current = cluster.binary
-    cluster.binary = last_release()
-    cluster.start()
-    driver, service = start_driver(cluster.endpoints), Service(cluster, "web")
-    driver.register("r", service="web", port=1, id="own", ttl_ms=6000)
-    for name in ("first", "second"):
-        driver.discover(name, service="web")
-    eventually(service.watchers, {"n1": 2})
-    service.add("a", 2)
-    eventually(lambda: [driver.ids("first"), driver.ids("second")], [["a", "own"]] * 2)
-    service.wait_for_renewals("own", 1)
-    # Such a node can't date its messages, so the libraries measure the age with reads.
-    calls = list_calls(cluster["n1"])
-    eventually(lambda: list_calls(cluster["n1"]) >= calls + 2)
-
-    cluster["n1"].terminate()
-    cluster.binary = current
-    cluster.heal()
-    service.add("b", 3)
-    eventually(lambda: ["b" in driver.ids(name) for name in ("first", "second")], [True, True])
-
-
-@pytest.mark.full
-@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
-def test_discoveries_move_between_releases_in_a_secured_cluster(start_driver, harness):
-    cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("mixed"))
-    current, old = cluster.binary, last_release()
-    cluster.binary = old
-    cluster.start()
-    cluster.binary = current
-    for name in ("n1", "n2"):
-        cluster[name].terminate()
-        cluster.heal()
-    token = cluster.create_token("app", "--read", "web*")
-    driver = start_driver(cluster.endpoints, ROSTER_CA=cluster.client_ca, ROSTER_TOKEN=token)
-    services = [Service(cluster, name) for name in ("web-a", "web-b")]
-    for service in services:
-        driver.discover(service.name, service=service.name)
-    with pytest.raises(DriverError, match="NOT_ALLOWED"):
-        driver.discover("forbidden", service="db")
-
-    # The client visits each node, and n3 restarts with the old release.
-    visited = set()
-    for number in range(20):
-        server = services[0].watched_server()
-        visited.add(server.name)
-        if len(visited) == 3 and server.name != "n3":
-            break
-        server.kill()
-        for service in services:
-            service.avoid(server)
-            eventually(lambda it=service, id=f"i{number}": it.add(id, 1), None)
-            eventually(lambda it=service: len(driver.ids(it.name)), number + 1)
-        cluster.binary = old if server.name == "n3" else current
-        cluster.heal()
-    assert len(visited) == 3

@@ -301,32 +301,3 @@ def test_uwsgi_without_threads_gets_an_error_in_its_log(programs, service):
             pytest.skip("this version of uWSGI always has threads")
         eventually(lambda: get(port, "/new"), "a")
         assert "uWSGI has threads turned off" in server.output()
-
-
-RELEASED_RECIPE = """
-import os, roster
-
-def when_ready(server):
-    registration = roster.register(os.environ["SERVICE"], port=server.address[0][1], wait=False)
-    stop = server.handle_term
-
-    def drain_and_stop():
-        registration.drain()
-        stop()
-
-    server.handle_term = drain_and_stop
-"""
-
-
-def test_gunicorn_recipe_of_21ca797e_still_works(programs, service):
-    (programs.directory / "gunicorn.conf.py").write_text(RELEASED_RECIPE)
-    address = f"127.0.0.1:{free_port()}"
-    with programs:
-        server = programs.start_command(
-            "gunicorn", "-b", address, "wsgiref.simple_server:demo_app", SERVICE=service.name
-        )
-        eventually(service.statuses, {address: "UP"})
-        eventually(lambda: get(address.rpartition(":")[2]).startswith("Hello"))
-        server.signal(signal.SIGTERM)
-        assert server.wait(TIMEOUT_S) == 0
-        assert service.statuses() == {}

@@ -11,7 +11,6 @@ from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file
 from prove.peer_proxy import slow_link
 from roster import _api as pb
-from roster import _shared_watches
 from roster._config import load_config
 from roster._node import Node
 from roster._session import use_session
@@ -87,12 +86,12 @@ def wait_for_confirmations(discovery, count):
     return ages
 
 
-def test_idle_discoveries_share_one_stream_without_probes(calls, discover, service):
+def test_idle_discoveries_share_one_stream(calls, discover, service):
     discoveries = [discover(service.name) for _ in range(5)]
     eventually(service.watchers, {"n1": 5})
     lists = calls.started["List"]
     wait_for_confirmations(discoveries[0], 4)
-    assert (calls.started["List"], calls.started["Watch"]) == (lists, 0)
+    assert calls.started["List"] == lists
     eventually(lambda: calls.open["WatchMany"], 1)
     service.add("a", 1)
     eventually(lambda: list(map(ids, discoveries)), [["a"]] * 5)
@@ -179,27 +178,6 @@ def test_tokens_apply_to_each_watch(calls, discover, harness, tmp_path, caplog):
     replace_file(token_file, cluster.create_token("both", "--read", "web", "--read", "db").encode())
     web.add("c", 3)
     eventually(lambda: ids(webs), ["c"])
-
-
-def test_old_node_gets_private_watches_until_it_restarts(calls, discover, cluster, service, caplog):
-    async def unknown_request(_):
-        # This is how a node of release 0.3 decodes a request that it doesn't know.
-        await asyncio.sleep(0.01)
-        return pb.WatchManyRequest()
-
-    caplog.set_level("DEBUG", "roster")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_shared_watches._Stream, "_next_request", unknown_request)
-        first = discover(service.name)
-        eventually(lambda: calls.open["Watch"], 1)
-        second = discover(service.name)
-        eventually(lambda: (calls.open["Watch"], calls.started["List"] > 2), (2, True))
-    assert calls.started["WatchMany"] == 1
-    assert "INVALID_FIELD" not in caplog.text
-    cluster["n1"].kill()
-    cluster.heal()
-    service.add("a", 1)
-    eventually(lambda: (ids(first), ids(second), calls.open["Watch"]), (["a"], ["a"], 0))
 
 
 def test_lagging_clock_is_restarted(discover, service, monkeypatch):

@@ -12,7 +12,6 @@ import roster
 from prove.ports import free_port
 from prove.runner import REPO_ROOT
 from roster import _api as pb
-from roster._age import RoundTrips
 from roster._balancer import Balancer
 from roster._cache import ListCache
 from roster._clock import backoff, patience
@@ -139,6 +138,19 @@ def test_arguments_win_and_errors_name_the_variable(environment):
     assert "secret" not in repr(config)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_token_file_may_come_from_windows(tmp_path, encoding):
+    (tmp_path / "token").write_bytes("secret\r\n".encode(encoding))
+    assert load_config({"token_file": tmp_path / "token"}).token == "secret"
+
+
+@pytest.mark.parametrize("option", ["token_file", "ca"])
+def test_error_names_utf_16(tmp_path, option):
+    (tmp_path / "file").write_bytes("secret\r\n".encode("utf-16"))
+    with pytest.raises(ValueError, match="UTF-16"):
+        load_config({option: tmp_path / "file"})
+
+
 def test_backoff_is_short_after_a_long_outage():
     assert [backoff(failures, 3) > 0 for failures in range(1, 7)] == [False, False, True] * 2
     assert backoff(3_000_000, 3) <= 1
@@ -160,15 +172,6 @@ def test_steps_after_a_timeout_are_short(monkeypatch):
     shutdown.on_timeout()
     shutdown.on_success()
     assert shutdown.step_timeout_s(10) == 5
-
-
-def test_only_reached_positions_bound_the_age():
-    round_trips = RoundTrips()
-    for revision in range(1, 1001):
-        round_trips.add(revision, pb.Position(cluster_id="a", revision=revision))
-    assert round_trips.advance(pb.Position(cluster_id="restored", revision=2000)) is None
-    reached = [round_trips.advance(pb.Position(cluster_id="a", revision=revision)) for revision in (0, 1, 999, 1000)]
-    assert reached == [None, 1, 999, 1000]
 
 
 def reading(seq, elapsed_s):

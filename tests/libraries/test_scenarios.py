@@ -531,6 +531,8 @@ def test_tls_and_tokens(start_driver, harness, tmp_path):
     fixed.register("r", service="web", port=1, id="fixed", ttl_ms=2000)
     with pytest.raises(DriverError, match="NOT_ALLOWED"):
         fixed.register("other", service="other", port=1)
+    with pytest.raises(DriverError, match="NOT_ALLOWED"):
+        fixed.discover("other", service="other")
 
     rotating = start_driver(cluster.endpoints, ROSTER_CA=ca, ROSTER_TOKEN_FILE=token_file)
     rotating.register("r", service="web", port=2, id="rotating", ttl_ms=4000)

@@ -13,8 +13,7 @@ _FILE_MAX_BYTES = 1 << 20
 _RELOAD_INTERVAL_S = 1.0
 
 
-def _read_text(path: Path) -> str:
-    """Reads a small text file. Windows tools write a byte order mark, and some write UTF-16."""
+def _read_small_file(path: Path) -> bytes:
     try:
         if path.exists() and not path.is_file():
             raise ValueError("not a regular file")
@@ -24,14 +23,15 @@ def _read_text(path: Path) -> str:
         raise ValueError(error.strerror) from None
     if len(data) > _FILE_MAX_BYTES:
         raise ValueError("the file is larger than 1 MiB")
-    return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
+    return data
 
 
 def _read_pem(path: Path) -> str:
-    """Returns the PEM certificates in a file, without the comments around them."""
-    pem = "\n".join(re.findall(r"(?s)-----BEGIN CERTIFICATE-----[ -~\s]*?-----END CERTIFICATE-----", _read_text(path)))
+    """Returns the PEM certificates in a file, without the comments around them, which may have any encoding."""
+    text = _read_small_file(path).decode("utf-8", "replace")
+    pem = "\n".join(re.findall(r"(?s)-----BEGIN CERTIFICATE-----[ -~\s]*?-----END CERTIFICATE-----", text))
     if not pem:
-        raise ValueError("expected a certificate in PEM format")
+        raise ValueError("expected a certificate in PEM format, saved as UTF-8 and not as UTF-16")
     return pem
 
 
@@ -88,7 +88,10 @@ def parse_token(text: str) -> str:
 
 
 def read_token(path: Path) -> str:
-    return parse_token(_read_text(path))
+    try:
+        return parse_token(_read_small_file(path).decode("utf-8"))
+    except UnicodeDecodeError:
+        raise ValueError("invalid encoding: expected UTF-8; if the file is in UTF-16, save it as UTF-8") from None
 
 
 class Token:

@@ -1,7 +1,4 @@
-"""Selects the datacenter that a list or a watch reads.
-
-The choice is a condition of the selector, so that a node without datacenters rejects it instead of ignoring it.
-"""
+"""Selects the datacenter that a list or a watch reads."""
 
 from . import _api as pb
 
@@ -12,7 +9,7 @@ def in_datacenter(name: str | None) -> list[pb.Match]:
     return [] if name is None else [pb.Match(field=_FIELD, op=pb.Match.IN, values=[name])]
 
 
-def latest(selector: pb.Selector, page_size: int = 0) -> pb.ListRequest:
+def latest(selector: pb.Selector, page_size: int) -> pb.ListRequest:
     """Returns a request for a linearizable list, or for a stale one if the selector names a datacenter."""
     request = pb.ListRequest(selector=selector, page_size=page_size)
     if any(match.field == _FIELD for match in selector.matches):

@@ -3,24 +3,20 @@
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
 
 from . import _api as pb
-from ._age import RoundTrips, reported_age
+from ._age import reported_age
 from ._clock import backoff, now, patience
 from ._datacenter import latest
 from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
 from ._instance import Instance, from_record
-from ._node import LIST, WATCH, Node
+from ._node import LIST, Node
 from ._nodes import Nodes
-from ._shared_watches import SharedWatches, SharingUnsupportedError
-from ._tasks import log, spawn
+from ._shared_watches import SharedWatches
+from ._tasks import log
 from ._view import View
 
 PAGE_SIZE = 5000
-# For a stream of its own. A shared stream has the default interval.
-_PROGRESS_INTERVAL_MS = 500
 # Resuming a watch is cheap, so an outdated node gets less patience than a silent one.
 _NODE_AGE_MAX_S = 8.0
 # A stream is healthy while its messages are at most this far apart, and this old.
@@ -42,8 +38,6 @@ class Follower:
         self._datacenter: str | None = None
         # The latest time at which the view is known to have been current.
         self._current_at = -math.inf
-        self._round_trips = RoundTrips()
-        self._probe: asyncio.Task[None] | None = None
         self._step: list[pb.WatchResponse] = []
         self._failures = 0
         self._timeouts = 0
@@ -84,9 +78,9 @@ class Follower:
         if page.datacenter:
             self._switch_to(page.datacenter)
         self._current_at = -math.inf
-        self._round_trips.add(sent_at, page.position, age_s)
         self._view.replace(instances)
-        self._update_age()
+        if math.isfinite(age_s):
+            self._confirm(sent_at - age_s)
 
     async def watch(self) -> None:
         """Keeps the view up to date. Even a rejection is retried, because the alternative is a frozen list.
@@ -116,45 +110,19 @@ class Follower:
         request.max_age.FromSeconds(0)
         self._step = []
         self._healthy_since = self._received_at = now()
-        with suppress(SharingUnsupportedError):
-            resume = pb.ResumeWatch(create=pb.CreateWatch(watch=request))
-            resume.position_age.FromMilliseconds(self._position_age_ms())
-            await self._watches.watch(node, resume, self._patience(), partial(self._receive, node))
-        await self._watch_alone(node, request)
-
-    async def _watch_alone(self, node: Node, request: pb.WatchRequest) -> None:
-        """Uses a Watch stream, which has no clock, and therefore needs probes."""
-        request.progress_interval.FromMilliseconds(_PROGRESS_INTERVAL_MS)
-        self._start_probe(node)
-        metadata = {"roster-position-age-ms": str(self._position_age_ms())}
-        try:
-            await node.stream(WATCH, request, self._patience(), partial(self._receive, node), metadata)
-        finally:
-            self._stop_probe()
-        raise UnavailableError(f"{node.endpoint} closed the watch")
-
-    def _position_age_ms(self) -> int:
-        """Returns the age with which a node tells whether the cluster's disks have been rolled back."""
-        return int((now() - self._positioned_at) * 1000)
-
-    def _start_probe(self, node: Node) -> None:
-        self._stop_probe()
-        self._probe = spawn(self._round_trips.probe(node, self._selector, self._datacenter, self._update_age))
-
-    def _stop_probe(self) -> None:
-        if self._probe is not None:
-            self._probe.cancel()
-            self._probe = None
+        resume = pb.ResumeWatch(create=pb.CreateWatch(watch=request))
+        # With this age, a node tells whether the cluster's disks have been rolled back.
+        resume.position_age.FromMilliseconds(int((now() - self._positioned_at) * 1000))
+        await self._watches.watch(node, resume, self._patience(), self._receive)
 
     def _switch_to(self, datacenter: str) -> None:
         if self._datacenter not in (None, datacenter):
             log.info("following %s in the datacenter %s", self._selector.services.names[0], datacenter)
         self._datacenter = datacenter
         self._current_at = -math.inf
-        self._round_trips = RoundTrips()
         self._view.switch_to(datacenter)
 
-    def _receive(self, node: Node, message: pb.WatchResponse, sent_at: float | None = None) -> float:
+    def _receive(self, message: pb.WatchResponse, sent_at: float | None) -> float:
         if message.reset.reason == pb.Reset.OTHER_CLUSTER and not message.datacenter:
             raise UnavailableError(f"node {message.header.node} belongs to another cluster", "OTHER_CLUSTER")
         if message.kind in (pb.WatchResponse.SNAPSHOT, pb.WatchResponse.CHANGES):
@@ -164,14 +132,11 @@ class Follower:
             if not message.more:
                 if self._step[0].reset.reason == pb.Reset.OTHER_CLUSTER:
                     self._switch_to(message.datacenter)
-                    if self._probe is not None:
-                        self._start_probe(node)
                 self._apply_step()
         if not self._step and message.HasField("position"):
             # A message may have waited unread, so one that repeats the position must not make it look recent.
             if message.kind != pb.WatchResponse.PROGRESS or message.position != self._position:
                 self._position, self._positioned_at = message.position, now()
-            self._update_age()
             if sent_at is not None and message.header.HasField("age"):
                 self._confirm(sent_at - message.header.age.ToNanoseconds() / 1e9)
         self._check_health(message.header)
@@ -203,10 +168,6 @@ class Follower:
 
     def _patience(self) -> float:
         return patience(self._timeouts, len(self._nodes))
-
-    def _update_age(self) -> None:
-        if self._position is not None and (sent_at := self._round_trips.advance(self._position)) is not None:
-            self._confirm(sent_at)
 
     def _confirm(self, current_at: float) -> None:
         self._current_at = max(self._current_at, current_at)

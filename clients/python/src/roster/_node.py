@@ -58,7 +58,6 @@ UPDATE = Method("Registry/Update", pb.UpdateRequest, pb.UpdateResponse)
 DEREGISTER = Method("Registry/Deregister", pb.DeregisterRequest, pb.DeregisterResponse)
 GET = Method("Registry/Get", pb.GetRequest, pb.GetResponse)
 LIST = Method("Registry/List", pb.ListRequest, pb.ListResponse)
-WATCH = Method("Registry/Watch", pb.WatchRequest, pb.WatchResponse, Cardinality.UNARY_STREAM)
 WATCH_MANY = Method("Registry/WatchMany", pb.WatchManyRequest, pb.WatchResponse, Cardinality.STREAM_STREAM)
 COUNT_WATCHERS = Method("Registry/CountWatchers", pb.CountWatchersRequest, pb.CountWatchersResponse)
 RENEW = Method("Leases/Renew", pb.RenewRequest, pb.RenewResponse)
@@ -123,12 +122,6 @@ class Node:
         self._calls: Counter[Channel] = Counter()
         # Increases whenever the client gives up a connection.
         self.generation = 0
-
-    @property
-    def connection(self) -> object | None:
-        """Identifies the open connection for new calls, if there is one."""
-        channel = self._channel
-        return channel._protocol if channel is not None and channel._connected else None
 
     def secret(self) -> str | None:
         """Returns the token that a new call would send."""

@@ -417,9 +417,6 @@ class Registration:
         def give_up_without_nodes(error: Error) -> None:
             nonlocal unreachable, cause
             cause = error
-            if error.reason == "FORMAT_NOT_ACTIVE":
-                # A node before release 0.4.0 rejects the field. The next attempt sends the changed request.
-                request.ClearField("failure")
             unreachable = unreachable + 1 if isinstance(error, UnreachableError) else 0
             if unreachable >= len(nodes):
                 raise error

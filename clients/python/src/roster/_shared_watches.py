@@ -8,7 +8,6 @@ import asyncio
 import itertools
 import math
 from collections.abc import Callable
-from weakref import WeakKeyDictionary
 
 from . import _api as pb
 from ._clock import now
@@ -23,29 +22,18 @@ Receive = Callable[[pb.WatchResponse, float | None], float]
 """Takes a message and the earliest time at which it was sent. Returns the timeout for the next one."""
 
 
-class SharingUnsupportedError(Error):
-    """A node is of release 0.3 or older, so each watch needs a stream of its own."""
-
-
 class SharedWatches:
     def __init__(self) -> None:
         self._streams: list[_Stream] = []
-        # The connection on which a node has refused. On a later one, it may have been upgraded.
-        self._refused_on: WeakKeyDictionary[Node, object] = WeakKeyDictionary()
 
     async def watch(self, node: Node, request: pb.ResumeWatch, timeout_s: float, receive: Receive) -> None:
         """Passes each message of a watch to `receive`. Only ends with an error."""
-        if node.connection is not None and node.connection is self._refused_on.get(node):
-            raise SharingUnsupportedError(f"{node.endpoint} doesn't share progress")
         stream = next((it for it in self._streams if it.node is node and it.admits_watch()), None)
         if stream is None:
             stream = _Stream(node)
             self._streams.append(stream)
         try:
             await stream.watch(request, timeout_s, receive)
-        except SharingUnsupportedError:
-            self._refused_on[node] = node.connection
-            raise
         finally:
             if stream.is_unused():
                 stream.close()
@@ -98,7 +86,6 @@ class _Stream:
         # `None` stands for a ShareProgress request, whose time is noted when it is sent.
         self._requests: asyncio.Queue[pb.WatchManyRequest | None] = asyncio.Queue()
         self._requests.put_nowait(None)
-        self._has_response = False
         self._task = spawn(self._run())
         ignore_result(self._task)
 
@@ -130,8 +117,7 @@ class _Stream:
         try:
             await self.node.stream(WATCH_MANY, self._next_request, math.inf, self._dispatch)
         except Error as cause:
-            is_old_node = cause.reason == "INVALID_FIELD" and not self._has_response
-            error = SharingUnsupportedError(str(cause)) if is_old_node else cause
+            error = cause
         for watch in self._watches.values():
             watch.fail(error)
 
@@ -140,7 +126,6 @@ class _Stream:
         return pb.WatchManyRequest(share_progress=self._clock.request(now())) if request is None else request
 
     def _dispatch(self, message: pb.WatchResponse) -> float:
-        self._has_response = True
         if message.kind == pb.WatchResponse.CANCELED:
             self._open_ids.discard(message.watch_id)
             if watch := self._watches.get(message.watch_id):
