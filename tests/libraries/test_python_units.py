@@ -16,6 +16,7 @@ from roster._balancer import Balancer
 from roster._cache import ListCache
 from roster._clock import backoff, patience
 from roster._config import load_config
+from roster._credentials import read_token
 from roster._shutdown import Shutdown
 from roster._stream_clock import StreamClock
 
@@ -99,7 +100,7 @@ def test_endpoints_have_the_syntax_of_the_cli(text, expected):
         ({"tags": "blue"}, "list of str"),
         ({"metadata": {"build": 42}}, "'build'"),
         ({"wait": 5}, "bool"),
-        ({"wait": "maybe"}, "true, 1, yes"),
+        ({"wait": "maybe"}, "1, yes, true"),
     ],
 )
 def test_invalid_registration_names_the_cause(options, cause):
@@ -141,7 +142,7 @@ def test_arguments_win_and_errors_name_the_variable(environment):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_token_file_may_come_from_windows(tmp_path, encoding):
     (tmp_path / "token").write_bytes("secret\r\n".encode(encoding))
-    assert load_config({"token_file": tmp_path / "token"}).token == "secret"
+    assert read_token(tmp_path / "token") == "secret"
 
 
 @pytest.mark.parametrize("option", ["token_file", "ca"])

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Collection, Mapping
+from configparser import ConfigParser
 from datetime import timedelta
 from os import PathLike
 from typing import Literal, TypedDict, get_args
@@ -22,7 +23,7 @@ _UNITS_S = {
 }
 _NUMBER = r"[0-9]{1,10}(?:\.[0-9]{1,10})?"
 _DURATION_PART = rf"({_NUMBER}) *({'|'.join(_UNITS_S)})(?![a-z]) *"
-_BOOLEANS = dict.fromkeys(("true", "1", "yes", "on"), True) | dict.fromkeys(("false", "0", "no", "off"), False)
+_BOOLEANS = ConfigParser.BOOLEAN_STATES
 
 
 class ClusterOptions(TypedDict, total=False):
