@@ -1,18 +1,24 @@
 """Opens the data that earlier releases wrote."""
 
 import shutil
+from functools import partial
 
 import pytest
 
+import fourth_format
+import imported_keys
 import second_format
 import third_format
 from agent_clients import zookeeper_client
 from clients.mounted import OUTAGE_LOGS
+from history import api_support as history
 from programs.consul_kv.client import Client as ConsulKeys
 from programs.consul_support import Api, eventually
 from programs.etcd.client import error_of
+from programs.importing import EtcdClient, differences
 from prove.checks import poll
 from prove.client import expect_error, list_all, new_instance, register, select_services
+from prove.cluster import run_cli
 from prove.logs import REJECTED_CALL_LOGS
 from prove.stubs import pb
 from stored_data import (
@@ -28,7 +34,27 @@ from stored_data import (
 
 FIXTURES = sorted(str(path.relative_to(DATA)).removesuffix(".tar.xz") for path in DATA.glob("*/*.tar.xz"))
 
+FORMAT = 4
+# Less than the minute for which a leader waits before it raises a format in which it can write.
+RAISE_TIMEOUT_S = 30
+
 pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(OUTAGE_LOGS)]
+
+
+def active_format(node):
+    return node.cluster.GetSettings(pb.GetSettingsRequest()).format
+
+
+def wait_for_raise(cluster):
+    poll(f"format {FORMAT}", lambda: all(active_format(node) == FORMAT for node in cluster.nodes), RAISE_TIMEOUT_S)
+    return cluster
+
+
+def restore_backup(cluster):
+    for server in cluster:
+        shutil.rmtree(server.data_dir)
+    cluster["n1"].flags["restore"] = cluster.root / "roster.backup"
+    return cluster.start()
 
 
 def assert_fences_and_leases_work(node, contents):
@@ -53,10 +79,7 @@ def assert_keys_tokens_and_drains_work(cluster, expected):
 
 
 def assert_backup_is_restored(cluster, expected):
-    for server in cluster:
-        shutil.rmtree(server.data_dir)
-    cluster["n1"].flags["restore"] = cluster.root / "roster.backup"
-    node = cluster.start().leader().node
+    node = wait_for_raise(cluster).leader().node
     contents = registry_contents(node)
     assert contents["instances"] == expected["contents"]["instances"]
     assert contents["leases"] == expected["contents"]["leases"]
@@ -65,7 +88,6 @@ def assert_backup_is_restored(cluster, expected):
 
 
 def assert_second_format_works(harness, cluster, expected):
-    assert cluster["n1"].node.cluster.GetSettings(pb.GetSettingsRequest()).format >= 2
     assert second_format.read_keys(cluster) == expected["keys"]
     with second_format.agent_with_keys(harness, cluster) as agent:
         assert second_format.read_through_agent(agent) == expected["agent"]
@@ -92,7 +114,7 @@ def test_offline_backup_has_the_exact_state(name, harness):
 @pytest.mark.parametrize("name", ["log", "snapshot", "snapshot-and-log"])
 def test_node_of_9021821_is_migrated_once(name, harness):
     with released_cluster(harness, f"9021821/{name}") as (cluster, expected):
-        server = cluster.start()["n1"]
+        server = wait_for_raise(cluster.start())["n1"]
         assert registry_contents(server.node) == expected["contents"]
         assert_fences_and_leases_work(server.node, expected["contents"])
         grant = pb.GrantLeaseRequest(ttl={"seconds": 3600}, request_id="retried")
@@ -107,6 +129,18 @@ def test_node_of_9021821_is_migrated_once(name, harness):
         assert server.output().count("data directory migrated") == 1
 
 
+@pytest.mark.parametrize("name", ["snapshot-and-log", "received-snapshot"])
+def test_backup_of_9021821_is_restored(name, harness):
+    """That release saves no backups, so this one comes from a stopped node."""
+    with released_cluster(harness, f"9021821/{name}") as (cluster, expected):
+        cluster.cli("snapshot", "save", cluster.root / "roster.backup", "--data-dir", list(cluster)[-1].data_dir)
+        node = wait_for_raise(restore_backup(cluster)).leader().node
+        contents = registry_contents(node)
+        assert contents["instances"] == expected["contents"]["instances"]
+        assert contents["leases"] == expected["contents"]["leases"]
+        assert_fences_and_leases_work(node, contents)
+
+
 @pytest.mark.parametrize("leader", ["with_log", "with_snapshot"])
 def test_diverged_nodes_of_9021821_reach_the_same_state(leader, harness):
     with released_cluster(harness, "9021821/three-nodes") as (cluster, expected):
@@ -116,6 +150,7 @@ def test_diverged_nodes_of_9021821_reach_the_same_state(leader, harness):
             cluster[name].start()
         cluster.wait_ready(majority)
         cluster.heal()
+        wait_for_raise(cluster)
         for node in cluster.nodes:
             assert registry_contents(node) == expected["contents"]
         assert_fences_and_leases_work(cluster.leader().node, expected["contents"])
@@ -125,7 +160,7 @@ def test_diverged_nodes_of_9021821_reach_the_same_state(leader, harness):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_cluster_and_agent_of_967fb615_open_without_migration(harness):
     with released_cluster(harness, "967fb615/three-nodes") as (cluster, expected):
-        for server in cluster.start():
+        for server in wait_for_raise(cluster.start()):
             assert registry_contents(server.node) == expected["contents"]
             assert "migrating" not in server.output()
         node = cluster.leader().node
@@ -141,14 +176,14 @@ def test_cluster_and_agent_of_967fb615_open_without_migration(harness):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_backup_of_967fb615_is_restored(harness):
     with released_cluster(harness, "967fb615/three-nodes") as (cluster, expected):
-        assert_backup_is_restored(cluster, expected)
+        assert_backup_is_restored(restore_backup(cluster), expected)
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
-@pytest.mark.parametrize("release", ["21ca797e", "18740b0c"])
+@pytest.mark.parametrize("release", ["21ca797e", "18740b0c", "62c64fe1"])
 def test_cluster_and_agent_with_keys_open_without_migration(harness, release):
     with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
-        for server in cluster.start():
+        for server in wait_for_raise(cluster.start()):
             assert registry_contents(server.node) == expected["contents"]
             assert "migrating" not in server.output()
         code, _ = error_of(second_format.call_etcd, cluster, "Range", key=b"large", revision=expected["compacted"] - 1)
@@ -161,14 +196,17 @@ def test_cluster_and_agent_with_keys_open_without_migration(harness, release):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_backup_of_21ca797e_is_restored(harness):
     with released_cluster(harness, "21ca797e/three-nodes") as (cluster, expected):
-        assert_backup_is_restored(cluster, expected)
+        assert_backup_is_restored(restore_backup(cluster), expected)
         assert_second_format_works(harness, cluster, expected)
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
-def test_tokens_and_histories_of_18740b0c_are_kept(harness):
-    with released_cluster(harness, "18740b0c/three-nodes") as (cluster, expected):
-        assert third_format.read(cluster.start()) == expected["third_format"]
+@pytest.mark.parametrize("release", ["18740b0c", "62c64fe1"])
+def test_tokens_and_histories_are_kept(harness, release):
+    with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
+        assert third_format.read(wait_for_raise(cluster.start())) == expected["third_format"]
+        if "fourth_format" in expected:
+            assert fourth_format.read(cluster) == expected["fourth_format"]
         # The agent's file says to which token each service belongs.
         with second_format.agent_with_keys(harness, cluster) as agent:
             consul = Api.of(agent)
@@ -177,12 +215,89 @@ def test_tokens_and_histories_of_18740b0c_are_kept(harness):
             eventually(lambda: {"first", "second"} & set(consul.get("agent/services")), {"second"})
 
 
+def restored_third_format(expected):
+    """The cutoff of a name that no token has taken again ends with the backup."""
+    after_backup = int(expected["contents"]["revision"]) + 1
+    cutoffs = [min(cutoff, after_backup) for cutoff in expected["third_format"]["cutoffs"]]
+    return expected["third_format"] | {"cutoffs": cutoffs}
+
+
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
-def test_backup_of_18740b0c_is_restored(harness):
-    with released_cluster(harness, "18740b0c/three-nodes") as (cluster, expected):
+@pytest.mark.parametrize("release", ["18740b0c", "62c64fe1"])
+def test_backup_with_histories_is_restored(harness, release):
+    with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
+        restore_backup(cluster)
+        if "fourth_format" in expected:
+            assert fourth_format.read(cluster) == expected["fourth_format"]
         assert_backup_is_restored(cluster, expected)
-        # The cutoff of a name that no token has taken again now ends with the backup.
-        after_backup = int(expected["contents"]["revision"]) + 1
-        cutoffs = [min(cutoff, after_backup) for cutoff in expected["third_format"]["cutoffs"]]
-        assert third_format.read(cluster) == expected["third_format"] | {"cutoffs": cutoffs}
+        assert third_format.read(cluster) == restored_third_format(expected)
         assert_second_format_works(harness, cluster, expected)
+
+
+def assert_only_reads_and_renewals_work(cluster, expected):
+    assert second_format.read_keys(cluster) == expected["keys"]
+    renewal = pb.RenewRequest(lease_ids=[int(lease["leaseId"]) for lease in expected["contents"]["leases"]])
+    for server in cluster:
+        node = server.node
+        assert {result.outcome for result in node.leases.Renew(renewal).results} == {pb.RenewResult.RENEWED}
+        refused = run_cli(cluster.binary, server.client_address, "kv", "put", "refused", "1", token=cluster.token)
+        assert "roster cluster settings format-max=auto" in refused.stderr
+        write = partial(register, node, new_instance("refused", "a"), permanent=True)
+        expect_error(write, "FAILED_PRECONDITION", "FORMAT_NOT_ACTIVE")
+        contents = registry_contents(node)
+        assert contents["instances"] == expected["contents"]["instances"]
+        assert contents["leases"] == expected["contents"]["leases"]
+        assert active_format(node) == 3
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+@pytest.mark.parametrize("source", ["directories", "backup"])
+def test_pinned_cluster_refuses_writes_until_it_is_unpinned(harness, source):
+    with released_cluster(harness, "62c64fe1/pinned") as (cluster, expected):
+        if source == "backup":
+            assert third_format.read(restore_backup(cluster)) == restored_third_format(expected)
+        else:
+            assert third_format.read(cluster.start()) == expected["third_format"]
+            assert registry_contents(cluster["n1"].node) == expected["contents"]
+        assert_only_reads_and_renewals_work(cluster, expected)
+
+        cluster.cli("cluster", "settings", "format-max=auto")
+        node = wait_for_raise(cluster).leader().node
+        assert_fences_and_leases_work(node, expected["contents"])
+        assert_keys_tokens_and_drains_work(cluster, expected)
+        assert_second_format_works(harness, cluster, expected)
+        fourth_format.write_failure_and_deployment(cluster, "raised")
+        assert history.failure_of(node, "raised-failed") == fourth_format.FAILURE
+        # Format 3 applied the same request as a plain deregistration.
+        assert history.failure_of(node, "second-failed") == ""
+
+
+def test_old_format_is_raised_while_a_member_is_down(harness):
+    with released_cluster(harness, "18740b0c/three-nodes") as (cluster, expected):
+        for server in cluster.others("n3"):
+            server.start()
+        cluster.wait_ready(["n1", "n2"])
+        node = wait_for_raise(cluster)["n1"].node
+        assert registry_contents(node) == expected["contents"]
+        register(node, new_instance("web", "new"), permanent=True)
+        cluster.heal()
+        assert active_format(cluster["n3"].node) == FORMAT
+        cluster.assert_same_state()
+
+
+@pytest.mark.full
+def test_import_continues_with_the_journal_of_62c64fe1(harness):
+    with released_cluster(harness, "62c64fe1/import") as (cluster, _):
+        source = imported_keys.start_source(harness)
+        source.delete("k/deleted-early")
+        source.put("k/changed", "new")
+        source.delete("k/deleted")
+        # Without the journal, these two changes would conflict with the copies.
+        report = imported_keys.new_import(harness, cluster.start()).run(code=1)
+        assert differences(report) == {
+            "k/changed-in-roster": "changed in Roster",
+            "k/deleted-in-roster": "changed in Roster",
+            "k/own": "only in Roster",
+        }
+        values = EtcdClient(cluster["n1"].client_address).values("k/")
+        assert values == {"k/kept": "old", "k/changed": "new", "k/changed-in-roster": "moved", "k/own": "moved"}

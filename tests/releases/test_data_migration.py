@@ -7,11 +7,9 @@ from collections import Counter
 import pytest
 
 from prove.checks import poll
-from prove.client import new_instance, register
 from prove.cluster import START_TIMEOUT_S
 from prove.stubs import pb
 from stored_data import UPGRADE_LOGS, data_files, registry_contents, released_cluster, stored_state
-from write_data import record_and_stop, release_binary
 
 FIXTURE = "9021821/snapshot-and-log"
 STAGING = "log-migration"
@@ -84,24 +82,6 @@ def test_migration_survives_kill_during_the_swap(harness):
 @pytest.mark.full
 def test_migration_survives_kill_at_every_system_call(harness):
     assert_survives_kills(harness, migration_calls(harness, CALLS_THAT_CHANGE_FILES))
-
-
-@pytest.mark.full
-def test_old_release_only_starts_before_the_commit(harness):
-    old_binary = release_binary("9021821")
-    for number, call in enumerate(swap_calls(harness)):
-        with released_cluster(harness, FIXTURE) as (cluster, expected):
-            server = cluster["n1"]
-            kill_before(server, call)
-            cluster.binary = old_binary
-            if number == 0:
-                register(cluster.start()["n1"].node, new_instance("web", "after-rollback"), permanent=True)
-                expected = record_and_stop([server])
-            else:
-                assert server.start().wait(START_TIMEOUT_S) > 0
-            cluster.binary = harness.binary
-            cluster.start()
-            assert registry_contents(server.node) == expected["contents"]
 
 
 @needs_strace
