@@ -37,7 +37,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The tests build earlier releases from the history.
+          # The tests build the last release from the history.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
@@ -129,7 +129,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: cargo install --locked cargo-semver-checks
-      - run: cargo semver-checks --package roster-api --package roster-client --baseline-rev 18740b0c --release-type minor
+      - run: cargo semver-checks --package roster-api --package roster-client --baseline-rev 62c64fe1 --release-type minor
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')

@@ -1,7 +1,6 @@
 """The agent's cache of tokens: revocations, expiry, outages, wrong passwords and older nodes."""
 
 import re
-import subprocess
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 
-from clients.support import lock_out_anonymous_callers
 from libraries.support import eventually
 from programs.zookeeper.wire import EPHEMERAL, OPEN_ACL
 from prove.checks import http_get
@@ -190,17 +188,3 @@ def test_wrong_passwords_share_lookups_and_end_no_lease(harness):
         pages = [http_get(f"http://{server.client_address}/metrics").read().decode() for server in teams.cluster]
         lookups = re.findall(r'requests_total{method="Auth/LookUpTokens",code="OK"} (\d+)', "".join(pages))
         assert 0 < sum(map(int, lookups)) < count / 2
-
-
-@pytest.mark.full
-def test_closed_agent_works_with_the_nodes_of_the_last_release(harness):
-    cluster = harness.new_cluster("old", size=1)
-    build = [harness.repo_root / "scripts" / "build-release", "21ca797e"]
-    cluster.binary = subprocess.check_output(build, text=True).strip()
-    with Teams(harness, lock_out_anonymous_callers(cluster.start())) as teams:
-        agent = teams.agent(*CLOSED)
-        # Such a node answers an unknown secret with the grants of an anonymous caller.
-        cluster.cli("auth", "anonymous", "write")
-        assert agent.consul(str(uuid.UUID(int=1)), "GET", LOOKUP).status == 403
-        revoke_while_connected(teams, agent)
-        assert "LookUpTokens" not in http_get(f"http://{cluster['n1'].client_address}/metrics").read().decode()

@@ -10,10 +10,8 @@ from clients.mounted import OUTAGE_LOGS
 from libraries.support import eventually
 from prove.logs import REPLACED_CLUSTER_LOGS, STALE_REMOTE_LOGS
 from prove.stubs import pb
-from releases.stored_data import UPGRADE_LOGS
 
 from .agents import RunningAgent
-from .test_setup import old_binary  # noqa: F401 - fixture
 
 pytestmark = [pytest.mark.full, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
@@ -183,21 +181,18 @@ def test_contradicting_datacenter_is_reported(harness, sites, name):
     assert api.read(f"web?dc={name}") == (["west/w1"] if name == "west" else ["east/e1"])
 
 
-@pytest.mark.expected_logs(UPGRADE_LOGS)
-def test_agent_follows_an_upgrade_and_changed_remotes(harness, new_sites, old_binary):  # noqa: F811
+def test_agent_follows_changed_remotes(harness, new_sites):
     sites = new_sites()
     east = sites.east
     sites.west.start()
     sites.west.add("web/w1")
     east.config.write_text("")
-    east.cluster.binary = old_binary
     east.cluster.start()
     api = RunningAgent(harness, east.cluster.endpoints)
     assert api.get("catalog/datacenters") == ["dc1"]
     assert api.read("web?dc=any") == api.read("web?consistent") == []
 
     east.kill()
-    east.cluster.binary = harness.binary
     east.start()
     eventually(lambda: api.read("web?dc=any"), ["west/w1"])
 

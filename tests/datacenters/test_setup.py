@@ -1,7 +1,6 @@
 """Starting datacenters: their order, their configuration, and `roster dev`."""
 
 import json
-import os
 import re
 import signal
 from collections.abc import Callable
@@ -12,12 +11,11 @@ from typing import Any
 import pytest
 
 from clients.mounted import OUTAGE_LOGS
-from libraries.drivers import Driver, DriverError
 from libraries.support import TIMEOUT_S, eventually
 from prove.checks import poll
 from prove.cluster import run_cli
 from prove.logs import STALE_REMOTE_LOGS
-from prove.runner import REPO_ROOT, Harness
+from prove.runner import Harness
 
 from .sites import Sites
 
@@ -81,33 +79,6 @@ def test_unusable_remotes_are_reported(new_sites: Callable[..., Sites], tmp_path
         lambda: [east.mirror(name) for name, (_, text) in cases.items() if text not in east.mirror(name).error], []
     )
     assert {east.read("web", name) for name in cases} == {"NOT_READY"}
-
-
-def test_old_node_is_mirrored_but_rejects_datacenters(
-    harness: Harness, new_sites: Callable[..., Sites], start_driver: Callable[..., Driver], old_binary: str
-) -> None:
-    sites = new_sites()
-    west = sites.west
-    west.cluster.binary = old_binary
-    del west.server.flags["config"]
-    west.remotes.clear()
-    sites.start()
-    west.add("web/w1")
-    eventually(lambda: sites.east.read("web", "west"), ("west", ["w1"]))
-    for command in ("list", "resolve", "watch"):
-        result = run_cli(harness.binary, west.cluster.endpoints, command, "web", "--dc", "east")
-        assert result.returncode > 0 and "INVALID_FIELD" in result.stderr and not result.stdout, result
-    with pytest.raises(DriverError, match="INVALID_FIELD"):
-        start_driver(west.cluster.endpoints).discover("d", service="web", datacenter="east")
-
-
-@pytest.fixture
-def old_binary(monkeypatch: pytest.MonkeyPatch) -> str:
-    """A release without datacenters. It is built unless ROSTER_OLD_BIN names one."""
-    monkeypatch.syspath_prepend(REPO_ROOT / "tests/releases")
-    from write_data import release_binary
-
-    return os.environ.get("ROSTER_OLD_BIN") or release_binary("967fb615")
 
 
 @pytest.mark.parametrize("flags", [[], ["--tls", "--nodes", "3"]], ids=["plain", "tls"])

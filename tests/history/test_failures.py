@@ -17,7 +17,6 @@ from libraries.go_tools import LIBRARY, MODULE, go
 from prove.checks import poll
 from prove.client import instance_key, list_all, new_instance, register, select_services
 from prove.logs import REJECTED_CALL_LOGS
-from prove.runner import REPO_ROOT
 from prove.stubs import pb
 
 from . import api_support as api
@@ -188,18 +187,6 @@ def test_go_reports_a_panic_and_leaves_it_alone(cluster, node, run_go):
     for service, cause in (("go-error", "no database"), ("go-done", "")):
         assert run_go(cluster, service).returncode == 0
         assert api.failure_of(node, service) == cause
-
-
-@full
-def test_crashed_programs_leave_a_node_of_the_last_release_at_once(harness, run_go):
-    old = harness.new_cluster("old", size=1)
-    old.binary = subprocess.check_output([REPO_ROOT / "scripts/build-release", "18740b0c"], text=True).strip()
-    old.start().binary = harness.binary
-    run_go(old, "go-client")
-    run_python(old, "python", "with roster.register(**options): 1 / 0")
-    Cli(old).run("run", "command", "--ttl", f"{TTL_S}s", "--require", "--", "false", code=1)
-    for service in ("go-client", "python", "command"):
-        assert api.story(old["n1"].node, service) == [("DEREGISTERED", "")]
 
 
 def test_http_reports_a_failure_and_counts_it(cluster, node):

@@ -10,13 +10,15 @@ import pytest
 from manual.examples import example
 from programs.outside import program
 from prove.checks import poll
+from releases.last_release import release_binary
 
 from .commands import CHECKOUT, copy_checkout, run, succeeds
 from .failover import assert_survives_leader_kill
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(7200)]
 
-RELEASE = "967fb615"
+# This release's unit has no user of its own, so its data directory must change its owner.
+FIRST_PACKAGING = "967fb615"
 RELEASE_WITH_AGENT = "21ca797e"
 TIMEOUT_S = 60
 SYSTEMD_IMAGE = """\
@@ -43,11 +45,12 @@ def packages(tmp_path_factory):
 
 @pytest.fixture
 def released_packages(tmp_path):
-    run("git", "archive", "--output", tmp_path / "source.tar", RELEASE, cwd=CHECKOUT)
+    """A package of the last release's binary, with the units and scripts of the first package."""
+    run("git", "archive", "--output", tmp_path / "source.tar", FIRST_PACKAGING, cwd=CHECKOUT)
     run("tar", "-xf", "source.tar", cwd=tmp_path)
     # Skip that script's own tests, whose container may be too old for a binary that was built on this machine.
     run("sed", "-i", r"/^test_[a-z]*$/d", tmp_path / "scripts" / "package")
-    return package(tmp_path, run(CHECKOUT / "scripts" / "build-release", RELEASE).splitlines()[-1])
+    return package(tmp_path, release_binary())
 
 
 @pytest.fixture

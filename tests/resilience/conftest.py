@@ -1,11 +1,10 @@
 """Clusters of real processes whose disks and links can be slowed down."""
 
 import subprocess
-from contextlib import nullcontext
 
 import pytest
 
-from operating import last_release, slow_down_syncs, upgrade_without_new_format
+from operating import slow_down_syncs
 from prove.runner import REPO_ROOT
 
 
@@ -18,22 +17,18 @@ def slow_sync_library(tmp_path_factory):
 
 @pytest.fixture
 def new_cluster(harness, slow_sync_library):
-    """Returns a function that starts a cluster. As in the manual, both lists of each node name all initial nodes. An
-    `upgraded` cluster has the log format of the last release."""
+    """Returns a function that starts a cluster. As in the manual, both lists of each node name all initial nodes."""
 
-    def start(flags=(), sync_ms=0, upgraded=False, **options):
+    def start(flags=(), sync_ms=0, **options):
         cluster = harness.new_cluster("cluster", **options)
         cluster.root.mkdir(parents=True, exist_ok=True)
-        with last_release(cluster) if upgraded else nullcontext():
-            for server in cluster:
-                server.flags.update({"join": ",".join(other.peer_address for other in cluster), **dict(flags)})
-                server.env = {"LD_PRELOAD": str(slow_sync_library), "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
-                slow_down_syncs([server], sync_ms)
-                server.start()
+        for server in cluster:
+            server.flags.update({"join": ",".join(other.peer_address for other in cluster), **dict(flags)})
+            server.env = {"LD_PRELOAD": str(slow_sync_library), "SLOW_SYNC_FILE": f"{server.data_dir}.sync-ms"}
+            slow_down_syncs([server], sync_ms)
+            server.start()
         # Creating a data directory takes many syncs.
         cluster.wait_ready(timeout_s=120)
-        if upgraded:
-            upgrade_without_new_format(cluster)
         return cluster
 
     return start

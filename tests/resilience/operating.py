@@ -1,10 +1,8 @@
 """What an operator does to a node, and sees of it."""
 
 import shutil
-import subprocess
 import time
 import urllib.error
-from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
@@ -12,7 +10,6 @@ import grpc
 from prove.checks import CheckFailed, http_get, poll
 from prove.client import list_all, new_instance, parse_error, register
 from prove.cluster import run_cli
-from prove.runner import REPO_ROOT
 from prove.stubs import pb
 
 # Far longer than anything takes, even on a busy machine.
@@ -45,25 +42,6 @@ def assert_unchanged(probe, seconds):
 def slow_down_syncs(servers, milliseconds):
     for server in servers:
         Path(server.env["SLOW_SYNC_FILE"]).write_text(str(milliseconds))
-
-
-@contextmanager
-def last_release(cluster):
-    """Nodes that start within the block run release 0.3.0."""
-    binary = cluster.binary
-    cluster.binary = subprocess.check_output([REPO_ROOT / "scripts/build-release", "18740b0c"], text=True).strip()
-    try:
-        yield
-    finally:
-        cluster.binary = binary
-
-
-def upgrade_without_new_format(cluster):
-    """Restarts a cluster of release 0.3.0 with the tested binary. Nodes of that release can still be members."""
-    cluster.cli("cluster", "settings", "format-max=3")
-    for server in cluster:
-        server.kill()
-    cluster.heal()
 
 
 def wipe(*servers):

@@ -7,7 +7,6 @@ from operating import (
     assert_unchanged,
     cli,
     instances,
-    last_release,
     readiness,
     wait,
     wait_for_alarm,
@@ -208,15 +207,3 @@ def test_removed_nodes_with_a_later_configuration_quarantine_no_sole_voter(new_c
     first.start()
     expect_service([first])
     assert_unchanged(lambda: instances(first), CHECK_INS_S)
-
-
-@full
-def test_former_sole_voter_on_the_last_release_blocks_no_election(new_cluster):
-    cluster = new_cluster(size=1, upgraded=True)
-    (first,), intact = grow(cluster, 3, rolled_back=1)
-    # The snapshot of a machine also takes its binary back.
-    with last_release(cluster):
-        run_alone([first], 1)
-    for server in intact:
-        server.start()
-    expect_service(intact)

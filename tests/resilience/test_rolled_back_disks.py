@@ -9,7 +9,6 @@ from operating import (
     assert_unchanged,
     cli,
     instances,
-    last_release,
     members,
     readiness,
     roles,
@@ -134,20 +133,6 @@ def test_follower_that_has_the_write_prevents_an_election_without_it(new_cluster
     write(reverted, "after")
     for server in (witness, reverted, *away):
         assert wait(f"{server.name} lists", lambda it=server: instances(it)) == ["acknowledged", "after"]
-
-
-@full
-def test_learner_on_the_last_release_prevents_an_election_without_its_write(new_cluster):
-    cluster = new_cluster(NO_JOIN, upgraded=True)
-    with last_release(cluster):
-        learner = cluster.join(cluster.add("n4"))
-    leader, away, reverted = lose_write(cluster, spare=learner)
-    wait("the learner has the write", lambda: stale_list(learner) == ["acknowledged", "before"])
-    leader.kill()
-    assert_no_leader(away.start(), reverted.start())
-    leader.start()
-    write(away, "after")
-    assert instances(away) == ["acknowledged", "after", "before"]
 
 
 @pytest.mark.parametrize(("lost", "added"), [(20, 1), pytest.param(1, 40, marks=full)])

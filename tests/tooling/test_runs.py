@@ -111,10 +111,9 @@ def test_resume_repeats_a_stage_whose_product_is_gone(run, tmp_path):
     assert run("packer", resume="yes") == (0, ["packer"])
 
 
-@pytest.mark.parametrize("variable", ["RUSTFLAGS", "ROSTER_OLD_BIN"])
-def test_resume_repeats_a_stage_with_other_binaries(run, monkeypatch, variable):
+def test_resume_repeats_a_stage_with_other_binaries(run, monkeypatch):
     run("good")
-    monkeypatch.setenv(variable, "other")
+    monkeypatch.setenv("RUSTFLAGS", "other")
     assert run("good", resume="yes") == (0, ["good"])
 
 

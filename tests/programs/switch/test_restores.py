@@ -3,7 +3,6 @@
 import re
 import shutil
 import signal
-import subprocess
 from contextlib import ExitStack
 
 import pytest
@@ -13,6 +12,7 @@ from programs.consul_support import Api, eventually
 from programs.importing import TIMEOUT_S, EtcdClient, Import, differences, until
 from programs.outside import start_consul
 from programs.test_import_etcd import Etcd
+from releases.last_release import RELEASE, release_binary
 
 from .registries import SYSTEMS, Switch
 from .secured import RESTORE_LOGS, back_up, restore
@@ -130,13 +130,12 @@ def test_instances_agree_again(harness, system):
         assert switch.source.ports("web") == []
 
 
-@pytest.mark.parametrize(("release", "keeps_journal"), [(None, False), ("18740b0c", True)])
+@pytest.mark.parametrize(("release", "keeps_journal"), [(None, False), (RELEASE, True)])
 def test_next_run_adopts_the_copies(harness, cluster, consul, release, keeps_journal):
     register(cluster)
     job = Import(harness, cluster, "consul", consul.client_address, "--copy-back")
     if release:
-        build = [harness.repo_root / "scripts/build-release", release]
-        job.command[0] = subprocess.check_output(build, text=True).strip()
+        job.command[0] = release_binary()
     job.follow().process.kill()
     before, job.command[0] = copies(consul), harness.binary
     if not keeps_journal:

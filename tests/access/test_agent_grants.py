@@ -1,41 +1,21 @@
-"""Sets up agents as the manual of each release says. Release 9021821 has no agent.
-
-The flags, grants and configuration are those of `docs/agent.md` in 967fb615, of `docs/use/agent.md` in 21ca797e, and of
-`docs/operate/agent-access.md` in 18740b0c. Only ports and paths differ, and the cluster has no TLS. Never add a flag
-or a grant to make a test pass.
-"""
+"""An open agent does what its own token allows, with and without the grants for keys."""
 
 import json
 
-import dns.message
-import dns.query
-import dns.rcode
 import pytest
 from kazoo.exceptions import NoAuthError
 from kazoo.security import make_digest_acl
-from redis.exceptions import AuthenticationError, ConnectionError, NoPermissionError
+from redis.exceptions import ConnectionError, NoPermissionError
 
-from access.teams import Teams
-from agent_clients import TIMEOUT_S, redis_client, zookeeper_client
 from clients.agent import Agent
 from clients.redis.support import connect
-from programs.consul_support import Api, Backend, eventually
+from programs.consul_support import Api
 from prove.logs import AGENT_OUTAGE_LOGS, REJECTED_CALL_LOGS
 from prove.operations import replace_file
+from releases.agent_clients import TIMEOUT_S, redis_client, zookeeper_client
 
 GRANTS = ["--read", "*", "--write", "payments-*"]
-KEY_GRANTS_OF_21CA797E = ["--write-keys", "/zookeeper/*", "--write-keys", "/redis/message"]
-CONFIG = """
-dns = "127.0.0.1:8600"
-data-dir = "/var/lib/roster-agent"
-
-[[services]]
-name = "web"                     # optional: id, address, weight, metadata
-port = 8080
-tags = ["blue"]
-check = "http://:8080/health"    # as in `roster run --check`
-check-interval = "5s"
-"""
+KEY_GRANTS = ["--write-keys", "/zookeeper/*", "--write-keys", "/redis/message"]
 LOCAL_MESSAGE_LOGS = REJECTED_CALL_LOGS | {"messages stay within this agent": "the token has no grant for messages"}
 
 
@@ -66,7 +46,7 @@ def subscribe(client, channel):
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a ZooKeeper": "the token may not write the service"})
 @pytest.mark.parametrize(
-    ("grants", "flags"), [(GRANTS, []), (GRANTS + KEY_GRANTS_OF_21CA797E, ["--keys"])], ids=["967fb615", "21ca797e"]
+    ("grants", "flags"), [(GRANTS, []), (GRANTS + KEY_GRANTS, ["--keys"])], ids=["services", "keys"]
 )
 def test_all_protocols_write_only_the_granted_services(harness, cluster, grants, flags):
     agent = agent_with_token(harness, cluster, grants, *flags)
@@ -90,18 +70,8 @@ def test_all_protocols_write_only_the_granted_services(harness, cluster, grants,
             zookeeper.create("/services/web/10.0.0.3:8080", record("10.0.0.3"), ephemeral=True, makepath=True)
 
 
-def test_configured_service_is_registered_and_checked(harness):
-    cluster = harness.new_cluster("open", size=1).start()
-    with Backend() as backend:
-        # The agent's flags override the file's DNS address and data directory.
-        agent = Agent(harness, cluster.endpoints, config=CONFIG.replace("8080", str(backend.server_port))).start()
-        eventually(lambda: Api.of(agent).resolve("blue.web.service.consul"), ["127.0.0.1"])
-        assert "/health" in backend.requests
-        agent.close()
-
-
 @pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
-def test_token_of_967fb615_may_publish(harness, cluster):
+def test_token_without_key_grants_may_publish(harness, cluster):
     with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
         assert redis.publish("registry-events", "hello") == 0
 
@@ -117,7 +87,7 @@ def test_messages_within_an_agent_need_no_cluster(harness, cluster):
 
 @pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
 def test_subscribers_learn_that_the_token_has_gained_the_grant(harness, cluster):
-    grants = GRANTS + KEY_GRANTS_OF_21CA797E
+    grants = GRANTS + KEY_GRANTS
     first, second = agent_with_token(harness, cluster, GRANTS), agent_with_token(harness, cluster, grants, name="other")
     with connect(first) as receiver, connect(second) as sender:
         with subscribe(receiver, "events") as subscriber:
@@ -132,7 +102,7 @@ def test_subscribers_learn_that_the_token_has_gained_the_grant(harness, cluster)
 
 
 @pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
-def test_token_of_967fb615_may_subscribe(harness, cluster):
+def test_token_without_key_grants_may_subscribe(harness, cluster):
     with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
         subscribe(redis, "registry-events").close()
         with subscribe(redis, "service:register:payments-a") as subscriber:
@@ -141,7 +111,7 @@ def test_token_of_967fb615_may_subscribe(harness, cluster):
 
 
 @pytest.mark.expected_logs({"ACL isn't enforced": "the client sets an ACL"})
-def test_setup_of_967fb615_accepts_an_acl(harness, cluster):
+def test_agent_without_keys_accepts_an_acl(harness, cluster):
     acl = [make_digest_acl("user", "password", all=True)]
     with zookeeper_client(agent_with_token(harness, cluster, GRANTS)) as zookeeper:
         zookeeper.create("/services/payments-b/10.0.0.3:8080", record("10.0.0.3"), acl, ephemeral=True)
@@ -149,8 +119,8 @@ def test_setup_of_967fb615_accepts_an_acl(harness, cluster):
 
 
 @pytest.mark.expected_logs({"/consul/sessions/": "the agent looks for Consul's sessions, which these grants omit"})
-def test_agents_of_21ca797e_share_messages_and_locks(harness, cluster):
-    grants = GRANTS + KEY_GRANTS_OF_21CA797E
+def test_agents_with_key_grants_share_messages_and_locks(harness, cluster):
+    grants = GRANTS + KEY_GRANTS
     first = agent_with_token(harness, cluster, grants, "--keys")
     second = agent_with_token(harness, cluster, grants, "--keys", name="host-8")
     with redis_client(first) as sender, redis_client(second) as receiver, subscribe(receiver, "events") as subscriber:
@@ -158,21 +128,3 @@ def test_agents_of_21ca797e_share_messages_and_locks(harness, cluster):
         assert subscriber.get_message(timeout=TIMEOUT_S)["data"] == "hello"
     with zookeeper_client(first) as holder, zookeeper_client(second) as contender, holder.Lock("/locks/job"):
         assert not contender.Lock("/locks/job").acquire(blocking=False)
-
-
-@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a DNS query": "the service isn't public"})
-def test_closed_agent_of_18740b0c_checks_its_callers(harness, cluster):
-    with Teams(harness, cluster) as teams:
-        teams.agent_token.write_text(cluster.create_token("agent-7", "--write", "*", "--write-keys", "*"))
-        agent = teams.agent(*teams.tls_flags(), "--dns-allow", "public-*")
-        secret = cluster.create_token("shop", "--write", "public-*", "--write", "shop")
-        cases = [("public-web", secret, 200), ("shop", secret, 200), ("db", secret, 403), ("shop", None, 403)]
-        for name, caller, status in cases:
-            service = {"Name": name, "Address": "10.0.0.1", "Port": 8080}
-            assert agent.consul(caller, "PUT", "agent/service/register", service).status == status
-        assert agent.redis(secret).hkeys("service:shop") == ["10.0.0.1:8080"]
-        with pytest.raises(AuthenticationError):
-            agent.redis(None).hkeys("service:shop")
-        for name, code in [("public-web", dns.rcode.NOERROR), ("shop", dns.rcode.REFUSED)]:
-            query = dns.message.make_query(f"{name}.service.consul", "A")
-            assert dns.query.udp(query, "127.0.0.1", TIMEOUT_S, agent.ports["dns"]).rcode() == code

@@ -1,4 +1,4 @@
-"""As in release 967fb615, followers whose disks are stalled don't count towards the leader's quorum."""
+"""Followers whose disks are stalled don't count towards the leader's quorum."""
 
 import pytest
 
