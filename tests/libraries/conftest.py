@@ -5,12 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from .drivers import COMMANDS, Driver
+from .drivers import KINDS, Driver
 from .programs import Programs
 from .support import Service
-
-# The default tier installs no Go, and has other tests of the synchronous API, which only wraps the one for asyncio.
-FULL_TIER = ("sync", "go")
 
 _service_numbers = itertools.count(1)
 
@@ -33,7 +30,7 @@ def service(cluster):
     return Service(cluster, f"service-{next(_service_numbers)}")
 
 
-@pytest.fixture(params=[pytest.param(it, marks=[pytest.mark.full] if it in FULL_TIER else []) for it in COMMANDS])
+@pytest.fixture(params=KINDS)
 def start_driver(request, tmp_path):
     """A function that starts a driver for some endpoints, with further variables. Runs the test for each library."""
     numbers = itertools.count(1)

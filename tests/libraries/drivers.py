@@ -39,6 +39,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from prove.cluster import child_env
 from prove.runner import REPO_ROOT
 
@@ -54,6 +56,11 @@ COMMANDS = {
     "rust": [TARGET_DIR / "debug/examples/library-driver"],
     "go": [TARGET_DIR / "go/library-driver"],
 }
+# The default tier installs no Go.
+KINDS = ["asyncio", "rust", pytest.param("go", marks=pytest.mark.full)]
+# Python's synchronous API only wraps the one for asyncio, so it runs the scenarios that reach each of its methods.
+SYNC = pytest.param("sync", marks=pytest.mark.full)
+with_sync = pytest.mark.parametrize("start_driver", [SYNC, *KINDS], indirect=True)
 
 
 class DriverError(Exception):

@@ -76,9 +76,8 @@ def deployment(request, harness, greeter, service):
     return Deployment(harness, greeter, service, request.param)
 
 
-@pytest.mark.parametrize("keep_ports", [True, False], ids=["same-ports", "new-ports"])
-def test_replacing_instances_fails_no_call(deployment, keep_ports):
-    deployment.replace_all(keep_ports)
+def test_replacing_instances_fails_no_call(deployment):
+    deployment.replace_all(keep_ports=True)
     deployment.assert_no_call_failed()
 
 

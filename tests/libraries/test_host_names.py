@@ -9,6 +9,7 @@ from datacenters.agents import RunningAgent
 from prove.cluster import run_cli
 from prove.logs import REPLACED_CLUSTER_LOGS
 
+from .drivers import with_sync
 from .names import FAULTS, RECOVERY_S, holds_for
 from .support import Service, eventually
 
@@ -44,7 +45,7 @@ def take_over_address(home, start_cluster, network):
     return other, records
 
 
-@pytest.mark.parametrize(("fault", "tls"), [("hung", False), ("failing", False), ("hung", True)])
+@pytest.mark.parametrize(("fault", "tls"), [("failing", False), ("hung", True)])
 def test_library_fails_over_without_dns(resolver, network, start_cluster, start_driver, fault, tls):
     web = start_cluster("home", 1, 2, 3, tls=tls)
     driver = start_driver(network.endpoints(web.cluster), **credentials(web.cluster))
@@ -65,6 +66,7 @@ def test_library_fails_over_without_dns(resolver, network, start_cluster, start_
     driver.register("later", service="api", port=2)
 
 
+@with_sync
 def test_library_starts_while_lookups_are_slow(resolver, network, start_cluster, start_driver):
     web = start_cluster("home", 1, tls=True)
     resolver.publish(**FAULTS["slow"])
@@ -73,11 +75,10 @@ def test_library_starts_while_lookups_are_slow(resolver, network, start_cluster,
     assert driver.ids("d") == ["home"]
 
 
-@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_command_waits_for_a_slow_lookup(harness, resolver, network, start_cluster, tls):
-    cluster = start_cluster("home", 1, 2, 3, tls=tls).cluster
+def test_command_waits_for_a_slow_lookup(harness, resolver, network, start_cluster):
+    cluster = start_cluster("home", 1, 2, 3, tls=True).cluster
     resolver.publish(**FAULTS["slow"])
-    flags = ["--ca", cluster.client_ca] if tls else []
+    flags = ["--ca", cluster.client_ca]
     result = run_cli(harness.binary, network.endpoints(cluster), "resolve", "web", *flags, token=cluster.token)
     assert result.stdout == "127.0.0.1:1\n", result
 

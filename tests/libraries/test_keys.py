@@ -16,13 +16,16 @@ from prove.images import roll_back, take_image
 from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file, restore
 
-from .drivers import DriverError
-from .keys_drivers import COMMANDS, KeysDriver
+from .drivers import SYNC, DriverError
+from .keys_drivers import KeysDriver
 from .keys_support import Store
 from .support import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
 full = pytest.mark.full
+
+KINDS = ["asyncio", "rust"]
+with_sync = pytest.mark.parametrize("start_driver", [SYNC, *KINDS], indirect=True)
 
 SHORT_TTL_MS = 3000
 # No test lasts until this lease is renewed or expires.
@@ -45,7 +48,7 @@ def start_kind(tmp_path):
         yield start_kind
 
 
-@pytest.fixture(params=[pytest.param(kind, marks=[full] if kind == "sync" else []) for kind in COMMANDS])
+@pytest.fixture(params=KINDS)
 def start_driver(request, start_kind):
     return lambda endpoints, **variables: start_kind(request.param, endpoints, **variables)
 
@@ -82,6 +85,7 @@ def wait_for_value(driver, key, value):
     eventually(lambda: driver.value(key)["value"], value)
 
 
+@with_sync
 def test_writes_check_the_expected_revision(driver, name):
     assert driver.get(name) == {"value": None, "revision": 0}
     first = driver.put(name, value="grün", revision=0)["revision"]
@@ -98,6 +102,7 @@ def test_writes_check_the_expected_revision(driver, name):
 
 
 @full
+@with_sync
 def test_list_returns_all_pages_of_a_prefix(driver, store, name):
     assert driver.list(f"{name}/") == {"entries": []}
     values = {f"{name}/{number:04}": str(number) for number in range(1100)}
@@ -107,6 +112,7 @@ def test_list_returns_all_pages_of_a_prefix(driver, store, name):
 
 
 @full
+@with_sync
 def test_invalid_requests_name_their_cause(driver, name):
     with pytest.raises(DriverError, match="key"):
         driver.put("", value="x")
@@ -147,6 +153,7 @@ def test_write_whose_response_is_lost_applies_once(start_driver, store, name):
         assert store.version(name) == 2
 
 
+@with_sync
 def test_watched_value_follows_puts_and_deletes(driver, store, name):
     store.put({name: "first"})
     driver.watch(name)
@@ -194,6 +201,8 @@ def test_free_lock_waits_for_no_held_renewal(driver, name):
 def test_watched_value_starts_without_a_quorum(start_driver, trio, name):
     store = Store(trio["n3"])
     store.put({name: "stale"})
+    # A linearizable read makes sure that this node has applied the write.
+    assert store.version(name) == 1
     for server in trio.others("n3"):
         server.kill()
     lost_at = time.monotonic()
@@ -209,6 +218,7 @@ def test_watched_value_starts_without_a_quorum(start_driver, trio, name):
     eventually(lambda: driver.age(name)["age_ms"] < elapsed_ms)
 
 
+@with_sync
 def test_watched_value_starts_from_its_cache_file(start_driver, cluster, store, name, tmp_path):
     cache_file, other_file = tmp_path / "value", tmp_path / "settings.toml"
     store.put({name: "first"})
@@ -304,6 +314,7 @@ def test_value_and_lock_leave_a_failed_node(start_driver, trio, name, fault):
     driver.unlock(name)
 
 
+@with_sync
 def test_waiters_lead_in_order_of_arrival(start_driver, cluster, store, name):
     first, second, third = (start_driver(cluster.endpoints) for _ in range(3))
     assert first.leader(name) == {"value": None, "token": None}
@@ -326,6 +337,7 @@ def test_waiters_lead_in_order_of_arrival(start_driver, cluster, store, name):
 
 
 @full
+@with_sync
 def test_wait_that_ends_leaves_nothing_behind(driver, start_driver, cluster, store, name):
     driver.lock(name)
     queue, leases = store.queue(name), store.leases()
@@ -336,6 +348,7 @@ def test_wait_that_ends_leaves_nothing_behind(driver, start_driver, cluster, sto
 
 
 @full
+@with_sync
 def test_waiter_that_is_removed_promotes_nobody(start_driver, cluster, store, name):
     holder, removed, last = (start_driver(cluster.endpoints) for _ in range(3))
     holder.lock(name)
@@ -365,6 +378,7 @@ def test_holder_and_waiter_outlast_a_restart(driver, start_driver, cluster, stor
 
 
 @pytest.mark.parametrize("removal", ["delete", pytest.param("revoke", marks=full)])
+@with_sync
 def test_lost_lock_fences_writes(driver, store, name, removal):
     driver.lock(name, ttl_ms=LONG_TTL_MS)
     revision = driver.put(name, value="held", fence=name)["revision"]
@@ -383,6 +397,7 @@ def test_lost_lock_fences_writes(driver, store, name, removal):
 
 
 @full
+@with_sync
 def test_held_ends_before_the_lease_can_expire(driver, store, name):
     driver.lock(name, ttl_ms=SHORT_TTL_MS)
     store.outlast(SHORT_TTL_MS // 1000)
@@ -484,10 +499,9 @@ class Contest:
 
 
 @full
-@pytest.mark.parametrize("kinds", [("sync", "asyncio", "asyncio"), ("sync", "rust", "asyncio", "rust")], ids="-".join)
-def test_holders_pass_the_checker_for_mutual_exclusion(start_kind, trio, name, kinds, tmp_path):
+def test_holders_pass_the_checker_for_mutual_exclusion(start_kind, trio, name, tmp_path):
     contest = Contest(name)
-    drivers = [start_kind(kind, trio.endpoints) for kind in kinds]
+    drivers = [start_kind(kind, trio.endpoints) for kind in ("sync", "rust", "asyncio", "rust")]
     with ThreadPoolExecutor(len(drivers)) as pool:
         competitors = [pool.submit(contest.compete, *it) for it in enumerate(drivers)]
         try:

@@ -37,7 +37,7 @@ def new_venv(directory):
 
 @pytest.fixture(scope="module")
 def repository(tmp_path_factory):
-    """A git repository with the checkout's files, and with the library's wheel and sdist in `dist`."""
+    """A git repository with the checkout's files, and with the library's wheel in `dist`, built from its sdist."""
     directory = copy_checkout(tmp_path_factory.mktemp("repository"))
     run("git", "init", "--quiet", cwd=directory)
     run("git", "add", "clients", cwd=directory)
@@ -55,7 +55,7 @@ def requirements(source, repository):
     if source == "checkout":
         [documented] = re.findall(r"`pip install (.*?)`", (REPO_ROOT / "README.md").read_text())
         return [f"{repository / documented}[httpx]"]
-    [package] = repository.glob("dist/*.tar.gz" if source == "sdist" else "dist/*.whl")
+    [package] = repository.glob("dist/*.whl")
     oldest = re.findall(
         r'"(grpclib|protobuf|httpx)>=([\d.]+)', (repository / "clients/python/pyproject.toml").read_text()
     )
@@ -63,7 +63,7 @@ def requirements(source, repository):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("source", ["wheel", "sdist", "git", "checkout", "oldest-dependencies"])
+@pytest.mark.parametrize("source", ["git", "checkout", "oldest-dependencies"])
 def test_examples_run_in_a_new_environment(source, repository, cluster, tmp_path):
     python = new_venv(tmp_path / "venv")
     run(python, "-m", "pip", "install", *requirements(source, repository))

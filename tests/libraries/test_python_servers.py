@@ -154,7 +154,7 @@ def wait_for_exits(process, kind):
     eventually(lambda: process.output().count(text) >= 2)
 
 
-@pytest.mark.parametrize("kind", [*RELOADABLE, "grpcio"])
+@pytest.mark.parametrize("kind", ["gunicorn", "gunicorn-uvicorn", "uvicorn", "uwsgi", "grpcio"])
 def test_rolling_deployment_loses_no_call(servers):
     old = servers.start()
     servers.wait_until_up()

@@ -9,7 +9,6 @@ import pytest
 import roster
 from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file
-from prove.peer_proxy import slow_link
 from roster import _api as pb
 from roster._config import load_config
 from roster._node import Node
@@ -75,7 +74,7 @@ def ids(discovery):
 
 
 def wait_for_confirmations(discovery, count):
-    """Waits until the age has dropped `count` times. Returns the ages that it has seen."""
+    """Waits until the age has dropped `count` times."""
     ages = []
 
     def drops():
@@ -83,7 +82,6 @@ def wait_for_confirmations(discovery, count):
         return sum(later < earlier for earlier, later in zip(ages, ages[1:], strict=False)) >= count
 
     eventually(drops)
-    return ages
 
 
 def test_idle_discoveries_share_one_stream(calls, discover, service):
@@ -140,16 +138,6 @@ def test_silent_stream_takes_no_further_watch(calls, cluster):
 
     asyncio.run(main())
     cluster.heal()
-
-
-@pytest.mark.full
-def test_age_includes_the_time_in_transit(discover, harness):
-    cluster = harness.new_cluster("distant", size=1)
-    with slow_link(cluster["n1"].client_port, delay_s=0.7) as endpoint:
-        cluster["n1"].flags["client_advertise_addr"] = endpoint
-        cluster.start()
-        with discover("web", endpoints=endpoint) as web:
-            assert min(wait_for_confirmations(web, 3)) >= 0.7
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)

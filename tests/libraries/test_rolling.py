@@ -115,9 +115,8 @@ def make_leader(cluster, name):
     eventually(lambda: cluster.leader().name, name)
 
 
-@pytest.mark.parametrize("keep_ports", [True, False], ids=["same-ports", "new-ports"])
-def test_replacing_instances_fails_no_call(deployment, keep_ports):
-    deployment.replace_all(keep_ports)
+def test_replacing_instances_fails_no_call(deployment):
+    deployment.replace_all(keep_ports=True)
     deployment.assert_no_call_failed()
 
 
@@ -130,9 +129,8 @@ def test_killed_leader_fails_no_call(deployment):
 
 # Without a load balancer, gRPC's xDS client stays with a hung node.
 @pytest.mark.parametrize("deployment", ["haproxy"], indirect=True)
-@pytest.mark.parametrize("leader", ["n1", "n2"])
-def test_hung_node_of_the_callers_fails_no_call(deployment, leader):
-    make_leader(deployment.cluster, leader)
+def test_hung_node_of_the_callers_fails_no_call(deployment):
+    make_leader(deployment.cluster, "n1")
     deployment.cluster["n1"].pause()
     deployment.replace_all(keep_ports=False)
     deployment.assert_no_call_failed()

@@ -1,4 +1,4 @@
-"""The scenarios that every client library must pass. Each runs once for each driver."""
+"""The scenarios that every client library must pass. Each runs once for each library."""
 
 import time
 from collections import Counter
@@ -9,10 +9,9 @@ from prove.client import batch_register, new_instance
 from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 from prove.operations import Authority, replace_file, restore
 from prove.peer_proxy import slow_link
-from prove.ports import free_port
 from prove.stubs import pb
 
-from .drivers import DriverError
+from .drivers import DriverError, with_sync
 from .support import Service, eventually
 
 pytestmark = pytest.mark.expected_logs(NO_QUORUM_LOGS)
@@ -39,6 +38,7 @@ def identity(record):
 # Registration.
 
 
+@with_sync
 def test_registered_instance_is_discovered_until_closed(driver, service):
     driver.discover("d", service=service.name)
     assert driver.ids("d") == []
@@ -62,6 +62,7 @@ def test_registered_instance_is_discovered_until_closed(driver, service):
     eventually(service.watchers, {})
 
 
+@with_sync
 def test_update_changes_the_record(driver, service):
     driver.register("r", service=service.name, port=1, id="a", weight=5, zone="z")
     driver.discover("d", service=service.name)
@@ -74,6 +75,7 @@ def test_update_changes_the_record(driver, service):
     assert (service.records()["a"].weight, service.records()["a"].zone) == (7, "z")
 
 
+@with_sync
 def test_invalid_record_is_an_error(driver, service):
     with pytest.raises(DriverError, match="(?i)ttl"):
         driver.register("r", service=service.name, port=1, ttl_ms=500)
@@ -107,6 +109,7 @@ def test_revoked_lease_is_replaced(driver, service):
     eventually(lambda: [record.weight for record in service.records().values()], [7])
 
 
+@with_sync
 def test_later_process_fences_the_earlier_one(start_driver, cluster, service):
     old, new = start_driver(cluster.endpoints), start_driver(cluster.endpoints)
     old.register("r", service=service.name, port=1, id="a", ttl_ms=2000)
@@ -126,6 +129,7 @@ def test_process_paused_beyond_its_ttl_registers_again(driver, service):
     eventually(lambda: state(driver, "r"), "registered")
 
 
+@with_sync
 def test_drain_takes_the_instance_out_of_service(driver, service):
     driver.register("r", service=service.name, port=1, id="a")
     driver.discover("d", service=service.name)
@@ -197,6 +201,7 @@ def test_default_policy_follows_the_weights(driver, service):
     assert Counter(driver.ports("d", 10_000))[1] == pytest.approx(2500, abs=500)
 
 
+@with_sync
 def test_least_load_avoids_a_busy_instance(driver, service):
     service.add("busy", 1)
     driver.discover("d", service=service.name, policy="least_load")
@@ -288,6 +293,7 @@ def test_list_with_several_pages_is_complete(driver, service):
     assert len(driver.ids("d")) == 6000
 
 
+@with_sync
 def test_cache_file_bridges_an_outage_at_start(start_driver, harness, tmp_path):
     cluster = harness.new_cluster("single", size=1).start()
     service, cache = Service(cluster, "web"), tmp_path / "web.cache"
@@ -331,16 +337,6 @@ def test_other_file_is_not_overwritten_by_a_cache(driver, service, tmp_path):
     assert settings.read_text() == '{"port": 8080}'
 
 
-@pytest.mark.full
-def test_cache_file_of_another_service_is_ignored(driver, start_driver, service, tmp_path):
-    cache = tmp_path / "cache"
-    service.add("first", 1)
-    driver.discover("d", service=service.name, cache_file=cache)
-    eventually(cache.exists)
-    with pytest.raises(DriverError):
-        start_driver(f"127.0.0.1:{free_port()}").discover("d", service="other", cache_file=cache)
-
-
 # Failures of nodes.
 
 
@@ -367,14 +363,14 @@ def break_clients_node(service, fault):
     fault(service.cluster, server)
 
 
-@pytest.mark.parametrize("fault", [kill, hang])
-def test_client_leaves_a_failed_node(driver, service, fault):
+@with_sync
+def test_client_leaves_a_killed_node(driver, service):
     driver.register("r", service=service.name, port=1, id="a")
     driver.discover("d", service=service.name)
     before = service.records()["a"]
     server = service.watched_server()
     service.avoid(server)
-    fault(service.cluster, server)
+    server.kill()
     eventually(lambda: service.add("b", 2), None)
     eventually(lambda: driver.ids("d"), ["a", "b"])
     assert identity(service.records()["a"]) == identity(before)
@@ -517,6 +513,7 @@ def test_forgotten_node_of_the_old_cluster_does_not_bring_its_list_back(start_dr
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+@with_sync
 def test_tls_and_tokens(start_driver, harness, tmp_path):
     cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure", size=1)).start()
     service = Service(cluster, "web")

@@ -1,13 +1,14 @@
 """More scenarios for every library: twins, new addresses, a start without a quorum, filters, and no registration."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from prove.logs import NO_QUORUM_LOGS
 from prove.ports import free_port
 
-from .drivers import DriverError
+from .drivers import DriverError, with_sync
 from .moving_host import ENDPOINT, NEW, OLD, moving_host
 from .names import holds_for
 from .support import eventually
@@ -114,6 +115,7 @@ def test_new_address_does_not_undo_the_fencing_of_an_explicit_id(start_driver, h
 
 @pytest.mark.full
 @pytest.mark.parametrize("fault", ["kill", "pause"])
+@with_sync
 def test_discovery_starts_without_a_quorum(driver, cluster, service, fault):
     service.server = cluster["n3"]
     service.add("a", 1)
@@ -143,15 +145,20 @@ def test_filters_select_instances(driver, service):
 
 
 @pytest.mark.full
-def test_cache_file_of_other_filters_is_ignored(driver, start_driver, service, tmp_path):
-    cache = tmp_path / "cache"
+def test_cache_file_of_another_service_or_filter_is_ignored(driver, start_driver, service, tmp_path):
+    cache, nowhere = tmp_path / "cache", f"127.0.0.1:{free_port()}"
     service.add("a", 1, version="1")
     driver.discover("d", service=service.name, cache_file=cache, version="1")
     eventually(cache.exists)
-    with pytest.raises(DriverError):
-        start_driver(f"127.0.0.1:{free_port()}").discover("d", service=service.name, cache_file=cache, version="2")
+    selectors = [{"service": "other", "version": "1"}, {"service": service.name, "version": "2"}]
+    with ThreadPoolExecutor(len(selectors)) as pool:
+        attempts = [pool.submit(start_driver(nowhere).discover, "d", cache_file=cache, **it) for it in selectors]
+    for attempt in attempts:
+        with pytest.raises(DriverError):
+            attempt.result()
 
 
+@with_sync
 def test_registration_can_be_turned_off(start_driver, cluster, service):
     driver = start_driver(cluster.endpoints, ROSTER_REGISTER="Off")
     driver.register("r", service=service.name, port=1)

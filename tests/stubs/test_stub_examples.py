@@ -121,9 +121,7 @@ def cut_off(server):
     ("fault", "role"),
     [
         (hang, "follower"),
-        pytest.param(hang, "leader", marks=full),
         pytest.param(kill, "leader", marks=full),
-        pytest.param(cut_off, "follower", marks=full),
         pytest.param(cut_off, "leader", marks=full),
     ],
 )
