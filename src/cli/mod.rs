@@ -15,7 +15,6 @@ use std::{env, ffi::OsString, io, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
-#[doc(hidden)]
 pub use roster_cli::cli::bench;
 use roster_cli::cli::{
     command::{ClientCommand, DiagnosticCommand},

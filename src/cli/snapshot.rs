@@ -13,7 +13,6 @@ use roster_cli::cli::{failure::Failure, instance, session::Session, signals::Sig
 use serde_json::json;
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
-use tonic::Code;
 
 use crate::{
     files,
@@ -196,7 +195,6 @@ enum Origin {
 async fn confirm(origin: Origin, session: &mut Session) {
     if let Origin::Cluster = origin
         && let Err(error) = session.client.confirm_snapshot().await
-        && error.code() != Code::Unimplemented
     {
         let note = format!("the backup is complete, but roster_backup_age_seconds doesn't count it: {error}");
         session.output.print_note(&note);

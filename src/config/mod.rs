@@ -7,7 +7,6 @@
 mod address;
 mod capacity;
 mod datacenters;
-mod deprecated;
 mod first_start;
 
 use std::{
@@ -150,9 +149,6 @@ pub struct Settings {
     /// Number of log entries to retain after a snapshot, so that slow followers can catch up [default: 100000]
     #[arg(long, env = "ROSTER_LOG_KEPT_ENTRIES", value_name = "NUMBER")]
     pub log_kept_entries: Option<u64>,
-    /// Deprecated name of --log-kept-entries
-    #[arg(long, env = "ROSTER_LOG_KEPT_RECORDS", value_name = "NUMBER", hide_short_help = true)]
-    pub log_kept_records: Option<u64>,
     /// Number of changes to keep in memory for watches that resume, of instances and of keys each [default: 100000]
     #[arg(long, env = "ROSTER_HISTORY_CHANGES", value_name = "NUMBER")]
     pub history_changes: Option<usize>,
@@ -302,7 +298,6 @@ impl Settings {
             election_max: self.election_max.or(fallback.election_max),
             snapshot_after_bytes: self.snapshot_after_bytes.or(fallback.snapshot_after_bytes),
             log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
-            log_kept_records: self.log_kept_records.or(fallback.log_kept_records),
             history_changes: self.history_changes.or(fallback.history_changes),
             state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
             cancel_future_watches: self.cancel_future_watches.or(fallback.cancel_future_watches),
@@ -338,14 +333,7 @@ impl Settings {
             ..COMPACTION_SETTING_MIN => invalid(setting, format!("must be at least {COMPACTION_SETTING_MIN}")),
             value => Ok(value),
         };
-        let log_kept_entries = match (self.log_kept_entries, self.log_kept_records) {
-            (Some(entries), Some(records)) if entries != records => {
-                let reason = format!("is {entries}, but its old name --log-kept-records is {records}: set only one");
-                return invalid("log-kept-entries", reason);
-            }
-            (entries, None) => limit("log-kept-entries", entries, LOG_KEPT_ENTRIES)?,
-            (_, records) => limit("log-kept-records", records, LOG_KEPT_ENTRIES)?,
-        };
+        let log_kept_entries = limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?;
         let initial_cluster = self
             .initial_cluster
             .as_ref()
@@ -809,7 +797,7 @@ mod tests {
     #[test]
     fn huge_heartbeat_is_rejected() {
         let mut settings = settings("n1", "n1=127.0.0.1:7500");
-        settings.heartbeat = Some("9999999999y".into());
+        settings.heartbeat = Some("8000y".into());
         assert_eq!(settings.validate().unwrap_err().setting, "election-min");
     }
 

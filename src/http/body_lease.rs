@@ -66,7 +66,10 @@ fn has_lease_id(body: &[u8]) -> bool {
         #[serde(alias = "leaseId")]
         lease_id: Option<IgnoredAny>,
     }
-    serde_json::from_slice(&text_file::decode(body)).is_ok_and(|fields: Fields| fields.lease_id.is_some())
+    let Ok(text) = text_file::decode(body) else {
+        return false;
+    };
+    serde_json::from_str(&text).is_ok_and(|fields: Fields| fields.lease_id.is_some())
 }
 
 fn check_output_fields(instance: &v1::Instance) -> Result<()> {

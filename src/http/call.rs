@@ -17,8 +17,8 @@ use super::{
     params::{self, Param, Query},
 };
 use crate::{
+    budget::Budget,
     mount::Mounts,
-    quota::Quota,
     service::Api,
     wire::{
         message_descriptor,
@@ -38,7 +38,7 @@ pub(super) const REQUEST_ID_HEADER: &str = "Idempotency-Key";
 
 pub(super) struct Call {
     pub(super) api: Api,
-    pub(super) event_streams: Quota,
+    pub(super) event_streams: Budget,
     pub(super) mounts: Mounts,
     pub(super) action: &'static Action,
     /// The values of the placeholders in the URL's path, in order.

@@ -21,9 +21,9 @@ use super::{
     params, transcode,
 };
 use crate::{
+    budget::Budget,
     fair_queue::for_client,
     model::limits::WATCHES_PER_STREAM_MAX,
-    quota::Quota,
     wire::{
         ApiError, Reason,
         json::{ErrorObject, Json},
@@ -89,9 +89,9 @@ fn parse_position(text: &str) -> Result<v1::Position, String> {
 }
 
 /// Counts a stream towards the node's limit until the result is dropped.
-pub(super) fn acquire_stream_permit(streams: &Quota) -> Result<impl Send + use<>> {
-    streams.try_acquire().ok_or_else(|| {
-        let limit = streams.limit();
+pub(super) fn acquire_stream_permit(streams: &Budget) -> Result<impl Send + use<>> {
+    streams.try_acquire(None, 1).map_err(|_| {
+        let limit = streams.capacity();
         let message = format!("this node has reached its limit of {limit} event streams; try another node");
         ApiError::new(Reason::TooManyWatches, message).into_status().into()
     })
@@ -100,7 +100,7 @@ pub(super) fn acquire_stream_permit(streams: &Quota) -> Result<impl Send + use<>
 async fn respond(call: &Call, requests: &[impl Message], to_event: ToEvent) -> Result<Response> {
     let permit = acquire_stream_permit(&call.event_streams)?;
     let messages = grpc::open_stream(&call.api, call.action.rpc, requests).await?;
-    let permit = (permit, call.api.reserve_event_stream(call.event_streams.limit())?);
+    let permit = (permit, call.api.reserve_event_stream(call.event_streams.capacity())?);
     let descriptor = grpc::method(call.action.rpc).output();
     let client_key = call.api.connection().client_key();
     let events = stream::unfold(Some((messages, permit)), move |state| {

@@ -33,7 +33,8 @@ const INLINE_CONVERSION_MAX_BYTES: usize = 16 << 10;
 /// The estimated worst-case ratio between the per-byte cost of parsing a JSON request and the per-byte cost of
 /// converting a response to JSON.
 pub(super) const PARSING_COST_FACTOR: usize = 16;
-/// The maximum size of a message that arrives in several frames, as a large revision of an etcd watch does (ADR 30).
+/// The maximum size of a message that arrives in several frames, as a large revision of an etcd watch does
+/// (docs/design/watches.md).
 const SPLIT_MESSAGE_MAX_BYTES: usize = 16 << 20;
 
 /// Looks up a gRPC method by name, such as `Registry/List`.

@@ -17,8 +17,8 @@ use crate::wire::text::truncate;
 const OBJECTS_AND_NUMBERS_MAX: usize = 50_000;
 
 pub(super) fn parse(bytes: &[u8]) -> serde_json::Result<Value> {
-    let text = text_file::decode(bytes);
-    let mut parser = serde_json::Deserializer::from_slice(&text);
+    let text = text_file::decode(bytes).map_err(serde_json::Error::custom)?;
+    let mut parser = serde_json::Deserializer::from_str(&text);
     let value = ValueParser(&Cell::new(0)).deserialize(&mut parser)?;
     parser.end().map(|()| value)
 }

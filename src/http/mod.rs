@@ -1,4 +1,4 @@
-//! The client port: passes gRPC calls to [`Api`], and serves the HTTP/JSON API and the web UI (ADR 18).
+//! The client port: passes gRPC calls to [`Api`], and serves the HTTP/JSON API and the web UI (docs/design/api.md).
 //!
 //! The HTTP API is an adapter. It converts a request to a Protobuf message, calls the gRPC service in process, and
 //! converts the response, so validation and limits exist only once.
@@ -70,10 +70,10 @@ use self::{
 };
 use crate::{
     allowed_hosts::AllowedHosts,
+    budget::Budget,
     fair_queue::for_dynamic_client,
     metrics::http_responses,
     mount::Mounts,
-    quota::Quota,
     service::{Api, Connection},
 };
 
@@ -86,7 +86,7 @@ pub struct ClientPort {
     api: Api,
     monitoring: Router,
     allowed_hosts: AllowedHosts,
-    event_streams: Quota,
+    event_streams: Budget,
     mounts: Mounts,
 }
 
@@ -96,7 +96,7 @@ impl ClientPort {
         api: Api,
         monitoring: Router,
         allowed_hosts: AllowedHosts,
-        event_streams: Quota,
+        event_streams: Budget,
         mounts: Mounts,
     ) -> Self {
         Self {

@@ -214,7 +214,7 @@ pub(super) async fn serve(port: ClientPort, head: Parts, body: Body) -> Result<R
     };
     let query = Query::parse(head.uri.query().unwrap_or_default(), action.params)?;
     let body = read_body(&port.api, &head, body).await?;
-    if route.body.is_none() && !matches!(text_file::decode(&body).trim_ascii(), b"" | b"{}") {
+    if route.body.is_none() && !text_file::decode(&body).is_ok_and(|text| matches!(text.trim_ascii(), "" | "{}")) {
         return Err(Error::invalid(
             "body",
             "must be empty for this URL; use query parameters, such as ?ttl=30s for a lease",

@@ -49,7 +49,7 @@ async fn send(request_line: &str, headers: &[(&str, &str)], body: impl Into<Body
         Api::default(),
         Router::new(),
         AllowedHosts::parse(["roster.example"]).unwrap(),
-        Quota::new(1),
+        Budget::new(1),
         Mounts::new(Vec::new()).expect("the built-in mount is valid"),
     );
     let response = port.oneshot(request.body(body.into()).unwrap()).await.unwrap();

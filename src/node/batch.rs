@@ -6,7 +6,7 @@
 //! single sequential caller, the target is therefore one call, and the caller never waits for the window.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal batcher each
-//! implement [`Batcher`]. See ADR 11.
+//! implement [`Batcher`]. See docs/design/consensus.md.
 
 use std::{collections::VecDeque, pin::pin, time::Duration};
 

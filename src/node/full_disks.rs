@@ -1,4 +1,4 @@
-//! Decides which writes a cluster with full disks accepts (ADR 13, ADR 47).
+//! Decides which writes a cluster with full disks accepts (docs/design/storage.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Lets nodes join, and keeps a member's addresses and membership up to date (ADR 20).
+//! Lets nodes join, and keeps a member's addresses and membership up to date (docs/design/members.md).
 //!
 //! A member *checks in* by sending a Join request with its id to all known nodes. It does so whenever it has lost
 //! contact with the leader, or its addresses differ from the configuration. Checking in handles two cases in which the
@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::Instant;
 
-use super::{MembershipError, Node};
+use super::{MembershipError, Node, check_member_format};
 use crate::{
     model::{ClusterId, LogIndex, Member, MemberRole, NodeId},
     peer::{Addresses, Consensus as _, JoinError},
@@ -145,6 +145,7 @@ impl Node {
         if let Some(redirect) = self.redirect_to_leader()? {
             return Ok(redirect);
         }
+        check_member_format(caller.name.as_str(), request.format).map_err(JoinError::Rejected)?;
         let hello = self.verify_address(caller, request).await?;
         let change = self.raft().begin_change(Instant::now() + ADMISSION_TIMEOUT).await?;
         let format = self.state().format().clone();
@@ -185,7 +186,7 @@ impl Node {
             return Err(JoinError::Removed);
         }
         let unknown = || JoinError::Unavailable(format!("the contacted node has no record of member {id}"));
-        // A leader that has forgotten a join gives the same id to the next node that joins (ADR 46).
+        // A leader that has forgotten a join gives the same id to the next node that joins (docs/design/members.md).
         let has_callers_id = |member: &Member| member.node_id == id && member.name != caller.name;
         if self.raft().members().iter().any(has_callers_id) {
             return Err(unknown());

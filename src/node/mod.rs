@@ -16,7 +16,6 @@ mod barrier;
 mod batch;
 mod clock;
 mod datacenters;
-mod deprecated;
 mod detach;
 mod error;
 mod format;
@@ -48,6 +47,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub(crate) use self::active_watches::Activity;
 pub(crate) use self::alarms::{Alarm, AlarmKind, Health};
 pub(crate) use self::datacenters::{Datacenters, Mirror, Remote, Source, SourceError};
+pub(crate) use self::format::check_member_format;
 pub(crate) use self::renewals::RenewalPace;
 pub(crate) use self::space::Shortage;
 pub(crate) use self::status::StopPhase;
@@ -64,7 +64,6 @@ use self::{
 };
 pub use self::{
     clock::{Clock, SystemClock},
-    deprecated::*,
     error::NodeError,
     format::FORMAT_UPGRADE_DELAY,
     membership::{JoinReply, StopReason},
@@ -79,7 +78,7 @@ use crate::{
     raft::{Leadership, Raft},
     registry::State,
     watch::{Hub, Start, Watch, WatchError},
-    wire::request::{Consistency, ReadOptions},
+    wire::request::{Consistency, ReadOptions, WatchStart},
 };
 
 /// An opaque guard, such as a permit, that counts a pending write towards a limit until the guard is dropped.

@@ -1,4 +1,4 @@
-//! Promotes the learners that replace a voter or have the role `voter`, once they keep up (ADR 33).
+//! Promotes the learners that replace a voter or have the role `voter`, once they keep up (docs/design/members.md).
 //!
 //! The task runs on the leader. It decides from the configuration alone, so a new leader carries on.
 

@@ -1,4 +1,4 @@
-//! Reports that the cluster's disks or its key quota are full (ADR 47).
+//! Reports that the cluster's disks or its key quota are full (docs/design/storage.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Decides whether a token has expired, and revokes expired tokens while this node is the leader (ADR 52).
+//! Decides whether a token has expired, and revokes expired tokens while this node is the leader
+//! (docs/design/access.md).
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ impl Node {
     }
 }
 
-/// Runs until it is dropped. It needs no check of the log format, because no token expires in an older one.
+/// Runs until it is dropped.
 pub(super) async fn run(node: Node) {
     loop {
         node.hub().wait_for_access(has_expiring_token).await;

@@ -17,9 +17,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::listener::serve_api;
 use crate::{
+    budget::Budget,
     http::ClientPort,
     model::ADMIN_SOCKET_FILE,
-    quota::Quota,
     service::{Connection, Origin},
     storage::DataDir,
 };
@@ -36,8 +36,9 @@ pub(super) async fn serve(data_dir: DataDir, service: ClientPort, stop: Cancella
         Ok(listener) => listener,
         Err(error) => return tracing::warn!(path = %path.display(), %error, "cannot create the admin socket"),
     };
-    let (connections, tasks) = (Quota::new(CONNECTIONS_MAX), TaskTracker::new());
-    let accept = async || (connections.acquire().await, listener.accept().await);
+    let connections: Budget = Budget::new(CONNECTIONS_MAX);
+    let tasks = TaskTracker::new();
+    let accept = async || (connections.acquire(None, 1).await, listener.accept().await);
     while let Some((permit, result)) = stop.run_until_cancelled(accept()).await {
         let Ok((stream, _)) = result else {
             tokio::time::sleep(ACCEPT_BACKOFF).await;

@@ -1,4 +1,5 @@
-//! `--stop-waits-for-voters`: after SIGTERM, a voter keeps serving while another voter is down (ADR 65).
+//! `--stop-waits-for-voters`: after SIGTERM, a voter keeps serving while another voter is down
+//! (docs/design/members.md).
 
 use std::{sync::Arc, time::Duration};
 

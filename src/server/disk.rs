@@ -1,7 +1,8 @@
 //! Monitors the disk that holds the data directory.
 //!
 //! The disk is reported as full while it still has free space, to leave room for the next snapshot and for renewals and
-//! removals. Without room for a snapshot, the Raft log could never be purged to free up space. See ADR 13.
+//! removals. Without room for a snapshot, the Raft log could never be purged to free up space. See
+//! docs/design/storage.md.
 //!
 //! If a disk write hangs, the node exits so that another node can take over as leader.
 

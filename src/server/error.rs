@@ -43,7 +43,6 @@ pub enum ServerError {
     Raft(#[from] crate::raft::StartError),
     #[error("the node stopped: {0}")]
     Fatal(String),
-    #[doc(hidden)]
     #[error("stopped by SIGHUP; a node has nothing to reload, and ignores the signal under nohup")]
     Hangup,
 }

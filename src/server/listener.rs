@@ -21,11 +21,12 @@ use tower::{Service, service_fn};
 
 use super::error::ServerError;
 use crate::{
+    budget::Budget,
     config::PortConfig,
     file_limit,
     http::ClientPort,
     listen,
-    quota::{AddressQuota, Quota},
+    quota::AddressQuota,
     service::{self, EvictionQueue, Origin, PacedInput, STREAMS_PER_CONNECTION_MAX, Sliced, SlicedExecutor},
     throttle::Throttle,
     transport::{
@@ -53,9 +54,9 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The limits of the client port. Clones share their state.
 #[derive(Clone)]
 pub(super) struct ClientQuotas {
-    pub(super) connections: Quota,
+    pub(super) connections: Budget,
     pub(super) per_address: AddressQuota,
-    pub(super) event_streams: Quota,
+    pub(super) event_streams: Budget,
 }
 
 impl ClientQuotas {
@@ -63,11 +64,11 @@ impl ClientQuotas {
     pub(super) fn new(connections: usize, per_address: Option<usize>) -> Self {
         let connections = file_limit::max_clients(connections);
         Self {
-            connections: Quota::new(connections),
+            connections: Budget::new(connections),
             per_address: AddressQuota::new(per_address.unwrap_or(connections.div_ceil(4))),
             // With HTTP/1, each event stream occupies a connection. Limit these streams to half of the connections, to
             // leave the rest for renewals and probes.
-            event_streams: Quota::new(connections / 2),
+            event_streams: Budget::new(connections / 2),
         }
     }
 }
@@ -131,7 +132,7 @@ pub(super) async fn serve(
         let evict = |address| {
             let origin = per_address
                 .try_acquire(address)
-                .and_then(|_| unprotected.evict(connections.limit()));
+                .and_then(|_| unprotected.evict(connections.capacity()));
             if let Some(from) = origin.filter(|_| eviction_log.allow()) {
                 tracing::warn!(%from, "client limit reached: closing unauthenticated or over-quota connections");
             }
@@ -143,7 +144,7 @@ pub(super) async fn serve(
         let Some(connection) = connection else {
             if rejection_log.allow() {
                 tracing::warn!(
-                    connections = connections.limit(),
+                    connections = connections.capacity(),
                     "client limit reached: rejecting new connections; check --client-connections and the file \
                      descriptor limit (LimitNOFILE)"
                 );
@@ -151,7 +152,7 @@ pub(super) async fn serve(
             continue;
         };
         if let Some(permit) = per_address.try_acquire(connection.address) {
-            let client = service::Connection::with_limit(Origin::Client(connection.address), connections.limit());
+            let client = service::Connection::with_limit(Origin::Client(connection.address), connections.capacity());
             unprotected.push(&client);
             // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
             let (service, stop) = (service.clone(), stop.child_token());

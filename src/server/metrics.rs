@@ -166,7 +166,7 @@ fn add_client_traffic(page: &mut Page, node: &Node, api: &Api, quotas: &ClientQu
     add_gauges(page, [
         ("ready", "1 while this node can serve linearizable reads", is_ready(node).into()),
         ("client_connections", "Open connections on the client port", quotas.connections.used() as u64),
-        ("client_connections_limit", "The maximum number of client connections", quotas.connections.limit() as u64),
+        ("client_connections_limit", "The maximum number of client connections", quotas.connections.capacity() as u64),
         ("event_streams", "Open HTTP event streams", quotas.event_streams.used() as u64),
         ("overloaded", "1 while calls wait more than 200 ms for the CPU", service::is_overloaded().into()),
         ("unread_bytes", "Memory used by in-flight requests and unread responses", service::charged_bytes() as u64),

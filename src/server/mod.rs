@@ -51,10 +51,6 @@ const RAFT_THREADS_MAX: usize = 2;
 /// number takes the place of the number of CPUs for Raft.
 const CPUS_PER_RAFT_THREAD: usize = 4;
 
-roster_api::renamed!(
-    const DEV_NODES_MAX: usize = crate::model::limits::VOTERS_MAX;
-);
-
 /// Runs one node of a cluster
 ///
 /// Each setting can be given as a flag, as an environment variable (ROSTER_*), or in the TOML file passed to --config.

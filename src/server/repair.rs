@@ -1,7 +1,7 @@
-//! Replaces a member that has lost log entries, without leaving the process (ADR 46).
+//! Replaces a member that has lost log entries, without leaving the process (docs/design/members.md).
 //!
 //! The node shuts down, sets its data aside, and starts again as an empty node. The cluster then treats it like any
-//! member that has lost its disk (ADR 33).
+//! member that has lost its disk (docs/design/members.md).
 
 use std::time::Duration;
 

@@ -13,7 +13,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     admin_socket, alarms,
-    bootstrap::{Bootstrap, checks::check_peer_cluster_ids},
+    bootstrap::{
+        Bootstrap,
+        checks::{check_peer_cluster_ids, check_peer_releases},
+    },
     certificates::load_tls,
     delayed_stop::DelayedStop,
     disk,
@@ -38,7 +41,7 @@ use crate::{
 };
 
 /// The timeout for checking the peers' cluster ids after a restart.
-const CLUSTER_ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for transferring leadership and draining calls and connections during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The graceful shutdown timeout, chosen so that the process exits within 10 s, including runtime shutdown.
@@ -172,7 +175,12 @@ impl RunningNode {
         node.start_mirrors(&config.datacenters);
         if has_log {
             let check = check_peer_cluster_ids(&identity, raft.members(), &config.initial_cluster, &peers);
-            timeout(CLUSTER_ID_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
+            timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
+        }
+        // A release that is too old can't be a member of a cluster in a newer format.
+        if has_log && node.state().format().number < Format::OLDEST_WRITABLE {
+            let check = check_peer_releases(&identity, raft.members(), &peers);
+            timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
         }
         ports.peer_service.set_handlers(PeerHandlers {
             cluster_id: identity.cluster_id,

@@ -1,6 +1,5 @@
 //! Server logging: one line per event on stderr, as text or JSON.
 
-mod deprecated;
 mod filter;
 mod output;
 
@@ -17,7 +16,6 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-pub use self::deprecated::*;
 pub(crate) use self::filter::parse_filter;
 use self::output::LogOutput;
 

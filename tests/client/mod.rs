@@ -5,7 +5,6 @@ mod commands;
 mod node;
 mod registration;
 mod registry;
-mod release_9021821;
 mod retries;
 mod run_command;
 pub(crate) mod subprocess;

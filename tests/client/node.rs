@@ -13,7 +13,7 @@ use std::{
 
 use futures_util::Stream;
 use prost::Message;
-use roster::wire::{
+use roster_core::wire::{
     error::{ApiError, Reason, WriteOutcome},
     raw,
     server_stubs::{
@@ -454,7 +454,7 @@ impl NodeService {
         let selector = request.selector.clone().unwrap_or_default();
         let interval = request
             .progress_interval
-            .and_then(roster::wire::time::duration_from_proto);
+            .and_then(roster_core::wire::time::duration_from_proto);
         let interval = interval.unwrap_or(Duration::from_secs(2));
         let mut revisions = self.registry.subscribe();
         let mut sent_count = 0;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use roster::wire::{error::Reason, v1};
 use roster_client::{KeepAlive, KeepAliveEvent, Registration, RegistrationState};
+use roster_core::wire::{error::Reason, v1};
 
 use crate::client::{
     new_client,

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use roster::wire::{
+use roster_core::wire::{
     error::{ApiError, Reason, WriteOutcome},
     v1::{self, change, register_request::Hold, register_response::Outcome, selector::Scope},
 };

@@ -2,11 +2,11 @@
 
 use std::{net::TcpListener, time::Duration};
 
-use roster::wire::{
+use roster_client::{Client, ErrorKind, Options};
+use roster_core::wire::{
     error::{Reason, WriteOutcome},
     v1,
 };
-use roster_client::{Client, ErrorKind, Options};
 
 use crate::client::{
     new_client,

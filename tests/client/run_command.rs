@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use roster::wire::v1::instance::Status;
+use roster_core::wire::v1::instance::Status;
 use rustix::process::Signal;
 
 use crate::client::{

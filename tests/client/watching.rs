@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use roster::wire::{
+use roster_client::{ErrorKind, WatchEvent, Watcher};
+use roster_core::wire::{
     error::Reason,
     time::duration_to_proto,
     v1::{self, selector::Scope, watch_request::Start},
 };
-use roster_client::{ErrorKind, WatchEvent, Watcher};
 
 use crate::client::{
     new_client,

@@ -1,4 +1,5 @@
-//! Tests that the leader doesn't serve a read based on acknowledgements sent before the read arrived (ADR 15).
+//! Tests that the leader doesn't serve a read based on acknowledgements sent before the read arrived
+//! (docs/design/consensus.md).
 
 use std::{
     future::pending,
@@ -9,10 +10,8 @@ use std::{
     time::Duration,
 };
 
-use roster::{
-    raft::ReadIndexError,
-    wire::internal::{AppendRequest, AppendResponse},
-};
+use roster_core::wire::internal::{AppendRequest, AppendResponse};
+use roster_raft::raft::ReadIndexError;
 use tokio::sync::Notify;
 
 use super::fake_voter::{FakeVoter, WRITE_INDEX, acknowledgement, last_entry};

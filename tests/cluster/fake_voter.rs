@@ -4,9 +4,8 @@ use std::{future::pending, sync::Arc};
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::{Member, NodeId},
-    peer::{self, Consensus, ForwardHandler, MessageStream, PeerHandlers, ResponseFuture},
     wire::internal::{
         AppendRequest, AppendResponse, ClusterRequest, ClusterResponse, ForwardPageRequest, ForwardPageResponse,
         ForwardRequest, ForwardResponse, HelloResponse, JoinRequest, JoinResponse, LogId, LogRecord, SnapshotChunk,
@@ -14,6 +13,7 @@ use roster::{
         forward_response,
     },
 };
+use roster_raft::peer::{self, Consensus, ForwardHandler, MessageStream, PeerHandlers, ResponseFuture};
 use tokio::net::TcpListener;
 use tonic::Status;
 

@@ -2,10 +2,9 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use roster::{
+use roster::node::Node;
+use roster_core::{
     model::{LeaseTime, LogIndex},
-    node::Node,
-    raft::StartError,
     registry::Format,
     wire::{
         FORMAT,
@@ -14,6 +13,7 @@ use roster::{
         v1,
     },
 };
+use roster_raft::raft::StartError;
 
 use crate::cluster::{
     harness::in_process::{Cluster, Settings, TIMEOUT, eventually},
@@ -55,6 +55,10 @@ async fn start_cluster_with_newer_format() -> Cluster {
 /// Starts a node that supports only the current format, and returns its fatal error.
 async fn start_outdated_node(cluster: &mut Cluster, node_index: usize) -> String {
     cluster.settings.format = FORMAT;
+    start_node_and_wait_for_error(cluster, node_index).await
+}
+
+async fn start_node_and_wait_for_error(cluster: &mut Cluster, node_index: usize) -> String {
     match cluster.try_start(node_index).await {
         Err(StartError::Fatal(reason)) => return reason,
         Err(error) => panic!("{error}"),
@@ -179,6 +183,58 @@ fn format_max_entry(format: u32) -> Proposal {
     )))
 }
 
+/// Starts the registry on the running nodes, with a delay that no test would outlast.
+fn start_registries(cluster: &Cluster, indexes: impl Iterator<Item = usize>) -> Vec<Node> {
+    let start = |index| crate::cluster::start_registry_node(cluster.node(index), Duration::from_secs(3_600));
+    indexes.map(start).collect()
+}
+
+async fn wait_for_format(cluster: &Cluster, node_index: usize, format: u32) {
+    eventually("the node uses the format", async || {
+        (active_format(cluster, node_index) == format).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn old_format_is_raised_although_a_member_is_down() {
+    let mut cluster = Cluster::with_settings(3, Settings::default()).await;
+    let follower = cluster.follower().await;
+    cluster.kill(follower);
+    let (leader, _) = cluster.leader().await;
+    assert_eq!(active_format(&cluster, leader), Format::FIRST);
+    let nodes = start_registries(&cluster, (0..3).filter(|index| *index != follower));
+    wait_for_format(&cluster, leader, Format::OLDEST_WRITABLE).await;
+
+    cluster.settings.format = Format::THIRD;
+    let error = start_node_and_wait_for_error(&mut cluster, follower).await;
+    assert!(error.starts_with("log format 4 requires Roster"), "{error}");
+    for node in nodes {
+        node.shut_down().await;
+    }
+}
+
+#[tokio::test]
+async fn old_format_stays_while_a_member_is_too_old() {
+    let mut cluster = Cluster::with_settings(3, Settings::default()).await;
+    let follower = cluster.follower().await;
+    cluster.kill(follower);
+    cluster.settings.format = Format::THIRD;
+    cluster.start(follower).await;
+    let (leader, _) = cluster.leader().await;
+    let nodes = start_registries(&cluster, (0..3).filter(|index| *index != follower));
+    wait_for_format_checks(&cluster).await;
+    assert_eq!(active_format(&cluster, leader), Format::FIRST);
+
+    cluster.kill(follower);
+    cluster.settings.format = FORMAT;
+    cluster.start(follower).await;
+    wait_for_format(&cluster, follower, Format::OLDEST_WRITABLE).await;
+    for node in nodes {
+        node.shut_down().await;
+    }
+}
+
 #[tokio::test]
 async fn format_is_upgraded_once_all_nodes_support_it() {
     let mut cluster = start_cluster_with_newer_format().await;
@@ -216,10 +272,7 @@ async fn format_is_upgraded_once_all_nodes_support_it() {
 
     cluster.commit(format_max_entry(0)).await;
     for node_index in 0..3 {
-        eventually("the node uses the newer format", async || {
-            (active_format(&cluster, node_index) == NEWER_FORMAT).then_some(())
-        })
-        .await;
+        wait_for_format(&cluster, node_index, NEWER_FORMAT).await;
     }
     let format = cluster.node(0).hub.view().state.format().clone();
     assert_eq!(format.version, env!("CARGO_PKG_VERSION"));

@@ -15,12 +15,9 @@ use futures_util::{
     FutureExt as _,
     future::{BoxFuture, join_all},
 };
-use roster::{
+use roster_api::transport::Connector;
+use roster_core::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
-    peer::{
-        self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers,
-        ResponseFuture,
-    },
     wire::internal::{
         AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ClusterRequest, ClusterResponse,
         ForwardPageRequest, ForwardPageResponse, ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest,
@@ -29,7 +26,10 @@ use roster::{
         forward_response::Response,
     },
 };
-use roster_api::transport::Connector;
+use roster_raft::peer::{
+    self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers,
+    ResponseFuture,
+};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     sync::Semaphore,

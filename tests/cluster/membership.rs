@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster::raft::MembershipError;
+use roster_raft::raft::MembershipError;
 use tokio::time::Instant;
 
 use crate::cluster::{

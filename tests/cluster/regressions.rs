@@ -12,12 +12,12 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use rand::Rng as _;
-use roster::{
+use roster_core::{
     model::{LogIndex, NodeId, Scope, Selector, Term},
-    peer::Consensus as _,
     watch::Start,
     wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
 };
+use roster_raft::peer::Consensus as _;
 
 use crate::cluster::{
     harness::{

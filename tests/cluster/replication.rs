@@ -13,8 +13,8 @@ use std::{
 };
 
 use rand::Rng as _;
-use roster::{
-    model::{LogIndex, NodeId, Revision, Term},
+use roster_core::model::{LogIndex, NodeId, Revision, Term};
+use roster_raft::{
     peer::Consensus as _,
     raft::{DiskSpace, ProposeError, ReadIndexError, Role},
 };

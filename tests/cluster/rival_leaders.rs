@@ -1,4 +1,5 @@
-//! Tests that a node on an old disk can't bind an intact node to a leader that the majority hasn't elected (ADR 46).
+//! Tests that a node on an old disk can't bind an intact node to a leader that the majority hasn't elected
+//! (docs/design/members.md).
 
 use std::{
     sync::{Arc, OnceLock},
@@ -6,11 +7,11 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
-use roster::{
+use roster_core::{
     model::Term,
-    peer::Consensus as _,
     wire::internal::{AppendRequest, AppendResponse, Vote, append_response},
 };
+use roster_raft::peer::Consensus as _;
 
 use super::fake_voter::{FakeVoter, acknowledgement, last_entry};
 use crate::cluster::harness::in_process::{Cluster, eventually};

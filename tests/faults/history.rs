@@ -20,7 +20,7 @@ mod membership;
 mod request_digest;
 
 use prost::Message as _;
-use roster::wire::internal::log_record;
+use roster_core::wire::internal::log_record;
 use serde::{Deserialize, Serialize};
 
 pub use call::{

@@ -7,7 +7,8 @@ mod tests;
 use std::{fs, io, path::Path};
 
 // The targets include some files from `src/` with `#[path]`. Those files refer to these modules through `crate::`.
-use roster::{allowed_hosts, model, mount, registry, wire};
+use roster_core::{model, mount, registry, wire};
+use roster_runtime::allowed_hosts;
 use roster_runtime::files;
 use targets::{config::transport, raft};
 

@@ -41,6 +41,7 @@ def test_put_registers_what_was_meant(call, query, fields, expected):
         ("PUT /v1/services/web/a", '{"address": "a", "address": "b"}', '"address" has two values'),
         ("PUT /v1/services/web/a", RECORD | {"ports": ["http=80"]}, '"number": 8080'),
         ("PUT /v1/services/web/a", RECORD | {"ports": [1] * 50_000}, "more than 50000 objects and numbers"),
+        ("PUT /v1/services/web/a", b'{"zone": "z\xfcrich"}', "not valid UTF-8"),
         ("PUT /v1/services/%E8%AE%A2%E5%8D%95/a", RECORD, "ASCII"),
         ("PATCH /v1/services/web/a", {"tags": ["a"]}, "addTags"),
         ("PATCH /v1/services/web/a", {"metadata": {"a": "b"}}, "setMetadata"),

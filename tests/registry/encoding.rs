@@ -8,7 +8,7 @@ use std::{
 
 use proptest::{collection, option, prelude::*, sample::select};
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::{
         ClusterId, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
         LogIndex, Marks, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision,

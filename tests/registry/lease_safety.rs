@@ -8,7 +8,7 @@ use std::{
 };
 
 use proptest::{prelude::*, sample::select};
-use roster::{
+use roster_core::{
     lease_clock::LeaseClock,
     model::{LeaseId, LeaseMode, LeaseTime},
     registry::{Command, Entry, Register, Registry, RenewalOutcome},

@@ -7,7 +7,7 @@
 use std::{error::Error, fmt::Write as _, time::Duration};
 
 use goldenscript::ArgumentConsumer;
-use roster::{
+use roster_core::{
     model::{Incarnation, LeaseId, LeaseMode, LeaseTime, Namespace, Scope, Selector, Ttl},
     registry::{
         Command, Deregister, DrainScope, Entry, ExpiryGuard, Outcome, Register, RegisterEffect, SettingsChange,

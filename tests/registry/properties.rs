@@ -8,7 +8,7 @@ use std::{
 };
 
 use proptest::prelude::*;
-use roster::{
+use roster_core::{
     model::{Incarnation, Instance, InstanceKey, LeaseId, Revision},
     registry::{
         ApplyResult, Change, Command, Entry, InvalidFieldReason, InvalidSnapshot, Outcome, Registry, Rejection,
@@ -25,9 +25,9 @@ use crate::support::{
 type View = BTreeMap<InstanceKey, Arc<Instance>>;
 
 fn view_of(state: &State) -> View {
-    let all = roster::model::Selector {
+    let all = roster_core::model::Selector {
         namespace: None,
-        scope: roster::model::Scope::All,
+        scope: roster_core::model::Scope::All,
         serving: false,
         matches: Vec::new(),
     };

@@ -8,11 +8,11 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use roster::wire::{
+use roster_client::{Client, Options, Registration};
+use roster_core::wire::{
     Reason,
     v1::{GetRequest, GrantLeaseRequest, SaveSnapshotRequest, cluster_client::ClusterClient},
 };
-use roster_client::{Client, Options, Registration};
 
 use crate::{
     client::subprocess::{RunningCommand, run_roster},

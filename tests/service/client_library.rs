@@ -2,8 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use roster::wire::{Reason, v1};
 use roster_client::{Client, Discovery, KeepAlive, KeepAliveEvent, Options, Policy, Registration, ServiceChannel};
+use roster_core::wire::{Reason, v1};
 use tokio::{net::TcpListener, time::timeout};
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::task::AbortOnDropHandle;

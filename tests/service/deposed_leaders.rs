@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use roster::wire::v1::{
+use roster_core::wire::v1::{
     GrantLeaseRequest, OwnLease, RenewRequest, RenewResponse, RenewResult, RevokeLeaseRequest,
     leases_client::LeasesClient, register_request::Hold, renew_result::Outcome,
 };

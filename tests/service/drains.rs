@@ -1,6 +1,6 @@
 //! Tests of `roster drain` on a real cluster.
 
-use roster::wire::v1::{GetRequest, Instance, instance::Status};
+use roster_core::wire::v1::{GetRequest, Instance, instance::Status};
 use rustix::process::Signal;
 
 use crate::{
@@ -88,7 +88,7 @@ async fn drain_wait_counts_watchers_on_all_nodes() {
     let counts = cluster.nodes[0]
         .registry()
         .await
-        .watch_services(roster::wire::v1::WatchServicesRequest::default())
+        .watch_services(roster_core::wire::v1::WatchServicesRequest::default())
         .await;
     let mut counts = counts.expect("the watch starts").into_inner();
     next_message(&mut counts).await.expect("a snapshot");

@@ -11,7 +11,7 @@ use futures_util::{
     FutureExt as _,
     future::{join_all, try_join_all},
 };
-use roster::wire::{
+use roster_core::wire::{
     etcd::{RangeRequest, RangeResponse},
     v1::{self, batch_register_request::Hold},
 };

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use roster::wire::v1::{
+use roster_core::wire::v1::{
     GetRequest, Position, RenewRequest, WatchRequest, registry_client::RegistryClient, watch_request::Start,
     watch_response::Kind,
 };
@@ -76,9 +76,9 @@ async fn resumed_leader_returns_no_stale_read() {
     let mut newer = new_instance("web", "a", 0);
     newer.version = "2".to_owned();
     let revision = loop {
-        let request = roster::wire::v1::RegisterRequest {
+        let request = roster_core::wire::v1::RegisterRequest {
             instance: Some(newer.clone()),
-            hold: Some(roster::wire::v1::register_request::Hold::Permanent(true)),
+            hold: Some(roster_core::wire::v1::register_request::Hold::Permanent(true)),
             ..Default::default()
         };
         match other_client.register(request).await {

@@ -2,14 +2,16 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use roster::{
+use roster_client::{Client, Options};
+use roster_core::{
     model::ClusterId,
-    raft::{Backup, store_initial_state},
     registry::State,
-    storage::{DataDir, LogStore, SnapshotStore},
     wire::v1::{Instance, instance::Status},
 };
-use roster_client::{Client, Options};
+use roster_raft::{
+    raft::{Backup, store_initial_state},
+    storage::{DataDir, LogStore, SnapshotStore},
+};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -91,7 +93,7 @@ impl Fixture {
 
     async fn wait_for_record(&self, status: Status, reason: Option<&str>) -> Instance {
         let poll = async || {
-            let request = roster::wire::v1::GetRequest {
+            let request = roster_core::wire::v1::GetRequest {
                 key: Some(key("web", "a")),
                 read: None,
             };

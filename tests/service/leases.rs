@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster::{
+use roster_core::{
     model::limits::RENEWAL_IDS_MAX,
     wire::{
         Reason, WriteOutcome,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use roster::wire::{
+use roster_core::wire::{
     Reason, WriteOutcome,
     v1::{
         BatchRegisterRequest, GetLeaseRequest, GetStateHashRequest, GrantLeaseRequest, InstanceKey, ListLeasesRequest,

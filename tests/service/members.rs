@@ -2,13 +2,14 @@
 
 use std::{future::pending, sync::Arc};
 
-use roster::{
-    model::NodeName,
-    peer::{self, Peers},
-    wire::{FORMAT, Reason, internal::HelloResponse, v1},
-};
 use roster_api::transport::Connector;
 use roster_client::{Client, Options};
+use roster_core::{
+    model::NodeName,
+    registry::Format,
+    wire::{FORMAT, Reason, internal::HelloResponse, v1},
+};
+use roster_raft::peer::{self, Peers};
 use tokio::{net::TcpListener, runtime::Handle};
 
 use crate::{
@@ -128,10 +129,10 @@ async fn node_that_never_ran_is_not_promoted() {
         client: String::new(),
     };
     let seeds = [cluster.nodes[0].addresses.peer.to_string()];
-    assert!(matches!(
-        peers.join(&seeds, &own, FORMAT - 1).await,
-        Err(peer::JoinError::Rejected(_))
-    ));
+    let Err(peer::JoinError::Rejected(reason)) = peers.join(&seeds, &own, Format::OLDEST_WRITABLE - 1).await else {
+        panic!("a node of an old release is admitted");
+    };
+    assert!(reason.contains("stop all nodes and upgrade them together"), "{reason}");
     let (_, id) = peers.join(&seeds, &own, FORMAT).await.expect("the node is admitted");
 
     let result = client(&cluster.endpoints()).promote_members(vec![id.as_i64()]).await;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fs, os::unix::net::UnixStream, time::Duration};
 
-use roster::wire::v1::{GetRequest, RenewRequest};
+use roster_core::wire::v1::{GetRequest, RenewRequest};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{

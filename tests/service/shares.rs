@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, future::join_all, stream};
-use roster::wire::{
+use roster_api::limits::{WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
+use roster_client::{Client, Token};
+use roster_core::wire::{
     Reason,
     v1::{self, register_request::Hold, watch_response::Kind},
 };
-use roster_api::limits::{WATCHES_PER_NODE_MAX, WATCHES_PER_STREAM_MAX};
-use roster_client::{Client, Token};
 use tonic::Request;
 
 use crate::service::{

@@ -6,7 +6,7 @@ use crate::service::{
     harness::processes::{Cluster, Node, TIMEOUT},
     support::{list_all_request, register_request},
 };
-use roster::wire::v1::{
+use roster_core::wire::v1::{
     OwnLease, RegisterRequest, WatchRequest, register_request::Hold, watch_request::Start, watch_response::Kind,
 };
 use tokio::time::Instant;
@@ -152,7 +152,7 @@ async fn watch_reports_expiry_and_node_shutdown() {
             .expect("the watch is open");
         let message = message.expect("the stream is open");
         if message.kind() == Kind::Changes {
-            change_kinds.extend(message.changes.iter().map(roster::wire::v1::Change::kind));
+            change_kinds.extend(message.changes.iter().map(roster_core::wire::v1::Change::kind));
         }
     }
     let lifetime = sent_at.elapsed();

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use roster::wire::{
+use roster_core::wire::{
     ApiError,
     v1::{
         CancelWatch, CreateWatch, Instance, InstanceKey, ListRequest, Position, RegisterRequest, RegisterResponse,
@@ -232,7 +232,10 @@ impl View {
 
 /// Makes a renewal wait for its commit. If one of its leases is missing, a node would otherwise only wait 250 ms.
 pub(crate) fn waiting_for_commit<T>(renewal: T) -> tonic::Request<T> {
-    let (mut request, key) = (tonic::Request::new(renewal), roster::wire::lease::WAIT_FOR_COMMIT_KEY);
+    let (mut request, key) = (
+        tonic::Request::new(renewal),
+        roster_core::wire::lease::WAIT_FOR_COMMIT_KEY,
+    );
     request
         .metadata_mut()
         .insert(key, "true".parse().expect("the value is ASCII"));

@@ -9,12 +9,12 @@ use std::{
 };
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair};
-use roster::wire::internal::{self, peer_client::PeerClient};
 use roster_api::{
     tls::{handshake, parse_certificates, parse_roots, provider},
     transport::{Connector, connect_tcp},
 };
 use roster_client::{Client, Options};
+use roster_core::wire::internal::{self, peer_client::PeerClient};
 use rustls::{
     ClientConfig, SupportedProtocolVersion,
     pki_types::{PrivateKeyDer, pem::PemObject as _},

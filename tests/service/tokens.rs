@@ -6,12 +6,12 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
 use prost_reflect::DynamicMessage;
-use roster::wire::{
+use roster_api::time::duration_from_proto;
+use roster_client::{Client, Options, Registration, Token, WatchEvent, Watcher};
+use roster_core::wire::{
     Reason, descriptor_pool,
     v1::{self, batch_register_request::Hold, grant::Role, renew_result::Outcome},
 };
-use roster_api::time::duration_from_proto;
-use roster_client::{Client, Options, Registration, Token, WatchEvent, Watcher};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Endpoint};
@@ -869,7 +869,7 @@ async fn audit_log_has_one_escaped_line_per_call() {
     let node = &secured.cluster.nodes[0];
     node.wait_for_log("create token team").await;
     let start = node.log_bytes();
-    let range = roster::wire::etcd::RangeRequest {
+    let range = roster_core::wire::etcd::RangeRequest {
         key: FORGED.into(),
         ..Default::default()
     };
@@ -907,7 +907,7 @@ async fn rejection_quotes_only_the_start_of_a_prefix() {
     let secured = SecuredCluster::start(1).await;
     let secret = secured.create_token("team", &["--write=web"]);
     let key = |last| format!("/roster/default/{}{last}", "x".repeat(1_000)).into_bytes();
-    let range = roster::wire::etcd::RangeRequest {
+    let range = roster_core::wire::etcd::RangeRequest {
         key: key('a'),
         range_end: key('b'),
         ..Default::default()

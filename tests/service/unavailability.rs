@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster::wire::{
+use roster_core::wire::{
     Reason, WriteOutcome,
     v1::{
         GetRequest, GrantLeaseRequest, ListRequest, ReadOptions, RenewRequest, WatchRequest, WatchResponse,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use roster::wire::{
+use roster_core::wire::{
     ApiError, Reason,
     v1::{WatchManyRequest, WatchRequest, WatchResponse, watch_response::Kind},
 };

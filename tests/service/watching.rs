@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::limits::MESSAGE_MAX_BYTES,
     wire::{
         Reason,
@@ -74,7 +74,7 @@ async fn watch_sends_existing_instances_then_changes() {
     );
 }
 
-fn in_default_namespace(mut key: roster::wire::v1::InstanceKey) -> roster::wire::v1::InstanceKey {
+fn in_default_namespace(mut key: roster_core::wire::v1::InstanceKey) -> roster_core::wire::v1::InstanceKey {
     key.namespace = "default".to_owned();
     key
 }

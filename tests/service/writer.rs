@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use roster::wire::v1::register_request::Hold;
 use roster_client::Client;
+use roster_core::wire::v1::register_request::Hold;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 

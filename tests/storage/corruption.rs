@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 
 use bytes::Bytes;
 use rocksdb::{DB, Options};
-use roster::storage::{
+use roster_raft::storage::{
     DataDir, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, SnapshotStore, verify_no_gap,
 };
 

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use roster::storage::{DataDir, LogStore, OpenError, SnapshotStore, StorageError};
+use roster_raft::storage::{DataDir, LogStore, OpenError, SnapshotStore, StorageError};
 
 use crate::support::*;
 

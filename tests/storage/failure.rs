@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::storage::{
+use roster_raft::storage::{
     DataDir, LogStorage as _, LogStore, Marker, RawEntry, SnapshotStore, StorageError, verify_no_gap,
 };
 

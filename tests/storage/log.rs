@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use roster::storage::{LogLimits, LogStorage as _, LogStore, Marker, RawEntry, StorageError};
+use roster_raft::storage::{LogLimits, LogStorage as _, LogStore, Marker, RawEntry, StorageError};
 
 use crate::support::*;
 

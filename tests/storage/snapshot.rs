@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use roster::storage::{DataDir, OpenError, SnapshotFile, SnapshotStore, StorageError};
+use roster_raft::storage::{DataDir, OpenError, SnapshotFile, SnapshotStore, StorageError};
 
 use crate::support::*;
 

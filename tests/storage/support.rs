@@ -14,9 +14,9 @@ use std::{
 
 use bytes::Bytes;
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
-use roster::{
-    model::{ClusterId, NodeId, NodeName},
-    storage::{DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, StorageError},
+use roster_core::model::{ClusterId, NodeId, NodeName};
+use roster_raft::storage::{
+    DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, StorageError,
 };
 
 /// The timeout for all blocking operations.

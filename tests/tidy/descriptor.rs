@@ -21,7 +21,7 @@ use prost_types::{
     ServiceDescriptorProto,
     field_descriptor_proto::{Label, Type},
 };
-use roster::wire::INTERNAL_DESCRIPTOR_SET;
+use roster_core::wire::INTERNAL_DESCRIPTOR_SET;
 
 const API_PACKAGE: &str = "roster.v1";
 const INTERNAL_PACKAGE: &str = "roster.internal.v1";
@@ -31,7 +31,7 @@ const UPDATE_HINT: &str = "Rerun with UPDATE_GOLDEN=1 to accept additions, or UP
 #[test]
 fn api_matches_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/roster_v1.txt");
-    let actual = render_schema(roster::wire::DESCRIPTOR_SET, API_PACKAGE);
+    let actual = render_schema(roster_core::wire::DESCRIPTOR_SET, API_PACKAGE);
     let golden = fs::read_to_string(&path).unwrap_or_default();
     let difference = SchemaDiff::between(&golden, &actual);
     let update = env::var("UPDATE_GOLDEN").unwrap_or_default();
@@ -55,7 +55,7 @@ fn api_matches_golden_file() {
 #[test]
 fn internal_schema_matches_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/roster_internal_v1.txt");
-    let actual = format!("format {}\n{}", roster::wire::FORMAT, render_internal_schema());
+    let actual = format!("format {}\n{}", roster_core::wire::FORMAT, render_internal_schema());
     let golden = fs::read_to_string(&path).unwrap_or_default();
     let difference = SchemaDiff::between(&golden, &actual);
     let update = env::var("UPDATE_GOLDEN").unwrap_or_default();
@@ -99,8 +99,8 @@ fn changed_field_counts_as_removed_and_added() {
 
 #[test]
 fn schema_diff_detects_breaking_changes() {
-    let set = FileDescriptorSet::decode(roster::wire::DESCRIPTOR_SET).expect("valid descriptor set");
-    let before = render_schema(roster::wire::DESCRIPTOR_SET, API_PACKAGE);
+    let set = FileDescriptorSet::decode(roster_core::wire::DESCRIPTOR_SET).expect("valid descriptor set");
+    let before = render_schema(roster_core::wire::DESCRIPTOR_SET, API_PACKAGE);
     let is_breaking = |change: fn(&mut FileDescriptorProto)| {
         let mut changed = set.clone();
         let file = changed

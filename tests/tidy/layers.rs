@@ -118,7 +118,6 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["model", "registry"],
         banned: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
     },
-    Layer { name: "client", imports: &["wire"], banned: &["openraft", "rocksdb"] },
     Layer { name: "key_client", imports: &["model", "wire"], banned: &["openraft", "rocksdb"] },
     Layer { name: "mount", imports: &["model", "registry", "wire"], banned: &["tokio", "tonic", "std::fs"] },
     Layer {

@@ -8,10 +8,7 @@
 
 mod cycles;
 mod descriptor;
-mod frozen_types;
 mod layers;
-mod released_paths;
-mod released_programs;
 mod reliability;
 mod source;
 mod submodules;

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use prost::Message as _;
-use roster::{
-    metrics::{RequestMetrics, Stage},
+use roster_bench::sample_instance;
+use roster_core::{
     model::{LeaseId, LeaseTime, LogIndex, Selector},
     registry::{ApplyResult, Format, Registry, State, TimelineTable},
     watch::{Hub, HubLimits, Start, Watch},
@@ -28,7 +28,7 @@ use roster::{
         v1::{self, register_request::Hold},
     },
 };
-use roster_bench::sample_instance;
+use roster_runtime::metrics::{RequestMetrics, Stage};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

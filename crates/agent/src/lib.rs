@@ -1,6 +1,6 @@
 //! The agent and the health checks, which are clients of a cluster.
 //!
-//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+//! This crate is a part of `roster`, and has no interface of its own. See `ARCHITECTURE.md`.
 
 pub mod agent;
 pub mod health_check;

@@ -134,7 +134,7 @@ pub struct Grant {
     #[prost(enumeration = "grant::Role", tag = "1")]
     pub role: i32,
     /// True for a grant that only allows SaveSnapshot and ConfirmSnapshot. Its role must be READ, and it has no target. A
-    /// backup holds all services and keys, and the hashes of all tokens. Needs log format 4.
+    /// backup holds all services and keys, and the hashes of all tokens.
     #[prost(bool, tag = "4")]
     pub backups: bool,
     /// The services or keys that the grant applies to. Required for READ and WRITE, except with `backups`, and not
@@ -261,7 +261,7 @@ pub struct CreateTokenRequest {
     /// The idempotency key. See `request_id` in RegisterRequest. Requires `secret_hash`.
     #[prost(string, tag = "4")]
     pub request_id: ::prost::alloc::string::String,
-    /// The token's lifetime in whole milliseconds, from 1 s to 36,500 days. Unset if it never expires. Needs log format 3.
+    /// The token's lifetime in whole milliseconds, from 1 s to 36,500 days. Unset if it never expires.
     #[prost(message, optional, tag = "5")]
     pub valid_for: ::core::option::Option<::prost_types::Duration>,
 }
@@ -346,7 +346,7 @@ pub struct RevokeTokenRequest {
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
     /// If true, agents also drop the Consul services that they keep registered for a token of this name, even if that
-    /// token is already gone. Needs log format 3.
+    /// token is already gone.
     #[prost(bool, tag = "3")]
     pub deregister: bool,
 }
@@ -1074,7 +1074,6 @@ pub struct Settings {
     pub expiry_guards: ::prost::alloc::vec::Vec<ExpiryGuard>,
     /// Keys without a lease under these prefixes keep their last 20 versions. A change replaces the whole list, and erases
     /// the versions of all other keys. If it has never been set, it is unset in responses, and the one prefix is "config/".
-    /// Needs log format 3.
     #[prost(message, optional, tag = "10")]
     pub versioned_keys: ::core::option::Option<KeyPrefixes>,
 }
@@ -1509,7 +1508,7 @@ pub struct Instance {
     #[prost(int64, tag = "11")]
     pub incarnation: i64,
     /// Data that a protocol adapter keeps for its own clients, by the name of the protocol, such as "consul". At most 64
-    /// entries, with keys like those of `metadata`. Needs log format 2.
+    /// entries, with keys like those of `metadata`.
     #[prost(btree_map = "string, string", tag = "12")]
     pub annotations: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -3579,7 +3578,7 @@ impl ::prost::Name for ResumeWatch {
     }
 }
 /// A request for one PROGRESS message that covers all idle watches of a WatchMany stream. It replaces the
-/// `progress_interval` of each watch. Send it first: nodes up to version 0.3 then end the stream with INVALID_FIELD.
+/// `progress_interval` of each watch.
 ///
 /// The request also starts the stream's clock, from which a client derives the age of its views: see StreamClock. Send
 /// the request again, with a higher `seq`, to restart the clock.
@@ -4365,8 +4364,7 @@ pub struct DeregisterRequest {
     #[prost(string, tag = "5")]
     pub request_id: ::prost::alloc::string::String,
     /// Set this if nobody asked the instance to stop. It is the cause, such as "exit status 1", in at most 253 bytes. If
-    /// the instance was the last one, its service is lost. Before log format 4, the cluster removes the instance without
-    /// recording the failure.
+    /// the instance was the last one, its service is lost.
     #[prost(string, tag = "6")]
     pub failure: ::prost::alloc::string::String,
     /// If true, the history records the failure as an expiry. For a caller that checks the health or the heartbeats of
@@ -5675,7 +5673,7 @@ pub mod history_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Says what broke and who changed it. All calls except ListWatchers fail with FORMAT_NOT_ACTIVE before log format 3.
+    /// Says what broke and who changed it.
     #[derive(Debug, Clone)]
     pub struct HistoryClient<T> {
         inner: tonic::client::Grpc<T>,

@@ -1,4 +1,5 @@
-//! Closes a connection that has reached the wrong host, once DNS has another address for its name (ADR 48).
+//! Closes a connection that has reached the wrong host, once DNS has another address for its name
+//! (docs/design/members.md).
 //!
 //! Both conditions are needed. A wrong DNS answer alone must not break a connection that works, and an error alone must
 //! not make all clients of a cluster reconnect during an election.

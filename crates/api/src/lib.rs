@@ -12,7 +12,6 @@ mod filters;
 pub mod input;
 pub mod limits;
 pub mod raw;
-mod renamed;
 #[doc(hidden)]
 pub mod resolver;
 pub mod time;
@@ -64,4 +63,14 @@ pub fn is_same_lineage(cluster_id: &str, other: &str) -> bool {
 )]
 pub mod v1 {
     include!("../generated/roster.v1.rs");
+}
+
+/// Converts the name of a token to a request that revokes it.
+impl<T: AsRef<str> + ?Sized> From<&T> for v1::RevokeTokenRequest {
+    fn from(name: &T) -> Self {
+        Self {
+            name: name.as_ref().into(),
+            ..Self::default()
+        }
+    }
 }

@@ -139,14 +139,3 @@ pub const TOKEN_LOOKUPS_MAX: usize = 256;
 /// The valid lifetimes of a token that expires: 1 s to 36,500 days.
 #[doc(hidden)]
 pub const TOKEN_LIFETIME_RANGE_MS: RangeInclusive<u64> = 1_000..=36_500 * 24 * 60 * 60 * 1_000;
-
-crate::renamed! {
-    const METADATA_MAX: usize = METADATA_ENTRIES_MAX;
-    const BATCH_MAX: usize = BATCH_SIZE_MAX;
-    const INSTANCES_MAX: u64 = INSTANCES_MAX_DEFAULT;
-    const LEASES_MAX: u64 = LEASES_MAX_DEFAULT;
-    const INSTANCES_PER_LEASE_MAX: u64 = INSTANCES_PER_LEASE_MAX_DEFAULT;
-    const FENCES_MAX: u64 = TOMBSTONES_MAX_DEFAULT;
-    const PAGE_DEFAULT: usize = PAGE_SIZE_DEFAULT;
-    const PAGE_MAX: usize = PAGE_SIZE_MAX;
-}

@@ -1,7 +1,10 @@
-//! Resolves the host names of nodes, and remembers their addresses for times when DNS is slow or down (ADR 48).
+//! Resolves host names, and remembers their addresses for times when DNS is slow or down (docs/design/members.md).
 //!
-//! The cache belongs to the process. A lookup can't be cancelled, so each name has at most one in flight. It runs on a
-//! thread of its own, which outlives a caller's timeout and doesn't delay the shutdown of a runtime.
+//! A lookup can't be cancelled, so each name has at most one in flight. It runs on a thread of its own, which outlives a
+//! caller's timeout and doesn't delay the shutdown of a runtime.
+//!
+//! A process has one cache for nodes, and one for the targets of health checks. An agent's callers choose those targets,
+//! and must not be able to displace the addresses of the nodes.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +15,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::TcpStream, sync::watch, task::JoinSet, time::timeout};
+use tokio::{
+    net::TcpStream,
+    sync::{Semaphore, watch},
+    task::JoinSet,
+    time::timeout,
+};
 
 /// A lookup that has run for this long is no longer awaited if the name has known addresses.
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(50);
@@ -21,8 +29,15 @@ const RESULT_LIFETIME: Duration = Duration::from_millis(250);
 /// The head start of a connection attempt before the next address is tried too (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const NAMES_MAX: usize = 1_024;
+const TARGET_NAMES_MAX: usize = 10_000;
+/// The number of threads that an unresponsive name server can tie up with the targets of health checks.
+const TARGET_LOOKUPS_MAX: usize = 64;
 
-static SYSTEM: Resolver = Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect()));
+static SYSTEM: Resolver = Resolver::new(NAMES_MAX, system_lookup);
+
+fn system_lookup(host: &str) -> io::Result<Vec<SocketAddr>> {
+    Ok((host, 0).to_socket_addrs()?.collect())
+}
 
 /// Returns true unless `host` is an IP address.
 #[must_use]
@@ -41,11 +56,27 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let mut addresses = SYSTEM.resolve(host).await?;
+    Ok(with_port(SYSTEM.resolve(host).await?, port))
+}
+
+/// Resolves the `HOST:PORT` of a health check. Unlike [`resolve`], fails if the lookup does, because the target's own
+/// clients can't reach it then.
+pub async fn resolve_target(address: &str) -> io::Result<Vec<SocketAddr>> {
+    static TARGETS: Resolver = Resolver::new(TARGET_NAMES_MAX, system_lookup);
+    static THREADS: Semaphore = Semaphore::const_new(TARGET_LOOKUPS_MAX);
+    if let Ok(address) = address.parse() {
+        return Ok(vec![address]);
+    }
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    let port = port.parse().map_err(io::Error::other)?;
+    Ok(with_port(TARGETS.resolve_current(host, &THREADS).await?, port))
+}
+
+fn with_port(mut addresses: Vec<SocketAddr>, port: u16) -> Vec<SocketAddr> {
     for address in &mut addresses {
         address.set_port(port);
     }
-    Ok(addresses)
+    addresses
 }
 
 /// Waits for a lookup however long it takes, and returns its error.
@@ -130,7 +161,11 @@ impl Name {
 
     fn error(&self) -> Option<io::Error> {
         let error = self.error.as_ref()?;
-        Some(io::Error::new(error.kind(), error.to_string()))
+        // Health checks recognize a lack of file descriptors by its code.
+        Some(match error.raw_os_error() {
+            Some(code) => io::Error::from_raw_os_error(code),
+            None => io::Error::new(error.kind(), error.to_string()),
+        })
     }
 
     fn has_moved(&self, address: IpAddr, since: Instant) -> bool {
@@ -156,13 +191,15 @@ async fn finish_lookup(name: &SharedName) {
 }
 
 struct Resolver {
+    names_max: usize,
     blocking_lookup: fn(&str) -> io::Result<Vec<SocketAddr>>,
     names: Mutex<BTreeMap<String, SharedName>>,
 }
 
 impl Resolver {
-    const fn new(blocking_lookup: fn(&str) -> io::Result<Vec<SocketAddr>>) -> Self {
+    const fn new(names_max: usize, blocking_lookup: fn(&str) -> io::Result<Vec<SocketAddr>>) -> Self {
         Self {
+            names_max,
             blocking_lookup,
             names: Mutex::new(BTreeMap::new()),
         }
@@ -186,10 +223,33 @@ impl Resolver {
         name.borrow().candidates()
     }
 
+    /// Returns the result of a lookup, which takes one of `threads`. A caller that would have to wait for the lookups of
+    /// others gets the last result instead, if that has succeeded. A slow lookup thus only delays the caller that started
+    /// it.
+    async fn resolve_current(&self, host: &str, threads: &'static Semaphore) -> io::Result<Vec<SocketAddr>> {
+        if let Some(name) = self.names().get(host) {
+            let name = name.borrow();
+            let would_wait = name.started_at.is_some() || threads.available_permits() == 0;
+            if would_wait && name.resolved_at.is_some() && name.error.is_none() {
+                return Ok(name.addresses.clone());
+            }
+        }
+        let permit = threads.acquire().await.map_err(io::Error::other)?;
+        let name = self.start_holding(host, permit)?;
+        finish_lookup(&name).await;
+        let name = name.borrow();
+        name.error().map_or_else(|| Ok(name.addresses.clone()), Err)
+    }
+
     /// Starts a lookup, unless one is in flight or has just finished.
     fn start(&self, host: &str) -> io::Result<SharedName> {
+        self.start_holding(host, ())
+    }
+
+    /// Like [`Self::start`], and keeps `permit` for as long as the new lookup runs.
+    fn start_holding(&self, host: &str, permit: impl Send + 'static) -> io::Result<SharedName> {
         let mut names = self.names();
-        if names.len() >= NAMES_MAX && !names.contains_key(host) {
+        if names.len() >= self.names_max && !names.contains_key(host) {
             evict_oldest(&mut names)?;
         }
         let name = Arc::clone(names.entry(host.to_owned()).or_default());
@@ -202,6 +262,7 @@ impl Resolver {
             let (blocking_lookup, host, shared) = (self.blocking_lookup, host.to_owned(), Arc::clone(&name));
             let look_up = move || {
                 let result = blocking_lookup(&host);
+                drop(permit);
                 shared.send_modify(|name| name.finish(result));
             };
             if let Err(error) = thread::Builder::new().name("resolver".into()).spawn(look_up) {
@@ -230,9 +291,13 @@ fn evict_oldest(names: &mut BTreeMap<String, SharedName>) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::{
+        pin::pin,
+        sync::atomic::{AtomicUsize, Ordering},
+        task::{Context, Waker},
+    };
 
-    use tokio::{net::TcpListener, sync::RwLock};
+    use tokio::{net::TcpListener, sync::RwLock, task::unconstrained};
 
     use super::*;
 
@@ -244,7 +309,7 @@ mod tests {
     async fn hung_lookup_is_shared_and_not_awaited() {
         static NAME_SERVER: RwLock<()> = RwLock::const_new(());
         static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
-        static RESOLVER: Resolver = Resolver::new(|_| {
+        static RESOLVER: Resolver = Resolver::new(NAMES_MAX, |_| {
             drop(NAME_SERVER.blocking_read());
             LOOKUPS.fetch_add(1, Ordering::SeqCst);
             Ok(vec![address(1)])
@@ -263,7 +328,7 @@ mod tests {
 
     #[tokio::test]
     async fn unresolvable_names_do_not_evict_a_known_one() {
-        static RESOLVER: Resolver = Resolver::new(|host| match host {
+        static RESOLVER: Resolver = Resolver::new(NAMES_MAX, |host| match host {
             "known" => Ok(vec![address(1)]),
             _ => Err(io::Error::other("no such name")),
         });
@@ -274,6 +339,59 @@ mod tests {
         }
         assert_eq!(RESOLVER.names().len(), NAMES_MAX);
         assert!(RESOLVER.names().contains_key("known"));
+    }
+
+    fn is_ready(future: impl Future) -> bool {
+        let mut context = Context::from_waker(Waker::noop());
+        pin!(unconstrained(future)).poll(&mut context).is_ready()
+    }
+
+    #[tokio::test]
+    async fn abandoned_target_lookups_are_shared_and_limited() {
+        static NAME_SERVER: RwLock<()> = RwLock::const_new(());
+        static THREADS: Semaphore = Semaphore::const_new(4);
+        static RESOLVER: Resolver = Resolver::new(NAMES_MAX, |_| {
+            drop(NAME_SERVER.blocking_read());
+            Ok(Vec::new())
+        });
+        let resolve = async |host: &str| RESOLVER.resolve_current(host, &THREADS).await;
+        for host in ["slow", "known"] {
+            resolve(host).await.unwrap();
+            RESOLVER.names()[host].send_modify(|name| name.finished_at = None);
+        }
+        let silence = NAME_SERVER.write().await;
+        assert!(!is_ready(resolve("slow")));
+        assert!(is_ready(resolve("slow")), "only the first caller waits");
+        for (hosts, free_threads) in [(1, 2), (1_000, 0)] {
+            for number in 0..1_000 {
+                assert!(!is_ready(resolve(&(number % hosts).to_string())));
+            }
+            assert_eq!(THREADS.available_permits(), free_threads);
+        }
+        assert!(is_ready(resolve("known")));
+        drop(silence);
+        resolve("other").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn failed_lookup_fails_a_known_target() {
+        static THREADS: Semaphore = Semaphore::const_new(1);
+        static RESOLVER: Resolver = Resolver::new(NAMES_MAX, |_| Err(io::Error::from_raw_os_error(24)));
+        let known = Name {
+            resolved_at: Some(Instant::now()),
+            addresses: vec![address(1)],
+            ..Name::default()
+        };
+        RESOLVER
+            .names()
+            .insert("db".into(), Arc::new(watch::Sender::new(known)));
+        let error = RESOLVER.resolve_current("db", &THREADS).await.unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(24));
+    }
+
+    #[tokio::test]
+    async fn resolved_target_keeps_its_port() {
+        assert_eq!(resolve_target("localhost:81").await.unwrap()[0].port(), 81);
     }
 
     #[test]

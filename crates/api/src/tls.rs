@@ -19,7 +19,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 #[doc(hidden)]
 pub use crate::tls_refusal::describe_refusal;
 use crate::{
-    input::text_file::{self, UTF8_BOM},
+    input::text_file,
     transport::{ByteStream, Connector, HANDSHAKE_FAILED, connect_tcp, host},
 };
 
@@ -34,15 +34,10 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 /// Parses one or more certificates in PEM format.
 pub fn parse_certificates(pem: &[u8]) -> io::Result<Vec<CertificateDer<'static>>> {
+    let (text, ..) = encoding_rs::UTF_8.decode(pem);
     // A bundle that was concatenated from several files may have a byte order mark before each certificate.
-    let pem = text_file::decode(pem);
-    let lines = pem.split_inclusive(|&byte| byte == b'\n');
-    let pem = Vec::from_iter(
-        lines
-            .flat_map(|line| line.strip_prefix(UTF8_BOM).unwrap_or(line))
-            .copied(),
-    );
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let text = text.replace('\u{feff}', "");
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Ok(_) => Err(io::Error::other("no certificate in PEM format found")),

@@ -48,7 +48,7 @@ pub struct MemoryBench {
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instance_count)]
     instances: usize,
     /// Type of lease: one per instance, or shared by several instances
-    #[arg(long, visible_alias = "hold", value_enum, value_name = "MODE", default_value = "own")]
+    #[arg(long, value_enum, value_name = "MODE", default_value = "own")]
     lease_mode: LeaseKind,
     /// Number of clients that register the instances
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_task_count)]
@@ -141,8 +141,6 @@ impl MemoryBench {
             LeaseKind::Shared => "shared",
         };
         parameters.insert("lease_mode".into(), lease_mode.into());
-        // The name in release 9021821.
-        parameters.insert("hold".into(), lease_mode.into());
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
         parameters.insert("settle".into(), duration_to_json(self.settle).into());

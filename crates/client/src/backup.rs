@@ -28,8 +28,7 @@ impl Client {
         })
     }
 
-    /// Reports that a backup is stored and verified, for the metric `roster_backup_age_seconds`. Nodes before version
-    /// 0.4.0 fail with `UNIMPLEMENTED`.
+    /// Reports that a backup is stored and verified, for the metric `roster_backup_age_seconds`.
     pub async fn confirm_snapshot(&self) -> Result<v1::ConfirmSnapshotResponse, Error> {
         let send = |channel, request| async move { ClusterClient::new(channel).confirm_snapshot(request).await };
         Ok(self

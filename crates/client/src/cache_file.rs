@@ -3,14 +3,12 @@
 use std::{
     fs::{self, File},
     io::{self, Read as _, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use tempfile::NamedTempFile;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
-
-use crate::random::random_u64;
 
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -20,8 +18,6 @@ pub(crate) trait CacheFormat: Clone + Send + Sync + 'static {
 
     /// The first line of the file.
     const MAGIC: &[u8];
-    /// The permissions of the file, before the umask applies.
-    const MODE: u32;
 
     fn encode(&self, value: &Self::Value) -> Vec<u8>;
 
@@ -78,7 +74,7 @@ impl<F: CacheFormat> CacheFile<F> {
 
     pub(crate) async fn save(&self, value: F::Value) -> Result<(), CacheError> {
         self.on_blocking_thread(move |cache| {
-            replace_file(&cache.path, &[F::MAGIC, &cache.format.encode(&value)].concat(), F::MODE)
+            replace_file(&cache.path, &[F::MAGIC, &cache.format.encode(&value)].concat())
         })
         .await
     }
@@ -125,24 +121,14 @@ fn read_after_magic(path: &Path, magic: &[u8]) -> io::Result<Option<Vec<u8>>> {
     Ok((start == magic).then_some(contents))
 }
 
-/// Replaces a file atomically. Several processes may do so at once.
-fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory)?;
-    }
-    let temporary = path.with_added_extension(format!("{:016x}.tmp", random_u64()));
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&temporary)?;
-    let result = file
-        .write_all(contents)
-        .and_then(|()| file.sync_data())
-        .and_then(|()| fs::rename(&temporary, path));
-    if result.is_err() {
-        // The first error is the one to report.
-        let _ = fs::remove_file(&temporary);
-    }
-    result
+/// Replaces a file atomically. Several processes may do so at once. Only the owner can read the new file, which matters
+/// because the value of a key may be a secret.
+fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(path);
+    fs::create_dir_all(directory)?;
+    let mut file = NamedTempFile::new_in(directory)?;
+    file.write_all(contents)?;
+    file.as_file().sync_data()?;
+    file.persist(path)?;
+    Ok(())
 }

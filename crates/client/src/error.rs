@@ -163,7 +163,7 @@ impl Error {
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self.code() {
-            // `FORMAT_NOT_ACTIVE` is transient: it clears once all nodes are upgraded.
+            // `FORMAT_NOT_ACTIVE` is transient: it clears once the cluster has raised its log format.
             Code::FailedPrecondition => self.reason() != Some(Reason::FormatNotActive),
             Code::InvalidArgument | Code::OutOfRange => true,
             _ if self.may_get_new_token() => false,

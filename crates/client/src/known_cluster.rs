@@ -1,4 +1,4 @@
-//! The cluster that a client expects behind its host names (ADR 48).
+//! The cluster that a client expects behind its host names (docs/design/members.md).
 //!
 //! Without an answer from DNS, a client uses an old address, which may belong to another cluster by now. Calls to host
 //! names therefore name the cluster that has responded last, and others refuse them. But a cluster can also be

@@ -1,4 +1,4 @@
-//! Connections to nodes that are known by host names (ADR 48).
+//! Connections to nodes that are known by host names (docs/design/members.md).
 
 use std::{
     sync::{Arc, OnceLock},

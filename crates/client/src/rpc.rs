@@ -61,28 +61,6 @@ macro_rules! unary_methods {
     };
 }
 
-impl Client {
-    /// Removes an instance. Succeeds even if the instance doesn't exist. A node before release 0.4.0 gets the request
-    /// without its `failure`.
-    pub async fn deregister(&self, mut request: v1::DeregisterRequest) -> Result<v1::DeregisterResponse, Error> {
-        loop {
-            let plain = (!request.failure.is_empty()).then(|| v1::DeregisterRequest {
-                failure: String::new(),
-                overdue: false,
-                ..request.clone()
-            });
-            match (self.deregister_as_it_is(request).await, plain) {
-                (Err(error), Some(plain)) if error.reason() == Some(Reason::FormatNotActive) => request = plain,
-                (result, _) => return result,
-            }
-        }
-    }
-
-    async fn deregister_as_it_is(&self, request: v1::DeregisterRequest) -> Result<v1::DeregisterResponse, Error> {
-        write_rpc!(self, RegistryClient::deregister, request)
-    }
-}
-
 unary_methods! {
     /// Registers an instance.
     ///
@@ -91,6 +69,8 @@ unary_methods! {
     fn register(RegisterRequest) -> RegisterResponse = write_rpc(RegistryClient::register);
     /// Atomically registers up to 1,000 instances, which share one lease or are permanent.
     fn batch_register(BatchRegisterRequest) -> BatchRegisterResponse = write_rpc(RegistryClient::batch_register);
+    /// Removes an instance. Succeeds even if the instance doesn't exist.
+    fn deregister(DeregisterRequest) -> DeregisterResponse = write_rpc(RegistryClient::deregister);
     /// Updates selected fields of an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
     fn update(UpdateRequest) -> UpdateResponse = write_rpc(RegistryClient::update);
     /// Forces an instance's status to DRAINING until [`Client::undrain`] is called, regardless of the status that its
@@ -139,9 +119,6 @@ unary_methods! {
     fn create_token(CreateTokenRequest) -> CreateTokenResponse = write_rpc(AuthClient::create_token);
     /// Reads one page of tokens.
     fn list_tokens(ListTokensRequest) -> ListTokensResponse = read_rpc(AuthClient::list_tokens);
-    /// Revokes a token, with the options of the request.
-    #[doc(hidden)]
-    fn revoke_token_with(RevokeTokenRequest) -> RevokeTokenResponse = write_rpc(AuthClient::revoke_token);
     /// Reads the tokens that have certain secrets.
     #[doc(hidden)]
     fn look_up_tokens(LookUpTokensRequest) -> LookUpTokensResponse = read_rpc(AuthClient::look_up_tokens);
@@ -288,12 +265,12 @@ impl Client {
         Ok(call.await?.response)
     }
 
-    /// Revokes a token. Succeeds even if the token doesn't exist.
-    pub async fn revoke_token(&self, name: &str) -> Result<v1::RevokeTokenResponse, Error> {
-        let request = v1::RevokeTokenRequest {
-            name: name.into(),
-            ..Default::default()
-        };
+    /// Revokes a token, given its name or a whole request. Succeeds even if the token doesn't exist.
+    pub async fn revoke_token(
+        &self,
+        token: impl Into<v1::RevokeTokenRequest>,
+    ) -> Result<v1::RevokeTokenResponse, Error> {
+        let request: v1::RevokeTokenRequest = token.into();
         write_rpc!(self, AuthClient::revoke_token, request)
     }
 

@@ -108,8 +108,7 @@ fn read(path: &Path) -> io::Result<AsciiMetadataValue> {
 }
 
 fn authorization(secret: &str) -> io::Result<AsciiMetadataValue> {
-    // A variable that was filled from a file still has the file's byte order mark.
-    let secret = secret.trim_start_matches('\u{feff}').trim();
+    let secret = text_file::trim_secret(secret);
     if !(1..=1_024).contains(&secret.len()) || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
         let message = "expected a single token without spaces, as printed by `roster auth token create`";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));

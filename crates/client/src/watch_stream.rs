@@ -1,4 +1,4 @@
-//! A WatchMany stream to one node, which the discoveries of a client share (ADR 63).
+//! A WatchMany stream to one node, which the discoveries of a client share (docs/design/clients.md).
 //!
 //! The node sends one PROGRESS message for all idle watches. Each [`Subscription`] gets a copy, and thus sees the same
 //! messages as on a stream of its own. The stream's clock dates the messages, so their age needs no further calls.
@@ -19,7 +19,7 @@ use roster_api::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Request, Status, transport::Channel};
+use tonic::{Request, Status, transport::Channel};
 
 use crate::{
     Clock, ClockInstant, lock,
@@ -105,7 +105,6 @@ impl WatchStream {
             stream: self,
             watch_id,
             messages,
-            first: None,
         }
     }
 }
@@ -121,28 +120,11 @@ pub(crate) struct Subscription {
     stream: Arc<WatchStream>,
     watch_id: i64,
     messages: mpsc::Receiver<Received>,
-    first: Option<Box<Received>>,
 }
 
 impl Subscription {
-    /// Waits for the first message. Returns `None` if the node refuses the request, as nodes up to version 0.3 do.
-    pub(crate) async fn opened(mut self) -> Result<Option<Self>, Status> {
-        // If the wait is canceled, the node is silent.
-        let silent = RetireOnDrop(Some(Arc::clone(&self.stream)));
-        match self.next().await {
-            Ok(first) => self.first = Some(Box::new(first)),
-            Err(status) if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) => return Ok(None),
-            Err(status) => return Err(status),
-        }
-        silent.disarm();
-        Ok(Some(self))
-    }
-
     /// Returns the watch's next message. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<Received, Status> {
-        if let Some(first) = self.first.take() {
-            return Ok(*first);
-        }
         let Some(received) = self.messages.recv().await else {
             return Err(lock(&self.stream.watches).failure.clone().unwrap_or_else(stream_closed));
         };
@@ -166,22 +148,6 @@ impl Drop for Subscription {
         let watch_id = self.watch_id;
         lock(&self.stream.watches).by_id.remove(&watch_id);
         send(&self.stream.requests, Action::Cancel(v1::CancelWatch { watch_id }));
-    }
-}
-
-struct RetireOnDrop(Option<Arc<WatchStream>>);
-
-impl RetireOnDrop {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for RetireOnDrop {
-    fn drop(&mut self) {
-        if let Some(stream) = &self.0 {
-            lock(&stream.watches).is_retired = true;
-        }
     }
 }
 

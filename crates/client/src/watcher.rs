@@ -102,7 +102,7 @@ pub struct Watcher {
     positioned_at: Option<ClockInstant>,
     arrival: ArrivalTime,
     age_tracker: Option<AgeTracker>,
-    /// True if the watch joins the client's shared stream, on nodes that can share progress.
+    /// True if the watch joins the client's shared stream.
     shares_stream: bool,
     /// The latest time at which the messages of a shared stream have shown the view to be current.
     confirmed_at: Option<ClockInstant>,
@@ -184,8 +184,10 @@ impl Watcher {
 
     /// Returns the time from which [`Watcher::age`] counts.
     pub(crate) fn current_at(&self) -> Option<ClockInstant> {
-        self.confirmed_at
-            .max(self.age_tracker.as_ref()?.current_at(self.position()?))
+        match &self.age_tracker {
+            Some(tracker) => tracker.current_at(self.position()?),
+            None => self.confirmed_at,
+        }
     }
 
     /// Puts the watch on the client's shared stream. The caller must keep reading, or the other watches stall too.
@@ -300,7 +302,7 @@ impl Watcher {
         };
         let waiting_since = self.client.now();
         let received = self.node.await_response(timeout, stream.next()).await?;
-        let (message, has_own_stream) = (&received.message, matches!(stream, Messages::Own(_)));
+        let message = &received.message;
         // After a pause of this process, a message may be of any age. Its position would pass for a recent one, and hide
         // a rollback of the cluster.
         if waiting_since.elapsed() > timeout {
@@ -310,7 +312,7 @@ impl Watcher {
         self.stable_at = self
             .stable_at
             .or_else(|| Some(self.client.now().after(STABLE_STREAM_DURATION)));
-        if let Some(tracker) = self.age_tracker.as_mut().filter(|_| has_own_stream) {
+        if let Some(tracker) = &mut self.age_tracker {
             tracker.follow_datacenter(&message.datacenter, &self.client, &self.node);
         }
         // With a datacenter, the header may name a remote cluster.
@@ -337,16 +339,8 @@ impl Watcher {
         }
         if self.shares_stream {
             let stream = self.node.shared_watch_stream(&self.client.options)?;
-            let subscription = stream.subscribe(request.clone(), self.positioned_at.map(ClockInstant::elapsed));
-            let waiting_since = self.client.now();
-            let opened = self.node.await_response(timeout, subscription.opened()).await?;
-            // As in `receive`, the first message mustn't have waited through a pause of this process.
-            if waiting_since.elapsed() > timeout {
-                return Err(self.node.error(ErrorKind::Timeout(timeout)));
-            }
-            if let Some(subscription) = opened {
-                return Ok(Messages::Shared(subscription));
-            }
+            let position_age = self.positioned_at.map(ClockInstant::elapsed);
+            return Ok(Messages::Shared(stream.subscribe(request, position_age)));
         }
         let mut request = self.node.request(request);
         if let Some(age_ms) = self

@@ -12,11 +12,10 @@
 //! lease time jump forward, and leases renewed while the clock was stopped would expire early.
 
 mod commit_times;
-mod deprecated;
 
 use std::time::Duration;
 
-pub use self::{commit_times::CommitTimes, deprecated::*};
+pub use self::commit_times::CommitTimes;
 use crate::model::LeaseTime;
 
 /// Monotonic time, measured from an arbitrary process-local epoch.

@@ -1,8 +1,7 @@
 //! The registry's types, state machine, encodings and watches, and the client for stored keys.
 //!
-//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+//! This crate is a part of `roster`, and has no interface of its own. See `ARCHITECTURE.md`.
 
-#[doc(hidden)]
 pub mod key_client;
 pub mod lease_clock;
 pub mod model;

@@ -1,6 +1,6 @@
 //! Replication: Raft, its storage, and the connections between nodes.
 //!
-//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+//! This crate is a part of `roster`, and has no interface of its own. See `ARCHITECTURE.md`.
 #![cfg(feature = "server")]
 
 pub mod peer;
@@ -9,4 +9,4 @@ pub mod storage;
 pub mod transport;
 
 use roster_core::{lease_clock, model, registry, watch, wire};
-use roster_runtime::{blocking, budget, files, listen, metrics, quota, throttle, tls};
+use roster_runtime::{blocking, budget, files, listen, metrics, throttle, tls};

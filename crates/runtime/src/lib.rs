@@ -1,12 +1,11 @@
 //! Limits, ports, files and metrics. Nothing here knows the registry.
 //!
-//! This crate is a part of `roster`, which re-exports its public modules. See `ARCHITECTURE.md`.
+//! This crate is a part of `roster`, and has no interface of its own. See `ARCHITECTURE.md`.
 
 pub mod files;
 mod limits;
 pub mod metrics;
 mod net;
-#[doc(hidden)]
 pub mod tls;
 
 pub use self::{

@@ -1,4 +1,5 @@
-//! etcd's JSON gateway, which serves each method of etcd's API at a path such as `POST /v3/kv/range` (ADR 40).
+//! etcd's JSON gateway, which serves each method of etcd's API at a path such as `POST /v3/kv/range`
+//! (docs/design/api.md).
 
 mod error;
 mod request;
@@ -30,9 +31,9 @@ use super::{
 };
 use crate::{
     allowed_hosts::AllowedHosts,
+    budget::Budget,
     fair_queue::for_client,
     model::limits::MESSAGE_MAX_BYTES,
-    quota::Quota,
     service::{Api, bearer_token, unsupported_etcd_call},
 };
 
@@ -47,7 +48,7 @@ const FORWARDED_HEADERS: [(&str, &str); 2] = [
 /// The methods that may occupy a connection indefinitely, and therefore count as event streams.
 const LONG_METHODS: [&str; 4] = ["Watch", "Lock", "Campaign", "Observe"];
 
-pub(super) async fn serve(api: Api, hosts: &AllowedHosts, streams: &Quota, mut head: Parts, body: Body) -> Response {
+pub(super) async fn serve(api: Api, hosts: &AllowedHosts, streams: &Budget, mut head: Parts, body: Body) -> Response {
     let method = match find_method(&head) {
         Ok(method) => method,
         Err(error) => return error_response(error),
@@ -103,7 +104,7 @@ fn take_token(headers: &mut HeaderMap) -> Option<HeaderValue> {
 async fn call(
     api: &Api,
     method: &MethodDescriptor,
-    streams: &Quota,
+    streams: &Budget,
     credential: Credential,
     head: &Parts,
     body: Body,
@@ -118,7 +119,7 @@ async fn call(
     let permits = if LONG_METHODS.contains(&method.name()) {
         Some((
             acquire_stream_permit(streams)?,
-            api.reserve_event_stream(streams.limit())?,
+            api.reserve_event_stream(streams.capacity())?,
         ))
     } else {
         None

@@ -18,7 +18,8 @@ const MESSAGES_MAX: usize = 1_000;
 /// Returns the encoded messages of a body. Only a method with a request stream may have several.
 pub(super) async fn parse(method: MethodDescriptor, body: Bytes) -> Result<Vec<Bytes>> {
     let conversion = grpc::convert(body.len() * PARSING_COST_FACTOR, move || {
-        match text_file::decode(&body).trim_ascii() {
+        let text = text_file::decode(&body).map_err(|error| Error::invalid("body", error))?;
+        match text.as_bytes().trim_ascii() {
             text if method.is_client_streaming() => parse_sequence(&method.input(), text),
             b"" => Ok(vec![Bytes::new()]),
             text => Ok(vec![parse_message(&method.input(), text)?]),

@@ -7,12 +7,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeMap,
-    io::Write as _,
-    ops::Range,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, io::Write as _, ops::Range};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use prost::{
@@ -170,18 +165,18 @@ impl<'a> Writer<'a> {
 
     fn write_timestamp(&mut self, encoded: &[u8]) -> Option<()> {
         let timestamp = prost_types::Timestamp::decode(encoded).ok()?;
-        let (Ok(seconds), Ok(nanos)) = (u32::try_from(timestamp.seconds), u32::try_from(timestamp.nanos)) else {
+        let (Ok(seconds), nanos @ 0..1_000_000_000) = (u32::try_from(timestamp.seconds), timestamp.nanos) else {
             return write!(self.json, "{timestamp}").ok();
         };
-        // humantime is several times as fast as prost.
-        let format = match nanos {
-            0 => humantime::format_rfc3339_seconds,
-            _ if nanos % 1_000_000 == 0 => humantime::format_rfc3339_millis,
-            _ if nanos % 1_000 == 0 => humantime::format_rfc3339_micros,
-            _ => humantime::format_rfc3339_nanos,
+        // prost's formatting is slow.
+        let digits = match nanos {
+            0 => 0,
+            _ if nanos % 1_000_000 == 0 => 3,
+            _ if nanos % 1_000 == 0 => 6,
+            _ => 9,
         };
-        let time = SystemTime::UNIX_EPOCH + Duration::new(seconds.into(), nanos);
-        write!(self.json, "{}", format(time)).ok()
+        let time = jiff::Timestamp::new(seconds.into(), nanos).ok()?;
+        write!(self.json, "{time:.digits$}").ok()
     }
 
     fn quote(&mut self, write: impl FnOnce(&mut Self) -> Option<()>) -> Option<()> {

@@ -110,7 +110,7 @@ async fn other_name(client: &Client, config: &RemoteConfig) -> Result<Option<Str
     let is_other = |name: &String| name != config.name.as_str() && name != DatacenterName::default().as_str();
     match client.datacenters().await {
         Ok(response) => Ok(Some(response.local).filter(is_other)),
-        // A release without datacenters doesn't have this call.
+        // The mirror's own watch reports why the remote refuses its calls.
         Err(error) if error.is_permanent() => Ok(None),
         Err(error) => Err(error.to_string()),
     }

@@ -1,4 +1,5 @@
-//! The node's mirrors of other clusters (ADR 45). They live in memory, and never change replicated data.
+//! The node's mirrors of other clusters (docs/design/other-registries.md). They live in memory, and never change
+//! replicated data.
 
 mod follower;
 mod mirror;

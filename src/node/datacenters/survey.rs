@@ -1,4 +1,4 @@
-//! Finds out whether another member has a better mirror of a remote (ADR 48).
+//! Finds out whether another member has a better mirror of a remote (docs/design/other-registries.md).
 //!
 //! If only this node has lost its link, its clients should use that member. If all have, no client gains by moving.
 
@@ -55,7 +55,7 @@ async fn ask(node: &Node, member: NodeId, remote: &Remote, request: ForwardPageR
     };
 }
 
-/// Returns a list of the remote that is cheap to scan and has no results. Nodes of earlier releases answer it too.
+/// Returns a list of the remote that is cheap to scan and has no results.
 fn empty_list(remote: &Remote) -> ForwardPageRequest {
     const ANY_NAME: &str = "age-probe";
     let Selector { namespace, scope, .. } = remote.config.import.selector();

@@ -7,8 +7,8 @@ use super::{
     problem::{Problem, join_names},
 };
 use crate::{
+    budget::Budget,
     node::{AlarmKind, Node},
-    quota::Quota,
     raft::{DiskSpace, Role},
     server::disk::DiskStatus,
     service, telemetry,
@@ -81,8 +81,8 @@ fn describe_stale_remotes(node: &Node) -> Option<String> {
     (!names.is_empty()).then(|| format!("has no recent copy of the datacenter {}", names.join(", or of ")))
 }
 
-fn describe_high_connection_usage(connections: &Quota) -> Option<String> {
-    let limit = connections.limit();
+fn describe_high_connection_usage(connections: &Budget) -> Option<String> {
+    let limit = connections.capacity();
     (connections.used() * 10 >= limit * 9).then(|| format!("has used 90 % of its {limit} client connections"))
 }
 

@@ -1,4 +1,4 @@
-//! Raises and clears a node's alarms (ADR 26).
+//! Raises and clears a node's alarms (docs/design/api.md).
 //!
 //! Alarms are not stored or replicated. Each check re-evaluates its conditions, so an alarm clears automatically once
 //! its problem is resolved. Every node checks itself, and the leader also checks the other members.

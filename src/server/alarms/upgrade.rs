@@ -9,6 +9,7 @@ use super::problem::{Problem, join_names};
 use crate::{
     model::{NodeId, NodeName},
     node::{AlarmKind, Node},
+    registry::Format,
     wire::{
         internal::{ClusterRequest, cluster_request::Request},
         v1,
@@ -66,9 +67,14 @@ fn describe_versions(versions: &BTreeMap<NodeName, String>) -> Option<String> {
     (parts.len() > 1).then(|| format!("the members run different versions: {}", parts.join("; ")))
 }
 
-/// Returns a description of the problem if the active log format is older than the newest format that the `format_max`
-/// setting allows.
+/// Returns a description of the problem if `format_max` pins a format that refuses writes, or if the active log format is
+/// older than the newest one that it allows.
 fn describe_outdated_format(active: u32, newest: u32, format_max: u32) -> Option<String> {
+    if (1..Format::OLDEST_WRITABLE).contains(&format_max) {
+        return Some(format!(
+            "the cluster refuses writes in log format {active}: run `roster cluster settings format-max=auto`"
+        ));
+    }
     let wanted = if format_max == 0 {
         newest
     } else {
@@ -93,13 +99,15 @@ mod tests {
     }
 
     #[test]
-    fn pinned_format_is_not_a_problem() {
+    fn only_a_pinned_format_that_refuses_writes_is_a_problem() {
         for (active, newest, format_max, is_problem) in [
-            (1, 1, 0, false),
-            (1, 2, 0, true),
-            (1, 2, 1, false),
-            (1, 3, 2, true),
-            (1, 1, 2, false),
+            (4, 4, 0, false),
+            (4, 5, 0, true),
+            (4, 5, 4, false),
+            (4, 6, 5, true),
+            (4, 4, 5, false),
+            (3, 4, 0, true),
+            (3, 4, 3, true),
         ] {
             let text = describe_outdated_format(active, newest, format_max);
             assert_eq!(text.is_some(), is_problem, "{active}, {newest}, {format_max}");

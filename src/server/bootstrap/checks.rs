@@ -1,9 +1,10 @@
 //! Checks that the other nodes' Hello responses agree with this node's settings and data.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 
 use crate::{
     model::{ClusterId, Member, NodeName},
+    node::check_member_format,
     peer::{Peers, host_name},
     server::error::ServerError,
     storage::Identity,
@@ -71,6 +72,26 @@ pub(in crate::server) async fn check_peer_cluster_ids(
         }
     }
     result
+}
+
+/// Fails if a member runs a release that is too old. That stops a rolling upgrade from such a release at its first node,
+/// which can still be rolled back.
+pub(in crate::server) async fn check_peer_releases(
+    identity: &Identity,
+    members: Vec<Member>,
+    peers: &Peers,
+) -> Result<(), ServerError> {
+    let others = members.iter().filter(|member| member.node_id != identity.node_id);
+    let check = async |member: &Member| match peers.hello(&member.peer_address).await {
+        Ok(hello) if hello.cluster_id == identity.cluster_id.to_string() => {
+            check_member_format(&hello.name, hello.format)
+        }
+        Ok(_) | Err(_) => Ok(()),
+    };
+    try_join_all(others.map(check))
+        .await
+        .map(drop)
+        .map_err(ServerError::Bootstrap)
 }
 
 /// Returns false if a host name has led to another node, because DNS may only be outdated. An IP address is an error.

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     model::{ClusterId, Member},
+    node::check_member_format,
     peer::{BootstrapHandler as _, Peers},
     server::error::ServerError,
     storage::Identity,
@@ -44,6 +45,7 @@ impl Bootstrap {
                 if *name != self.name {
                     check_is_waiting(&hello, cluster_id, self.ancestor.is_some())?;
                 }
+                check_member_format(&hello.name, hello.format).map_err(ServerError::Bootstrap)?;
                 self.common_format.fetch_min(hello.format, Ordering::SeqCst);
                 infos.push(NodeInfo {
                     node_id,

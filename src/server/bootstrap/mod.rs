@@ -2,7 +2,7 @@
 //!
 //! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty, and the
 //! nodes in `--join` have reported that no cluster is running. A cluster may have outgrown these lists, so the first
-//! node also waits a moment, and gives up if a running cluster calls any of the listed nodes (ADR 33).
+//! node also waits a moment, and gives up if a running cluster calls any of the listed nodes (docs/design/members.md).
 //!
 //! The first node generates and persists a cluster id, and sends the id to the other nodes, which persist it before
 //! responding. When all have responded, the first node initializes the Raft log. A node neither votes nor appends until

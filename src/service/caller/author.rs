@@ -1,4 +1,4 @@
-//! Names the author of a write, and the owner of a watch (ADR 55).
+//! Names the author of a write, and the owner of a watch (docs/design/keys.md).
 
 use http::{HeaderName, HeaderValue};
 use roster_api::ON_BEHALF_OF_KEY;

@@ -388,9 +388,7 @@ impl Caller {
     ) -> Result<(Revision, Outcome), CallError> {
         let (node, command) = (&self.0.node, &write.request.command);
         let leases = self.authorize_command(command)?;
-        if let Some((format, feature)) = command.required_format() {
-            Box::pin(self.require_format(format, feature, deadline)).await?;
-        }
+        self.check_format(command, deadline).await?;
         let (token, view) = (self.token(), node.hub().view());
         let guard = match self
             .limits()

@@ -1,37 +1,66 @@
-//! Rejects the writes that need a newer log format than the cluster uses (ADR 16).
+//! Refuses writes while the cluster's data is in a log format that this release only reads (docs/design/storage.md).
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
 
 use super::{CallError, Caller};
 use crate::{
-    node::NodeError,
+    registry::{Command, Format, SettingsChange, State},
     wire::{ApiError, Reason, request::ReadOptions},
 };
 
-impl Caller {
-    /// Returns true if the cluster uses `format` or a newer one. The format never decreases, so only a negative answer
-    /// needs a quorum.
-    pub(in crate::service) async fn has_format(&self, format: u32, deadline: Instant) -> Result<bool, NodeError> {
-        let node = &self.0.node;
-        if node.hub().view().state.format().number >= format {
-            return Ok(true);
-        }
-        let (state, _) = node.read(ReadOptions::default(), deadline).await?;
-        Ok(state.format().number >= format)
-    }
+/// The longest time for which a write waits for the leader to raise the format.
+const RAISE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-    pub(super) async fn require_format(&self, format: u32, feature: &str, deadline: Instant) -> Result<(), CallError> {
-        if self.has_format(format, deadline).await? {
+impl Caller {
+    /// Fails unless the cluster's format allows `command`. The format never decreases, so only a refusal needs a quorum.
+    pub(super) async fn check_format(&self, command: &Command, deadline: Instant) -> Result<(), CallError> {
+        if is_writable(&self.0.node.hub().view().state) || only_sets_format_max(command) {
             return Ok(());
         }
-        Err(self.deny_without_audit(format_not_active(format, feature)).into())
+        Box::pin(self.wait_for_raise(deadline)).await
+    }
+
+    async fn wait_for_raise(&self, deadline: Instant) -> Result<(), CallError> {
+        let (node, hub) = (&self.0.node, self.0.node.hub());
+        let (state, _) = node.read(ReadOptions::default(), deadline).await?;
+        if !state.is_pinned_to_old_format() {
+            // Leave time for the refusal to reach the caller.
+            let patience = RAISE_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            let raised = hub.wait_for_format(Format::OLDEST_WRITABLE);
+            let _ = timeout_at(Instant::now() + patience, raised).await;
+        }
+        require_writable_format(&hub.view().state).map_err(|error| self.deny_without_audit(error).into())
     }
 }
 
-pub(in crate::service) fn format_not_active(format: u32, feature: &str) -> ApiError {
-    let message = format!(
-        "{feature} needs log format {format}, which becomes active a minute after all nodes have been upgraded, \
-         unless the format-max setting is lower"
-    );
-    ApiError::new(Reason::FormatNotActive, message)
+fn is_writable(state: &State) -> bool {
+    state.format().number >= Format::OLDEST_WRITABLE
+}
+
+fn only_sets_format_max(command: &Command) -> bool {
+    let Command::ChangeSettings(change) = command else {
+        return false;
+    };
+    let unpinning = SettingsChange {
+        format_max: change.format_max,
+        ..SettingsChange::default()
+    };
+    *change == unpinning
+}
+
+/// Fails with the step that lets the leader raise an old format.
+pub(in crate::service) fn require_writable_format(state: &State) -> Result<(), ApiError> {
+    if is_writable(state) {
+        return Ok(());
+    }
+    let step = if state.is_pinned_to_old_format() {
+        "run `roster cluster settings format-max=auto`"
+    } else {
+        "the leader raises it once no member runs a release before 0.4.0"
+    };
+    let (active, needed) = (state.format().number, Format::OLDEST_WRITABLE);
+    let message = format!("the cluster's data is in log format {active}, but this call needs {needed}: {step}");
+    Err(ApiError::new(Reason::FormatNotActive, message))
 }

@@ -1,4 +1,4 @@
-//! Authentication and authorization (ADR 25).
+//! Authentication and authorization (docs/design/access.md).
 //!
 //! [`Api`](super::Api) identifies the client, and attaches a [`Caller`] to the request. Handlers can only reach the
 //! node through the `Caller`'s `authorize` methods, so a handler that skips authorization doesn't compile.
@@ -9,6 +9,7 @@
 //! | `authorize` | the checks for services, keys, leases and writes |
 //! | `audit` | the audit log |
 //! | `author` | the author of a write, for the history |
+//! | `format_gate` | refusing writes while the data is in an old log format |
 
 mod audit;
 mod authenticate;
@@ -36,7 +37,7 @@ use crate::{
     wire::{ApiError, Reason, WriteOutcome},
 };
 
-pub(super) use self::{authorize::CallError, format_gate::format_not_active};
+pub(super) use self::{authorize::CallError, format_gate::require_writable_format};
 
 /// The identity and connection of the client that made an RPC. Each RPC has its own `Caller`, whose clones share the
 /// same state.

@@ -1,4 +1,4 @@
-//! Converts Roster's additions to etcd's messages, which the agent and `roster import` use (ADR 38).
+//! Converts Roster's additions to etcd's messages, which the agent and `roster import` use (docs/design/keys.md).
 
 use tonic::Status;
 

@@ -1,4 +1,5 @@
-//! The history that imports haven't copied. To the readers of its keys, and only to them, it looks compacted (ADR 57).
+//! The history that imports haven't copied. To the readers of its keys, and only to them, it looks compacted
+//! (docs/design/other-registries.md).
 //!
 //! Each gap is a stored key under the built-in mount, which hides it from clients.
 
@@ -9,7 +10,6 @@ use tonic::Status;
 use super::AuthorizedCall;
 use crate::{
     model::{KeyRange, Revision},
-    registry::Format,
     wire::etcd::{HistoryGap, PutRequest, RequestOp, TxnRequest, TxnResponse, request_op::Request as Operation},
 };
 
@@ -24,9 +24,6 @@ impl AuthorizedCall {
     ) -> Result<TxnResponse, Status> {
         if !(request.compare.is_empty() && request.success.is_empty() && request.failure.is_empty()) {
             return Err(Status::invalid_argument("a history_gap only goes with a min_revision"));
-        }
-        if self.linearizable_state(deadline).await?.format().number < Format::THIRD {
-            return Err(Status::failed_precondition("a history_gap needs log format 3"));
         }
         let put = PutRequest {
             key: format!("{PREFIX}{:016x}", gap.id).into(),

@@ -16,7 +16,7 @@ use crate::{
         KeyRange, Revision, Role,
         limits::{TXN_ELEMENTS_MAX, TXN_OPERATIONS_MAX, VALUE_MAX_BYTES},
     },
-    registry::{Format, Outcome},
+    registry::Outcome,
     service::{
         call::{RpcResult, deadline},
         limits::connection::Charge,
@@ -101,7 +101,7 @@ impl Kv for EtcdApi {
         Ok(Response::new(response))
     }
 
-    /// Hides older revisions from clients; in format 1, only on this node. Frees no memory, because the histories are
+    /// Hides older revisions from clients. Frees no memory, because the histories are
     /// compacted automatically.
     async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let all_keys = KeyRange::with_prefix(b"");
@@ -113,7 +113,7 @@ impl Kv for EtcdApi {
         if requested > current {
             return Err(error::future_revision());
         }
-        if state.format().number >= Format::SECOND && requested.0 > 0 {
+        if requested.0 > 0 {
             let result = call.write(WriteRequest::Compact(requested.0), deadline).await?;
             if result.map_err(error::from_node)?.1 != (Outcome::Compacted { changed: true }) {
                 return Err(error::compacted());

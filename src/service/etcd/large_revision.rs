@@ -1,4 +1,4 @@
-//! Encodes the events of a large revision in chunks (ADR 30).
+//! Encodes the events of a large revision in chunks (docs/design/watches.md).
 //!
 //! Clients resume after the last revision that they have seen, so all events of a revision must arrive in one message.
 //! Deleting a range or revoking a lease can make that message far too large to buffer for each watcher. The node

@@ -10,14 +10,14 @@ use super::{AuthorizedCall, EtcdApi, error, range::RESPONSE_MAX_BYTES, require_l
 use crate::{
     model::{
         Role,
-        limits::{LONG_TTL_MAX_MS, TTL_MAX_MS, TTL_MIN_MS},
+        limits::{LONG_TTL_MAX_MS, TTL_MIN_MS},
     },
     mount::{
         Adapter,
         etcd::{lease_from_etcd, lease_to_etcd},
     },
     node::RenewalPace,
-    registry::{Format, Outcome, RenewalOutcome},
+    registry::{Outcome, RenewalOutcome},
     service::{
         call::{RpcResult, deadline},
         shared::{
@@ -69,19 +69,10 @@ impl Lease for EtcdApi {
             }
             _ => {}
         }
-        let mut ttl_ms = u64::try_from(ttl)
+        let ttl_ms = u64::try_from(ttl)
             .unwrap_or(0)
             .saturating_mul(1_000)
             .clamp(TTL_MIN_MS, LONG_TTL_MAX_MS);
-        if ttl_ms > TTL_MAX_MS
-            && !call
-                .caller
-                .has_format(Format::SECOND, deadline)
-                .await
-                .map_err(error::from_node)?
-        {
-            ttl_ms = TTL_MAX_MS;
-        }
         let request = v1::GrantLeaseRequest {
             lease_id: chosen.unwrap_or_default().as_i64(),
             ttl: Some(duration_to_proto(Duration::from_millis(ttl_ms))),

@@ -19,7 +19,7 @@ use crate::{
         requests,
     },
     node::NodeError,
-    registry::{Format, Outcome, Rejection, State},
+    registry::{Outcome, Rejection, State},
     throttle::Throttle,
     wire::{
         command::WriteRequest,
@@ -93,7 +93,7 @@ impl AuthorizedCall {
             None if lease_id == 0 => LeaseMode::Permanent,
             None => return Err(error::lease_not_found().into()),
         };
-        let spec = parse_record(state, mount, key, value).map_err(Status::invalid_argument)?;
+        let spec = parse_record(mount, key, value).map_err(Status::invalid_argument)?;
         let current = state.instance(&spec.key).map(Arc::as_ref);
         let is_shown = |kv: &KeyValue| {
             current.is_some_and(|it| {
@@ -161,14 +161,10 @@ impl AuthorizedCall {
     }
 }
 
-fn parse_record(state: &State, mount: &Mount, key: &str, value: &[u8]) -> Result<InstanceSpec, String> {
+fn parse_record(mount: &Mount, key: &str, value: &[u8]) -> Result<InstanceSpec, String> {
     static LOG: Throttle = Throttle::new(Duration::from_secs(10));
     mount.parse_record(key, value).or_else(|reason| {
-        // Nodes of earlier releases wouldn't show such a record.
-        let Some(spec) = mount
-            .parse_irregular(key, value)
-            .filter(|_| state.format().number >= Format::THIRD)
-        else {
+        let Some(spec) = mount.parse_irregular(key, value) else {
             return Err(reason);
         };
         if spec.status != InstanceStatus::Up && LOG.allow() {

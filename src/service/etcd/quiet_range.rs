@@ -1,4 +1,4 @@
-//! Lets a watch continue past compacted revisions in which its range didn't change (ADR 34).
+//! Lets a watch continue past compacted revisions in which its range didn't change (docs/design/watches.md).
 //!
 //! The range is *quiet* if none of its keys, as of the compaction revision, was modified after the watch's start
 //! revision, and none was deleted in between. The events of the start revision itself are rebuilt, without `prev_kv`.

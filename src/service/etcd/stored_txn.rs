@@ -305,7 +305,7 @@ fn take_branch(branch: &mut [RequestOp]) -> Vec<internal::KeyWrite> {
                 mem::take(&mut delete.key),
                 mem::take(&mut delete.range_end),
             )),
-            // This transaction always succeeds. Inlined, it also works in format 1.
+            // This transaction always succeeds, so its writes can take its place.
             Operation::RequestTxn(nested) if nested.compare.is_empty() => {
                 writes.extend(take_branch(&mut nested.success));
                 continue;

@@ -6,7 +6,7 @@
 //!
 //! A request doesn't name the cluster that its revision comes from. A client that outlives its cluster therefore asks
 //! the new one for a future revision, and would miss all changes up to it. With `--cancel-future-watches`, the node
-//! cancels such watches, too (ADR 21).
+//! cancels such watches, too (docs/design/storage.md).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Limits how often a lease earns credit for input, so that renewing one lease in a loop can't cover a flood (ADR 25).
+//! Limits how often a lease earns credit for input, so that renewing one lease in a loop can't cover a flood
+//! (docs/design/overload.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Paces the input of client connections with fair queues, so that floods of frames can't delay renewals (ADR 25).
+//! Paces the input of client connections with fair queues, so that floods of frames can't delay renewals
+//! (docs/design/overload.md).
 //!
 //! TLS and HTTP process a connection's input before admission control sees a call, and some records and frames never
 //! become a call. The socket's input therefore waits in a queue, which releases one chunk at a time and yields to the

@@ -1,4 +1,4 @@
-//! The key under which the budgets and queues count a token's usage (ADR 28).
+//! The key under which the budgets and queues count a token's usage (docs/design/overload.md).
 
 use crate::{budget, model::Token};
 

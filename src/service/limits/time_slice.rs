@@ -1,4 +1,4 @@
-//! Shares the async worker threads fairly among tokens (ADR 29).
+//! Shares the async worker threads fairly among tokens (docs/design/overload.md).
 //!
 //! tokio runs tasks in the order in which they wake up. A client that wakes thousands of tasks at once would therefore
 //! delay all other clients, regardless of what those tasks do. To prevent this, all tasks that run on behalf of a token

@@ -9,8 +9,8 @@ use tokio::{sync::mpsc, time::Instant};
 use tonic::Status;
 
 use crate::{
+    budget::Budget,
     node::{Freshness, NodeError},
-    quota::Quota,
     service::{
         call::header,
         caller::Caller,
@@ -41,12 +41,12 @@ impl Write for ChunkSender {
 
 pub(super) async fn save(
     caller: &Caller,
-    backups: &Quota,
+    backups: &Budget,
     deadline: Instant,
 ) -> Result<ResponseStream<v1::SaveSnapshotResponse>, Status> {
     let node = caller.authorize_backup("save a backup")?;
     let busy = || read_error(NodeError::Overloaded { call_kind: "backups" });
-    let permit = backups.try_acquire().ok_or_else(busy)?;
+    let permit = backups.try_acquire(None, 1).map_err(|_| busy())?;
     // After a linearizable read, the local state includes every write that was acknowledged before the call.
     node.read(ReadOptions::default(), deadline).await.map_err(read_error)?;
     let backup = node.raft().backup().await;

@@ -8,11 +8,11 @@ use tonic::{Request, Response, Status};
 use super::{backup, last_backup::LastBackup, members};
 use crate::{
     blocking,
+    budget::Budget,
     model::{Member, MemberRole, Role},
     mount::Adapter,
     node::{Alarm, Node, StopPhase},
     peer::PeerError,
-    quota::Quota,
     registry::Outcome,
     service::{
         call::{RpcResult, deadline, stale_header},
@@ -39,7 +39,7 @@ use crate::{
 
 pub(in crate::service) struct ClusterService {
     /// Allows only one backup at a time, because each backup pins an old version of the state in memory.
-    backups: Quota,
+    backups: Budget,
     last_backup: Arc<LastBackup>,
 }
 
@@ -83,7 +83,7 @@ fn alarm_to_proto(alarm: &Alarm) -> v1::Alarm {
 impl ClusterService {
     pub(in crate::service) fn new(last_backup: Arc<LastBackup>) -> Self {
         Self {
-            backups: Quota::new(1),
+            backups: Budget::new(1),
             last_backup,
         }
     }

@@ -1,17 +1,15 @@
 //! The `roster.v1.History` service.
 
 use prost::Message as _;
-use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::{timeline, watchers::list_watchers};
 use crate::{
     model::{KeyRange, Role},
-    node::Node,
-    registry::{Format, Outcome, State},
+    registry::Outcome,
     service::{
         call::{RpcResult, deadline},
-        caller::{Caller, format_not_active},
+        caller::Caller,
         shared::{
             paging::{PAGE_MAX_BYTES, fill},
             reads::read,
@@ -22,7 +20,7 @@ use crate::{
     wire::{
         command::WriteRequest,
         history::{event_to_proto, version_to_proto},
-        request::{self, ReadOptions},
+        request,
         server_stubs::history_server::History,
         v1,
     },
@@ -39,7 +37,7 @@ impl History for HistoryService {
         let caller = Caller::of(&request);
         let (service, options) = request::explain_service(request.get_ref()).map_err(read_error)?;
         let node = caller.authorize_service(Role::Read, &service.0, &service.1)?;
-        let (header, state) = read_events(node, options, deadline(request.metadata())).await?;
+        let (header, state) = read(node, options, deadline(request.metadata())).await?;
         let history = state.service_history();
         Ok(Response::new(v1::ExplainServiceResponse {
             header: Some(header),
@@ -55,7 +53,7 @@ impl History for HistoryService {
         let caller = Caller::of(&request);
         let list = request::list_lost_services(request.get_ref()).map_err(read_error)?;
         let node = caller.authorize_namespace(Role::Read, list.namespace.as_ref())?;
-        let (header, state) = read_events(node, list.read, deadline(request.metadata())).await?;
+        let (header, state) = read(node, list.read, deadline(request.metadata())).await?;
         let respond = move || {
             let losses = state
                 .service_history()
@@ -106,7 +104,7 @@ impl History for HistoryService {
         let node = caller.authorize_range(Role::Read, &range)?;
         // The grant for a mounted key is that of its service, which must not reveal a stored key from before the mount.
         let is_stored = !range.is_inside_mount(node.mounts());
-        let (header, state) = read_events(node, options, deadline).await?;
+        let (header, state) = read(node, options, deadline).await?;
         let respond = move || {
             let versions = state
                 .versions_of(&key)
@@ -137,30 +135,4 @@ impl History for HistoryService {
         let response = timeline::list_timeline(caller, request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
-}
-
-async fn read_events(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
-    read_history(
-        node,
-        options,
-        deadline,
-        Format::THIRD,
-        "the history of services and keys",
-    )
-    .await
-}
-
-/// Fails before `format`, where an empty history would pass for good news.
-pub(super) async fn read_history(
-    node: &Node,
-    options: ReadOptions,
-    deadline: Instant,
-    format: u32,
-    feature: &str,
-) -> Result<(v1::Header, State), Status> {
-    let (header, state) = read(node, options, deadline).await?;
-    if state.format().number < format {
-        return Err(format_not_active(format, feature).into_status());
-    }
-    Ok((header, state))
 }

@@ -6,7 +6,6 @@
 //! | `members`, `backup` | membership changes and backups, for `cluster` |
 //! | `watch`, `watch_feed`, `watch_many`, `watch_progress`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
-//! | `failures` | failed instances in an older log format |
 //! | `explain` | the recent changes of an instance |
 //! | `timeline`, `watchers` | the timeline, earlier keys, and the callers that watch a service, for `history` |
 
@@ -16,7 +15,6 @@ pub(super) mod cluster;
 pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
-mod failures;
 pub(super) mod history;
 mod ignored_field;
 mod keep_alive;

@@ -8,7 +8,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     drains::{LIST_DRAINS_METHOD, count_watchers, list_drains},
     explain::explain_instance,
-    failures,
     ignored_field::IgnoredField,
     watch::serve_watch,
     watch_many::serve_watch_many,
@@ -123,10 +122,7 @@ impl Registry for RegistryService {
         }))
     }
 
-    async fn deregister(&self, mut request: Request<v1::DeregisterRequest>) -> RpcResult<v1::DeregisterResponse> {
-        if !request.get_ref().failure.is_empty() {
-            Box::pin(failures::omit_in_old_format(&mut request)).await?;
-        }
+    async fn deregister(&self, request: Request<v1::DeregisterRequest>) -> RpcResult<v1::DeregisterResponse> {
         let (header, outcome) = write(request.map(WriteRequest::Deregister)).await?;
         let Outcome::Deregistered { existed } = outcome else {
             return Err(unexpected_outcome());

@@ -1,22 +1,23 @@
-//! Implements ListTimeline and ListKeysAt (ADR 62).
+//! Implements ListTimeline and ListKeysAt (docs/design/keys.md).
 
-use std::time::{Duration, UNIX_EPOCH};
-
+use jiff::Timestamp;
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::history::read_history;
 use crate::{
     model::{KeyRange, Role, TokenName, limits::KEY_MAX_BYTES},
-    registry::{EarlierKey, Format, KeysPoint, MissingVersions, State, TimelineEntry, TimelineSubject, TimelineTable},
+    registry::{EarlierKey, KeysPoint, MissingVersions, State, TimelineEntry, TimelineSubject, TimelineTable},
     service::{
-        caller::Caller,
-        shared::paging::{PAGE_MAX_BYTES, fill},
+        caller::{Caller, require_writable_format},
+        shared::{
+            paging::{PAGE_MAX_BYTES, fill},
+            reads::read,
+        },
         status::read_error,
     },
     wire::{
-        FieldErrors, Path,
+        ApiError, FieldErrors, Path,
         history::version_to_proto,
         request::{self, ListTimeline},
         text::truncate,
@@ -39,7 +40,9 @@ pub(super) async fn list_timeline(
         (Some(namespace), Some(service)) => caller.authorize_service(Role::Read, namespace, service)?,
         _ => caller.authorize_any(Role::Read)?,
     };
-    let (header, state) = read_history(node, list.read, deadline, Format::FOURTH, "the timeline").await?;
+    let (header, state) = read(node, list.read, deadline).await?;
+    // An older format has no timeline, and an empty one would pass for good news.
+    require_writable_format(&state).map_err(ApiError::into_status)?;
     let queues = &caller.limits().queues;
     let respond = move || {
         let mut tables = selected_tables(&list);
@@ -103,8 +106,8 @@ pub(super) async fn list_keys_at(
 ) -> Result<v1::ListKeysAtResponse, Status> {
     let (point, options) = request::list_keys_at(&request).map_err(read_error)?;
     let node = caller.authorize_stored_keys(Role::Read, &KeyRange::with_prefix(&request.prefix))?;
-    let feature = "reading a prefix at an earlier point";
-    let (header, state) = read_history(node, options, deadline, Format::FOURTH, feature).await?;
+    let (header, state) = read(node, options, deadline).await?;
+    require_writable_format(&state).map_err(ApiError::into_status)?;
     let respond = move || {
         let response = read_keys_at(&state, &request, point)?;
         let header = Some(header);
@@ -175,11 +178,11 @@ fn explain_missing(missing: MissingVersions, point: KeysPoint) -> FieldErrors {
             "must start with one of the prefixes in the cluster setting versioned-keys (config/ by default)".into(),
         ),
         MissingVersions::Before(since) => {
-            let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(since.wall_ms));
+            let time = Timestamp::from_millisecond(since.wall_ms.cast_signed()).unwrap_or(Timestamp::MAX);
             let revision = since.revision;
             (
                 field,
-                format!("is too early: the versions of these keys are complete from revision {revision} ({time})"),
+                format!("is too early: the versions of these keys are complete from revision {revision} ({time:.3})"),
             )
         }
         MissingVersions::OfKey(key) => {

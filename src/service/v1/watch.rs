@@ -5,8 +5,8 @@
 //! for that client until the stream is closed.
 //!
 //! After sending changes, a watch pauses briefly (the *batching window*), so that its next message contains more
-//! changes (ADR 11). Without this pause, a node with many watches would have no CPU time left for writes. An idle watch
-//! sends its first change immediately.
+//! changes (docs/design/consensus.md). Without this pause, a node with many watches would have no CPU time left for
+//! writes. An idle watch sends its first change immediately.
 
 use std::{convert::Infallible, future, mem, pin::pin, sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Sends the PROGRESS messages of all idle watches on a WatchMany stream, without waking their tasks (ADR 63).
+//! Sends the PROGRESS messages of all idle watches on a WatchMany stream, without waking their tasks
+//! (docs/design/clients.md).
 //!
 //! Every message of the stream is queued while the stream's [`Progress`] is locked. A PROGRESS message therefore can't
 //! overtake a change that it covers, and can't fall behind a change with a later revision.

@@ -1,4 +1,4 @@
-//! Moves xDS clients from a stale node to another one (ADR 18).
+//! Moves xDS clients from a stale node to another one (docs/design/api.md).
 //!
 //! Ending a stream isn't enough, because gRPC opens the next one on the same connection. Closing the connection isn't
 //! enough either, because gRPC dials the addresses of a name in order, and may find this node again. The node therefore

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use roster::{node::NodeError, watch::HubLimits};
+use roster::node::NodeError;
+use roster_core::watch::HubLimits;
 use tokio::time::Instant;
 
 use super::fixture::{TIMEOUT, deadline_in, grant_lease, run_test};

@@ -1,8 +1,8 @@
 //! Tests write attempts that are delayed in the network and reach the leader after a newer write.
 
-use roster::{
+use roster::node::{Node, NodeError};
+use roster_core::{
     model::NodeId,
-    node::{Node, NodeError},
     watch::HubLimits,
     wire::internal::{ForwardCommand, ForwardRequest, ForwardResponse, forward_request::Request},
 };

@@ -12,12 +12,12 @@ use std::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use roster::{
-    model::{LeaseId, NodeId, Revision},
     node::{FORMAT_UPGRADE_DELAY, Node},
-    peer::{ForwardHandler, ResponseFuture},
-    raft::DiskSpace,
-    registry::Outcome,
     service::Api,
+};
+use roster_core::{
+    model::{LeaseId, NodeId, Revision},
+    registry::Outcome,
     watch::HubLimits,
     wire::{
         command::{Write, WriteRequest},
@@ -27,6 +27,10 @@ use roster::{
         },
         v1::{self, registry_client::RegistryClient},
     },
+};
+use roster_raft::{
+    peer::{ForwardHandler, ResponseFuture},
+    raft::DiskSpace,
 };
 use tokio::{runtime::Builder, time::Instant};
 

@@ -1,10 +1,8 @@
 //! Tests of writes while disks are full.
 
-use roster::{
-    node::NodeError,
-    raft::{DiskSpace, Role},
-    watch::HubLimits,
-};
+use roster::node::NodeError;
+use roster_core::watch::HubLimits;
+use roster_raft::raft::{DiskSpace, Role};
 
 use super::fixture::{TIMEOUT, deadline_in, put, run_test};
 use crate::cluster::{

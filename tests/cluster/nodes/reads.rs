@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use roster::{node::NodeError, watch::HubLimits, wire::request::ReadOptions};
+use roster::node::NodeError;
+use roster_core::{watch::HubLimits, wire::request::ReadOptions};
 use tokio::time::Instant;
 
 use super::fixture::{TIMEOUT, TestCluster, deadline_in, run_test};

@@ -1,6 +1,6 @@
 //! Tests renewals that reach the leader but never get a response.
 
-use roster::{registry::RenewalOutcome, watch::HubLimits};
+use roster_core::{registry::RenewalOutcome, watch::HubLimits};
 
 use super::fixture::{TIMEOUT, grant_lease, run_test};
 use crate::cluster::harness::in_process::eventually;

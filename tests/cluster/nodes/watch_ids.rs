@@ -1,6 +1,6 @@
 //! Tests that a watch id on a WatchMany stream can be reused immediately after the client receives CANCELED.
 
-use roster::{
+use roster_core::{
     watch::HubLimits,
     wire::v1::{WatchRequest, WatchResponse, watch_response::Kind},
 };

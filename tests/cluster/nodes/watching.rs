@@ -8,9 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::FutureExt as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{
-    node::Node,
-    service::Api,
+use roster::{node::Node, service::Api};
+use roster_core::{
     watch::HubLimits,
     wire::v1::{WatchRequest, WatchResponse, registry_client::RegistryClient, watch_response::Kind},
 };

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use roster::wire::Reason;
+use roster_core::wire::Reason;
 
 use super::{CheckInput, Findings, options::ns};
 use crate::{

@@ -7,7 +7,7 @@
 //! are 100,000 newer tombstones. The old incarnation may then register again. If a run is long enough to evict
 //! tombstones, this checker skips the run and adds a note to the report.
 
-use roster::registry::RemoveReason;
+use roster_core::registry::RemoveReason;
 
 use super::{CheckInput, Findings};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{fs, io, path::Path, time::Duration};
 
-use roster::wire::request::DEFAULT_PROGRESS_INTERVAL;
+use roster_core::wire::request::DEFAULT_PROGRESS_INTERVAL;
 
 use super::coverage::RequiredCoverage;
 use crate::history::Run;

@@ -557,8 +557,8 @@ fn ambiguous_attempts<'g, 'h>(group: &'g WriteGroup<'h>) -> Vec<&'g Attempt<'h>>
     unknown
 }
 
-fn outcome_matches(reported: &RenewResult, renewal: roster::registry::RenewalOutcome) -> bool {
-    use roster::registry::RenewalOutcome;
+fn outcome_matches(reported: &RenewResult, renewal: roster_core::registry::RenewalOutcome) -> bool {
+    use roster_core::registry::RenewalOutcome;
     match (reported.outcome, renewal) {
         (RenewOutcome::Renewed, RenewalOutcome::Renewed { instances, .. }) => reported.instances == instances,
         (RenewOutcome::NotFound, RenewalOutcome::NotFound) => true,

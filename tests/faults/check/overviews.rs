@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roster::model::Status;
+use roster_core::model::Status;
 
 use super::reads::LiveRecords;
 use crate::{

@@ -284,7 +284,7 @@ fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: 
     if record.incarnation > 0 && newest > record.incarnation {
         "N3"
     } else if let Some(removal) = removal
-        && removal.reason == Some(roster::registry::RemoveReason::Deregistered)
+        && removal.reason == Some(roster_core::registry::RemoveReason::Deregistered)
         && record.mod_revision > removal.revision
     {
         "N1"

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use roster::registry::Rejection;
+use roster_core::registry::Rejection;
 
 use super::{CheckInput, Findings};
 use crate::{

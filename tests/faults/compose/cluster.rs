@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use roster::wire::v1::{self, GetStateHashRequest, cluster_client::ClusterClient, selector::Scope};
+use roster_core::wire::v1::{self, GetStateHashRequest, cluster_client::ClusterClient, selector::Scope};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::{Channel, Endpoint};

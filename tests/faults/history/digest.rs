@@ -1,6 +1,6 @@
 //! Computes a digest of those instance fields that must be identical on all nodes.
 
-use roster::{model::Instance, wire::instance::instance_to_proto};
+use roster_core::{model::Instance, wire::instance::instance_to_proto};
 use sha2::{Digest as _, Sha256};
 
 /// Returns the first eight bytes (big-endian) of the SHA-256 of the instance's protobuf encoding, with wall-clock times
@@ -13,7 +13,7 @@ pub fn digest(instance: &Instance) -> u64 {
     // Protobuf maps have no defined order, so hash the model's sorted metadata instead.
     message.metadata.clear();
     let mut hash = Sha256::new_with_prefix(message.encode_to_vec());
-    for (name, value) in &instance.spec.metadata {
+    for (name, value) in instance.spec.metadata.iter() {
         [name, value].into_iter().for_each(|text| hash_text(&mut hash, text));
     }
     truncated_hash(hash)

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roster::wire::internal;
+use roster_core::wire::internal;
 use serde::{Deserialize, Serialize};
 
 use super::RunNanos;

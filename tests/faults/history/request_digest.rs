@@ -3,7 +3,7 @@
 //! The digest is computed once from the client's request and once from the command in the log. The two paths extract
 //! the fields independently, so a field that is dropped or altered in between causes a mismatch.
 
-use roster::{
+use roster_core::{
     model::InstanceSpec,
     registry::{Command, Update},
 };

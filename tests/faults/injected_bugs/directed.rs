@@ -12,17 +12,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::{
+use roster_core::{
     lease_clock::LeaseClock,
     model::{LeaseId, LeaseTime, NodeId, Scope, Selector, Term},
-    peer::Consensus as _,
     registry::State,
-    storage::{DataDir, LogStorage as _, LogStore, Marker, RawEntry},
     watch::{Delivery, Start},
     wire::internal::{
         self, ConfirmLeaderRequest, ForwardCommand, ForwardRequest, forward_failure, forward_request::Request,
         forward_response::Response,
     },
+};
+use roster_raft::{
+    peer::Consensus as _,
+    storage::{DataDir, LogStorage as _, LogStore, Marker, RawEntry},
 };
 
 use super::single_node::{SetupError, SingleNode, identity};

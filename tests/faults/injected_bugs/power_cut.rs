@@ -5,7 +5,7 @@
 
 use std::{fs, io::Write as _, path::Path, time::Duration};
 
-use roster::storage::{DataDir, SnapshotStore};
+use roster_raft::storage::{DataDir, SnapshotStore};
 use rustix::process::Signal;
 
 use super::{MAX_OUTPUT_LINES, directed::TestResult, single_node::SetupError, verdict::print_line};

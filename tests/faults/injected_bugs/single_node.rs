@@ -3,14 +3,16 @@
 
 use std::{error::Error, ops::Deref, path::Path, sync::Arc, time::Duration};
 
-use roster::{
+use roster::node::{FORMAT_UPGRADE_DELAY, Node, SystemClock};
+use roster_api::transport::Connector;
+use roster_core::{
     model::{LogIndex, Member, Term},
-    node::{FORMAT_UPGRADE_DELAY, Node, SystemClock},
-    raft::CommittedEntry,
-    storage::{DataDir, Identity, LogStore, SnapshotStore},
     wire::log::Proposal,
 };
-use roster_api::transport::Connector;
+use roster_raft::{
+    raft::CommittedEntry,
+    storage::{DataDir, Identity, LogStore, SnapshotStore},
+};
 use tokio::runtime::Handle;
 
 use crate::harness::{
@@ -71,7 +73,7 @@ impl SingleNode {
         let log = LogStore::open(&data_dir, |error| panic!("log storage error: {error}"))?;
         data_dir.save_identity(&identity)?;
         let snapshots = SnapshotStore::open(&data_dir)?;
-        roster::storage::verify_no_gap(&log, &snapshots)?;
+        roster_raft::storage::verify_no_gap(&log, &snapshots)?;
         let (connector, runtime) = (Connector::default(), Handle::current());
         let inner = RaftNode::start(identity, settings, log.clone(), snapshots, connector, runtime).await?;
         Ok(Self { inner, log })

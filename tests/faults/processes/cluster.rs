@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::join_all;
 use rand::Rng as _;
-use roster::wire::v1::{
+use roster_core::wire::v1::{
     GetNodeStatusRequest, GetNodeStatusResponse, GetStateHashRequest, GetStateHashResponse, ListNamespacesRequest,
     cluster_client::ClusterClient, registry_client::RegistryClient,
 };

@@ -3,10 +3,8 @@
 use std::{io, path::Path};
 
 use prost::Message as _;
-use roster::{
-    storage::{DataDir, LogStorage as _, LogStore},
-    wire::internal::LogRecord,
-};
+use roster_core::wire::internal::LogRecord;
+use roster_raft::storage::{DataDir, LogStorage as _, LogStore};
 
 use crate::history::NodeLogEntry;
 

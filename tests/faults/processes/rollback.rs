@@ -1,11 +1,11 @@
 //! Takes a follower's data back to an earlier image among other faults, and checks that the node is quarantined (D3).
 //!
-//! Raft can't survive every such fault. Roster does if the node can reach the leader when it restarts (ADR 46), so the
-//! rollback waits until it can, and no new fault begins until the node has been told.
+//! Raft can't survive every such fault. Roster does if the node can reach the leader when it restarts
+//! (docs/design/members.md), so the rollback waits until it can, and no new fault begins until the node has been told.
 
 use std::{fs, io, path::PathBuf, time::Duration};
 
-use roster::wire::v1::{ListMembersRequest, cluster_client::ClusterClient};
+use roster_core::wire::v1::{ListMembersRequest, cluster_client::ClusterClient};
 use tokio::time::{Instant, timeout};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::{
         Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, Namespace, RequestId,
         Revision, ServiceName, Status, Tags, Text, Ttl,
@@ -173,7 +173,7 @@ pub(super) fn parse_key(text: &str) -> Result<InstanceKey, String> {
     let [namespace, service, id] = parts[..] else {
         return Err(format!("invalid key {text:?}: expected namespace/service/id"));
     };
-    let describe_error = |error: roster::model::NameError| format!("{text:?}: {error}");
+    let describe_error = |error: roster_core::model::NameError| format!("{text:?}: {error}");
     Ok(InstanceKey::new(
         Namespace::parse(namespace).map_err(describe_error)?,
         ServiceName::parse(service).map_err(describe_error)?,

@@ -1,6 +1,6 @@
 //! Converts transactions and key changes between their registry and history representations.
 
-use roster::{
+use roster_core::{
     model::{self, LeaseId, Revision, StoredKey},
     registry::{self, KeyWrite, PutKey},
 };

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use roster::{model::RequestId, registry::Settings};
+use roster_core::{model::RequestId, registry::Settings};
 
 use super::Position;
 

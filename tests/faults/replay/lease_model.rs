@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roster::registry::REMOVALS_PER_ENTRY;
+use roster_core::registry::REMOVALS_PER_ENTRY;
 
 use crate::history::Key;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roster::{
+use roster_core::{
     model::RequestId,
     registry::{CommandReply, Outcome, Rejection},
 };

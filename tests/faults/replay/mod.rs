@@ -29,7 +29,7 @@ mod tests;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use roster::{
+use roster_core::{
     model::{ClusterId, RequestId},
     registry::{CommandReply, Rejection, RemoveReason, RenewalOutcome},
 };

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use roster::{
+use roster_core::{
     model::{Instance, Status, Text},
     registry::RemoveReason,
 };
@@ -57,7 +57,7 @@ impl ExpectedRecord {
         let record = Record {
             key: spec.key.to_string(),
             incarnation: spec.incarnation.as_i64(),
-            lease: instance.lease_id().map_or(0, roster::model::LeaseId::as_i64),
+            lease: instance.lease_id().map_or(0, roster_core::model::LeaseId::as_i64),
             mark: spec.metadata.get(MARK_KEY).map(Text::to_string).unwrap_or_default(),
             create_revision: instance.create_revision.as_i64(),
             mod_revision: instance.mod_revision.as_i64(),

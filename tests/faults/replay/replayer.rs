@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use roster::{
+use roster_core::{
     model::{ClusterId, LogIndex, Member, NodeId},
     registry::{
         self, ApplyResult, Change, Command, CommandReply, Entry, Format, InvalidFieldReason, Outcome, RegisterEffect,

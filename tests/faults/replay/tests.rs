@@ -1,6 +1,6 @@
 //! Tests the replay with entries that the test clients never produce.
 
-use roster::{
+use roster_core::{
     model::{InstanceKey, LeaseId, LeaseTime},
     registry::REMOVALS_PER_ENTRY,
     wire::{

@@ -3,11 +3,11 @@
 use std::{cmp::Reverse, collections::BTreeSet, path::Path, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
-use roster::{
+use roster_core::{
     model::{ClusterId, Member},
-    raft::Role,
     watch::HubLimits,
 };
+use roster_raft::raft::Role;
 
 use super::{
     SimulationConfig,

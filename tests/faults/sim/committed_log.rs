@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use roster::wire::{
+use roster_core::wire::{
     internal::{LogRecord, log_record::Payload as LogPayload},
     snapshot::state_hash,
 };

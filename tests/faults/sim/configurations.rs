@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use roster::raft::RaftStatus;
+use roster_raft::raft::RaftStatus;
 
 use super::{committed_log, machine::Machine};
 use crate::{

@@ -27,10 +27,8 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{
-    storage::{LogStorage, Marker, RawEntry, StorageError, WriteCallback},
-    wire::internal::Vote,
-};
+use roster_core::wire::internal::Vote;
+use roster_raft::storage::{LogStorage, Marker, RawEntry, StorageError, WriteCallback};
 use tokio::{sync::Notify, time::Instant};
 
 use self::image::{LogImage, LogMutation, marker_key};

@@ -6,7 +6,7 @@ use rand::{
     Rng as _,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use roster::raft::DiskSpace;
+use roster_raft::raft::DiskSpace;
 
 use super::{cluster::SimCluster, disk::CrashKind, network::DelayId};
 use crate::{flow::Flow, links::FlowOverride, stragglers::StragglerFault};

@@ -7,10 +7,8 @@ use std::{
     time::Duration,
 };
 
-use roster::{
-    model::{LogIndex, Term},
-    raft::Role,
-};
+use roster_core::model::{LogIndex, Term};
+use roster_raft::raft::Role;
 
 use super::{
     configurations::{Configurations, check_unique_ids, synced_node_ids},

@@ -16,13 +16,17 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use roster::{
-    model::{ClusterId, Member, NodeId, NodeName},
     node::{Node, StopReason},
+    service::Api,
+};
+use roster_core::{
+    model::{ClusterId, Member, NodeId, NodeName},
+    wire::internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse},
+};
+use roster_raft::{
     peer::{self, Addresses, BootstrapHandler, PeerHandlers, PeerService, Peers, ResponseFuture},
     raft::{DiskSpace, StartError},
-    service::Api,
     storage::{DataDir, Identity, SnapshotStore},
-    wire::internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse},
 };
 use tokio::runtime::Handle;
 
@@ -51,7 +55,7 @@ const STREAMS_MAX: u32 = 1_024;
 /// The timeout for one attempt to join the cluster. After a timeout, the node refreshes its list of seed addresses and
 /// retries, because all members may have changed their addresses in the meantime.
 const JOIN_ATTEMPT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
-/// A simulated cluster starts in the first format, and upgrades among the faults.
+/// The delay of an upgrade beyond the oldest format that accepts writes. A simulated cluster starts in the first format.
 const FORMAT_UPGRADE_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A shared handle to a simulated host, which outlives crashes of the node that runs on it.

@@ -11,8 +11,9 @@ use rand::{
     Rng as _,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use roster::{raft::QuarantineCause, wire::v1};
 use roster_client::Client;
+use roster_core::wire::v1;
+use roster_raft::raft::QuarantineCause;
 use tokio::time::Instant;
 
 use super::{

@@ -12,14 +12,16 @@ use std::{
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use prost::Message;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{
+use roster_core::{
     model::NodeId,
-    peer::{Consensus, LogReport, MessageStream, Voters},
-    raft::Raft,
     wire::internal::{
         AppendRequest, AppendResponse, LogId, LogRecord, SnapshotChunk, SnapshotResponse, TransferLeaderRequest,
         TransferLeaderResponse, Vote, VoteRequest, VoteResponse, append_response,
     },
+};
+use roster_raft::{
+    peer::{Consensus, LogReport, MessageStream, Voters},
+    raft::Raft,
 };
 use tonic::Status;
 

@@ -1,7 +1,7 @@
 //! The data that a simulated node has stored under one id. It is kept for the invariant checks even after the machine
 //! has been wiped.
 
-use roster::storage::{DataDir, SnapshotStore};
+use roster_raft::storage::{DataDir, SnapshotStore};
 
 use super::disk::{Disk, DurableRecord};
 

@@ -1,14 +1,14 @@
 //! Takes a follower's disk back to an earlier image while other faults are active, and checks that the node is
 //! quarantined (D3).
 //!
-//! Raft can't survive every such fault. Roster does if the node can reach the leader when it restarts (ADR 46), so no
-//! new fault begins until the node has been told. Any may hit it afterwards. The fault ends when the node gets its
-//! original disk back.
+//! Raft can't survive every such fault. Roster does if the node can reach the leader when it restarts
+//! (docs/design/members.md), so no new fault begins until the node has been told. Any may hit it afterwards. The fault
+//! ends when the node gets its original disk back.
 
 use std::time::Duration;
 
 use rand::{Rng as _, seq::SliceRandom as _};
-use roster::model::{NodeId, Term};
+use roster_core::model::{NodeId, Term};
 
 use super::{cluster::SimCluster, machine::Image, nemesis::Nemesis};
 

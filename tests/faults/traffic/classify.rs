@@ -5,7 +5,7 @@
 
 use std::error::Error as _;
 
-use roster::wire::{ApiError, Reason, WriteOutcome};
+use roster_core::wire::{ApiError, Reason, WriteOutcome};
 use tonic::{ConnectError, Status};
 
 use crate::history::CallResult;
@@ -162,8 +162,8 @@ mod tests {
         let address = crate::harness::loopback::free_address();
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
         let channel = roster_api::transport::Connector::default().channel(&endpoint);
-        let mut leases = roster::wire::v1::leases_client::LeasesClient::new(channel);
-        let refused = leases.revoke_lease(roster::wire::v1::RevokeLeaseRequest {
+        let mut leases = roster_core::wire::v1::leases_client::LeasesClient::new(channel);
+        let refused = leases.revoke_lease(roster_core::wire::v1::RevokeLeaseRequest {
             lease_id: 1,
             ..Default::default()
         });

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rand::{Rng as _, seq::SliceRandom as _};
-use roster::wire::v1::{self, leases_client::LeasesClient};
+use roster_core::wire::v1::{self, leases_client::LeasesClient};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;

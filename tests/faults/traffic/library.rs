@@ -9,8 +9,8 @@
 use std::{sync::Arc, time::Duration};
 
 use rand::Rng as _;
-use roster::wire::v1::{self, watch_request::Start as WireStart};
 use roster_client::{Client, Endpoint, Options, Registration, RegistrationState, WatchEvent, Watcher};
+use roster_core::wire::v1::{self, watch_request::Start as WireStart};
 use tokio::time::Instant;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster::wire::v1::{PromoteMembersRequest, RemoveMemberRequest, TransferLeadershipRequest, cluster_client};
+use roster_core::wire::v1::{PromoteMembersRequest, RemoveMemberRequest, TransferLeadershipRequest, cluster_client};
 use tonic::Request;
 
 use super::target::{Target, lazy_channel};

@@ -2,7 +2,7 @@
 //!
 //! Each client is a single future with a seeded RNG and an injected connector. It has no threads or clock of its own,
 //! so the same code runs against real processes and in the simulation. Clients call the generated gRPC stubs in
-//! `roster::wire` directly, so that every attempt is recorded. The exception is [`ClientKind::LibraryUser`], which goes
+//! `roster_core::wire` directly, so that every attempt is recorded. The exception is [`ClientKind::LibraryUser`], which goes
 //! through `roster_client` and records only what an application would see.
 //!
 //! | module | contents |

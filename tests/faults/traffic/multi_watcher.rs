@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use rand::Rng as _;
-use roster::wire::v1::{self, registry_client::RegistryClient, watch_many_request::Request as StreamRequest};
+use roster_core::wire::v1::{self, registry_client::RegistryClient, watch_many_request::Request as StreamRequest};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};

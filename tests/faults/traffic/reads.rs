@@ -2,7 +2,7 @@
 
 use std::{future::Future, time::Duration};
 
-use roster::wire::{
+use roster_core::wire::{
     time::{duration_from_proto, duration_to_proto},
     v1::{self, leases_client::LeasesClient, read_options::Consistency, registry_client::RegistryClient},
 };

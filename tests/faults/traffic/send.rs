@@ -2,7 +2,7 @@
 
 use std::{future::Future, time::Duration};
 
-use roster::wire::{
+use roster_core::wire::{
     time::{duration_from_proto, duration_to_proto},
     v1::{
         self, batch_register_request::Hold as BatchHold, leases_client::LeasesClient,

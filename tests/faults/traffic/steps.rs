@@ -1,7 +1,7 @@
 //! Groups a watch's messages into steps (sets of changes that are applied together), and records each watch stream in
 //! the history.
 
-use roster::wire::{
+use roster_core::wire::{
     ApiError,
     v1::{self, change, reset, watch_response::Kind},
 };

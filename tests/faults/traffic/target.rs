@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use http::Uri;
-use roster::wire::v1::{self, cluster_client::ClusterClient};
 use roster_api::transport::Connector;
+use roster_core::wire::v1::{self, cluster_client::ClusterClient};
 use tonic::{
     Request, Status,
     transport::{Channel, Endpoint},

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom as _};
-use roster::wire::{
+use roster_core::wire::{
     instance::instance_from_proto,
     v1::{self, instance::Status, r#match::Op, selector::Scope},
 };

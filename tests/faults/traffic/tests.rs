@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use roster::wire::v1::{GetStateHashRequest, cluster_client::ClusterClient};
+use roster_core::wire::v1::{GetStateHashRequest, cluster_client::ClusterClient};
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use roster::wire::{
+use roster_core::wire::{
     time::duration_to_proto,
     v1::{self, registry_client::RegistryClient, watch_request::Start as WireStart},
 };

@@ -4,8 +4,8 @@ use std::{fmt::Debug, io, net::Ipv4Addr, sync::LazyLock, time::Duration};
 
 use bytes::BytesMut;
 use domain::base::{Message, MessageBuilder, Name, Rtype};
-use roster::{
-    agent::{Snapshot, consul, dns, redis, zookeeper},
+use roster_agent::agent::{Snapshot, consul, dns, redis, zookeeper};
+use roster_core::{
     model::{Namespace, Revision},
     wire::v1,
 };

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::{
         Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime, LockHolder,
         RequestId, Revision, Status, Ttl,
@@ -19,7 +19,7 @@ use roster::{
 };
 
 use super::{Verdict, input::FuzzInput, sample};
-use roster::registry::invariants::assert_invariants;
+use roster_core::registry::invariants::assert_invariants;
 
 #[path = "../../registry/support/naive.rs"]
 #[allow(
@@ -67,7 +67,7 @@ struct Replicas {
     first: Registry,
     second: Registry,
     naive: Option<NaiveModel>,
-    view: BTreeMap<InstanceKey, std::sync::Arc<roster::model::Instance>>,
+    view: BTreeMap<InstanceKey, std::sync::Arc<roster_core::model::Instance>>,
 }
 
 impl Replicas {

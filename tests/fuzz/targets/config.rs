@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use roster::model::NodeName;
+use roster_core::model::NodeName;
 
 use super::Verdict;
 

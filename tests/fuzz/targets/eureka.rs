@@ -1,6 +1,6 @@
 //! Fuzzes Eureka's registrations in JSON and XML. One that is accepted must read back unchanged in both.
 
-use roster::agent::eureka;
+use roster_agent::agent::eureka;
 
 use super::Verdict;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::{Grant, LeaseId, LeaseMode, LeaseTime, Role},
     registry::{Command, Entry, Format},
     wire::{

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use roster::{
+use roster_core::{
     model::{Instance, KeyRange},
     mount::{
         Adapter, MountConfig, Mounts,

@@ -1,7 +1,7 @@
 //! Fuzzes the parsing of names and ids. Accepted values must round-trip and be safe to use in a path, a log line or a
 //! terminal.
 
-use roster::model::{ClusterId, InstanceId, Namespace, NodeName, ServiceName, Status, limits::NAME_MAX_BYTES};
+use roster_core::model::{ClusterId, InstanceId, Namespace, NodeName, ServiceName, Status, limits::NAME_MAX_BYTES};
 
 use super::Verdict;
 

@@ -1,6 +1,6 @@
 //! Fuzzes page token decoding. Accepted tokens must round-trip.
 
-use roster::{
+use roster_core::{
     model::{ClusterId, InstanceKey, LeaseId, Namespace, NodeId, Revision, ServiceKey},
     wire::page_token::{Cursor, PageToken},
 };

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use roster::{
+use roster_core::{
     model::NodeId,
     wire::{command::Write, deltas, internal},
 };
@@ -149,8 +149,8 @@ fn fuzz_stored_record(bytes: &[u8]) -> Verdict {
 
 fn fuzz_bootstrap(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::BootstrapRequest| {
-        let id = roster::model::ClusterId::parse(&message.cluster_id);
-        let members = roster::wire::member::initial_members_from_proto(message.members);
+        let id = roster_core::model::ClusterId::parse(&message.cluster_id);
+        let members = roster_core::wire::member::initial_members_from_proto(message.members);
         if id.is_some() {
             Verdict::from_result(&members)
         } else {

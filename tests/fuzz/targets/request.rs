@@ -2,7 +2,7 @@
 //! bounded in size. Accepted writes must round-trip through the log encoding.
 
 use prost::Message;
-use roster::{
+use roster_core::{
     model::{
         InstanceId,
         limits::{MESSAGE_MAX_BYTES, PAGE_SIZE_MAX, RECORD_MAX_BYTES, RENEWAL_IDS_MAX},

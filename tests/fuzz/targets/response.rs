@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use roster::{
+use roster_core::{
     model::{ClusterId, LogIndex, Member, NodeId, NodeName, Position, Revision, Ttl},
     registry::{CommandReply, InvalidFieldReason, Outcome, RegisterEffect, Rejection, RenewalOutcome},
     wire::{

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use roster::{
+use roster_core::{
     model::{
         Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, Namespace, Port, Revision, ServiceName,
         Status, Ttl,
@@ -111,7 +111,7 @@ pub(crate) fn low_limits() -> Settings {
 pub(crate) fn empty_registry(settings: Settings) -> Registry {
     let item = SnapshotItem::State {
         revision: Revision(0),
-        clock: roster::model::LeaseTime(0),
+        clock: roster_core::model::LeaseTime(0),
         next_lease_id: LeaseId(1),
         settings,
     };

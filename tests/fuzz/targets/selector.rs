@@ -1,7 +1,7 @@
 //! Fuzzes selector validation. Accepted selectors must round-trip, and must only select records within their scope.
 
 use prost::Message as _;
-use roster::{
+use roster_core::{
     model::{
         Selector,
         limits::{MATCH_VALUES_MAX, SELECTOR_MATCHES_MAX, SELECTOR_SERVICES_MAX},

@@ -1,7 +1,7 @@
 //! Fuzzes snapshot decoding. An accepted snapshot must yield a state that satisfies every invariant, round-trips, and
 //! can apply further entries.
 
-use roster::{
+use roster_core::{
     model::{LeaseId, LeaseTime, LogIndex},
     registry::{Command, Entry, Registry, Request, SnapshotItem, State},
     wire::{
@@ -12,7 +12,7 @@ use roster::{
 };
 
 use super::{Verdict, log_record, sample};
-use roster::registry::invariants::assert_invariants;
+use roster_core::registry::invariants::assert_invariants;
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let state = State::from_items::<DecodeError>(ItemReader::new(bytes));
@@ -53,7 +53,7 @@ fn encode_items(items: impl Iterator<Item = SnapshotItem>) -> Vec<u8> {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let mut registry = sample::empty_registry(roster::registry::Settings::default());
+    let mut registry = sample::empty_registry(roster_core::registry::Settings::default());
     let mut bodies = vec![encode_items(registry.state().items())];
     let mut entry = entry();
     for step in 0..3 {

@@ -3,7 +3,7 @@
 
 use std::{fs::File, io::Read as _, os::unix::fs::FileExt as _, sync::Arc};
 
-use roster::model::{ClusterId, NodeId, NodeName};
+use roster_core::model::{ClusterId, NodeId, NodeName};
 
 use super::{Verdict, input::FuzzInput};
 

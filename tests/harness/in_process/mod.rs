@@ -150,7 +150,7 @@ macro_rules! start_node {
             clock: $clock,
             quorum_timeout: base.settings.timings.election_max,
             format_delay: $format_delay,
-            mounts: roster::mount::Mounts::new(Vec::new()).expect("the built-in mount is valid"),
+            mounts: roster_core::mount::Mounts::new(Vec::new()).expect("the built-in mount is valid"),
         })
     }};
 }

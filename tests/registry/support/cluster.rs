@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, collections::VecDeque, time::Duration};
 
-use roster::{
+use roster_core::{
     lease_clock::{LeaseClock, TickSchedule},
     model::{InstanceKey, LeaseId, LeaseTime, Ttl},
     registry::{

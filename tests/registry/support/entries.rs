@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::{prelude::*, sample::select};
-use roster::{
+use roster_core::{
     model::{
         Author, Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime,
         LockHolder, RequestId, Revision, Status, Ttl,
@@ -371,6 +371,6 @@ pub fn empty_registry(settings: Settings) -> Registry {
         next_lease_id: LeaseId(1),
         settings,
     };
-    let state = State::from_items([Ok::<_, roster::registry::InvalidSnapshot>(item)].into_iter());
+    let state = State::from_items([Ok::<_, roster_core::registry::InvalidSnapshot>(item)].into_iter());
     Registry::from_state(state.expect("an empty state is valid"))
 }

@@ -6,8 +6,8 @@ pub mod entries;
 #[allow(dead_code, reason = "some items are only used by the fault injection tests")]
 pub mod naive;
 
-use roster::model::Ttl;
-pub use roster::registry::{
+use roster_core::model::Ttl;
+pub use roster_core::registry::{
     fixture::{key, minimal_spec as spec},
     invariants,
 };

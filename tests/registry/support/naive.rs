@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use roster::{
+use roster_core::{
     model::{
         Author, Incarnation, Instance, InstanceKey, InstanceSpec, KeyAttributes, LeaseId, LeaseInfo, LeaseMode,
         LeaseTime, Marks, Namespace, Revision, StoredKey, Ttl,
@@ -263,7 +263,7 @@ impl NaiveModel {
 
     /// Returns true, and marks the lease as `kept`, if the expiry guard keeps the lease alive past its deadline.
     /// `verdicts` caches the result of `is_mass_expiry` for each service while the current entry is applied.
-    fn try_keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster::model::ServiceKey, bool>) -> bool {
+    fn try_keep_lease(&mut self, id: LeaseId, verdicts: &mut BTreeMap<roster_core::model::ServiceKey, bool>) -> bool {
         let (keys, lease) = (self.attached_keys(id), &self.leases[&id]);
         let is_too_soon = lease
             .restored_at

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use roster::{
+use roster_core::{
     model::{Author, InstanceKey, ServiceKey, StoredKey},
     registry::{
         Change, Command, Failure, KeyChange, KeyVersion, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, State,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use roster::{
+use roster_core::{
     model::{Author, InstanceKey, KeyRange, Revision, StoredKey},
     registry::{
         Command, KeyChange, KeysPoint, Moment, RemoveReason, ServiceEvent, ServiceEventKind, State, TimelineChange,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use roster::{
+use roster_core::{
     model::{LeaseMode, Revision, Selector},
     registry::Command,
     watch::{Delivery, Hub, HubLimits, Start},
@@ -162,7 +162,7 @@ async fn every_waiter_for_revision_is_woken() {
             tokio::spawn(async move {
                 wait_for_revision(&hub, Revision(n)).await;
                 assert!(hub.view().state.revision() >= Revision(n));
-                hub.wait_applied(roster::model::LogIndex(n)).await;
+                hub.wait_applied(roster_core::model::LogIndex(n)).await;
                 assert!(hub.view().applied.0 >= n);
             })
         })
@@ -192,7 +192,7 @@ fn two_service_batch(n: usize) -> Command {
 }
 
 /// Opens 300 watches on service `a` that are never read. They make publishing slower, which widens race windows.
-fn open_idle_watches(fixture: &WatchFixture) -> Vec<roster::watch::Watch> {
+fn open_idle_watches(fixture: &WatchFixture) -> Vec<roster_core::watch::Watch> {
     (0..300)
         .map(|_| fixture.hub.watch(select_services(&["a"]), Start::Now).unwrap())
         .collect()

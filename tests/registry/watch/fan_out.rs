@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use roster::watch::{Start, Watch};
+use roster_core::watch::{Start, Watch};
 
 use super::fixture::{WatchFixture, one_revision_per_step, put, select_services};
 

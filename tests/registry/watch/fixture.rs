@@ -6,8 +6,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-pub(crate) use roster::watch::fixture::{select_all, services as select_services, spec_in_zone as spec};
-use roster::{
+pub(crate) use roster_core::watch::fixture::{select_all, services as select_services, spec_in_zone as spec};
+use roster_core::{
     model::{
         Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseMode, LeaseTime, LogIndex, Match,
         MatchField, MatchOp, Namespace, Revision, Selector, ServiceName, Ttl,
@@ -115,7 +115,7 @@ impl WatchFixture {
             .registry
             .state()
             .items()
-            .map(Ok::<_, roster::registry::InvalidSnapshot>);
+            .map(Ok::<_, roster_core::registry::InvalidSnapshot>);
         let restored = State::from_items(items).expect("a snapshot of a valid state can be restored");
         self.hub.replace(restored, self.applied);
     }

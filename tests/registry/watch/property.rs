@@ -1,7 +1,7 @@
 //! Property tests that run random event sequences against a hub with very low limits.
 
 use proptest::{collection::vec, prelude::*};
-use roster::{
+use roster_core::{
     model::{LeaseId, LeaseMode, Namespace, Revision, Scope, Selector},
     registry::Command,
     watch::{HubLimits, Start},
@@ -53,7 +53,7 @@ const ZONES: [&str; 2] = ["z1", "z2"];
 const KEY_COUNT: usize = NAMESPACES.len() * SERVICES.len() * IDS.len();
 const WATCHERS_MAX: usize = 12;
 
-fn nth_key(n: usize) -> roster::model::InstanceKey {
+fn nth_key(n: usize) -> roster_core::model::InstanceKey {
     let (namespace, rest) = (n % NAMESPACES.len(), n / NAMESPACES.len());
     let (service, rest) = (rest % SERVICES.len(), rest / SERVICES.len());
     key(NAMESPACES[namespace], SERVICES[service], IDS[rest % IDS.len()])

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use roster::{
+use roster_core::{
     model::{LeaseMode, LogIndex, Namespace, Revision, Scope, Selector},
     watch::{ChangeKind, Changes, Delivery, HubLimits, RemovalReason, ResetReason, Start, WatchError},
 };
@@ -34,7 +34,7 @@ fn step(revision: u64) -> PollResult {
     PollResult::Step(Revision(revision))
 }
 
-fn next_changes(watch: &mut roster::watch::Watch) -> Changes {
+fn next_changes(watch: &mut roster_core::watch::Watch) -> Changes {
     let Some(Delivery::Changes { changes, .. }) = watch.try_next() else {
         panic!("expected a delivery with changes");
     };
@@ -42,7 +42,7 @@ fn next_changes(watch: &mut roster::watch::Watch) -> Changes {
 }
 
 /// Returns the removals in the next delivery.
-fn next_removals(watch: &mut roster::watch::Watch) -> Vec<(String, Option<RemovalReason>)> {
+fn next_removals(watch: &mut roster_core::watch::Watch) -> Vec<(String, Option<RemovalReason>)> {
     let changes = next_changes(watch);
     let removals = changes.iter().filter_map(|change| match &change.kind {
         ChangeKind::Remove(key, reason) => Some((key.id.to_string(), *reason)),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use roster::wire::v1::{
+use roster_core::wire::v1::{
     ListRequest, RenewRequest, leases_client::LeasesClient, registry_client::RegistryClient, renew_result::Outcome,
 };
 use tokio::{task::JoinHandle, time::Instant};

@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use futures_util::{FutureExt as _, future::join_all};
-use roster::wire::v1::{RenewRequest, leases_client::LeasesClient};
+use roster_core::wire::v1::{RenewRequest, leases_client::LeasesClient};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;

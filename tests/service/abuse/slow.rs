@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt as _, future::join_all};
 use prost::Message as _;
-use roster::wire::v1::{self, leases_client::LeasesClient};
+use roster_core::wire::v1::{self, leases_client::LeasesClient};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;

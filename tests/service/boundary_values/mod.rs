@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, Value};
-use roster::{
+use roster_core::{
     model::{Grant, Role},
     registry::Settings,
     wire::{

@@ -7,8 +7,8 @@
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
-use roster::wire::INTERNAL_DESCRIPTOR_SET;
-use roster::wire::{
+use roster_core::wire::INTERNAL_DESCRIPTOR_SET;
+use roster_core::wire::{
     internal::{self, forward_request, forward_response, peer_client::PeerClient},
     v1::{ListMembersRequest, cluster_client::ClusterClient},
 };
@@ -131,7 +131,7 @@ fn valid_request(method: &MethodDescriptor, call_metadata: &CallMetadata) -> Dyn
             to_dynamic(&input, &request)
         }
         "ForwardClusterCall" => {
-            let remove = roster::wire::v1::RemoveMemberRequest {
+            let remove = roster_core::wire::v1::RemoveMemberRequest {
                 member_id: 1,
                 force: true,
             };

@@ -31,8 +31,6 @@ pub(super) enum Error {
     NoGrant(String),
     #[error("not imported: {0}")]
     NotImported(String),
-    #[error("the cluster cannot store this registration until all nodes are upgraded and use log format 2")]
-    OldFormat,
     #[error("the agent has not loaded the registry yet: check that it can reach a cluster with a quorum")]
     NotLoaded,
     #[error("the agent's copy of the registry is stale: check that the agent can reach a cluster with a quorum")]
@@ -96,12 +94,6 @@ impl Error {
         }
     }
 
-    /// Returns true if a transaction was rejected for an operation that the node or the cluster's log format lacks.
-    pub(super) fn needs_newer_nodes(&self) -> bool {
-        self.reason() == Some(Reason::FormatNotActive)
-            || matches!(self, Self::Call(error) if error.to_string().contains(etcd_errors::UNKNOWN_OPERATION))
-    }
-
     /// Returns true if a write was rejected because its lease, its namespace or the cluster holds too much.
     pub(super) fn has_too_many_instances(&self) -> bool {
         match (self, self.reason()) {
@@ -149,10 +141,8 @@ pub enum StartError {
     InvalidService(String),
     #[error("cannot start the agent's threads: {0}")]
     Threads(#[source] io::Error),
-    #[doc(hidden)]
     #[error("--client-tls: {0}")]
     ClientTls(#[source] crate::tls::TlsError),
-    #[doc(hidden)]
     #[error("--check-tls: {0}")]
     CheckTls(#[source] crate::tls::TlsError),
 }

@@ -1,4 +1,5 @@
-//! The agent: an ordinary cluster client that serves the Consul, DNS, Eureka, Redis and ZooKeeper protocols (ADR 23).
+//! The agent: an ordinary cluster client that serves the Consul, DNS, Eureka, Redis and ZooKeeper protocols
+//! (docs/design/agent.md).
 //!
 //! Each row imports only from the rows below it:
 //!
@@ -35,17 +36,15 @@ mod service_settings;
 mod shared;
 mod startup;
 
-#[doc(hidden)]
-pub use self::adapters::consul::{instance_from_consul, instance_to_consul};
-#[doc(hidden)]
-pub use self::consul_model::{AGENT_NODE_ID, NODES_SERVICE, consul_token_name};
 pub use self::{
-    adapters::{consul, dns, eureka, redis, zookeeper},
+    adapters::{
+        consul::{self, instance_from_consul, instance_to_consul},
+        dns, eureka, redis, zookeeper,
+    },
     config::{Config, Settings},
+    consul_model::{AGENT_NODE_ID, NODES_SERVICE, consul_token_name},
     copy::snapshot::Snapshot,
     error::StartError,
     protocol::Protocol,
     startup::Agent,
 };
-#[doc(hidden)]
-pub use crate::key_client::watch as key_watch;

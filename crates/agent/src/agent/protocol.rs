@@ -10,9 +10,8 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The protocols that `--all` enables.
-    pub const ALL: [Self; 4] = [Self::Consul, Self::Dns, Self::Redis, Self::Zookeeper];
-    pub(super) const COUNT: usize = Self::Eureka as usize + 1;
+    pub(super) const ALL: [Self; 5] = [Self::Consul, Self::Dns, Self::Redis, Self::Zookeeper, Self::Eureka];
+    pub(super) const COUNT: usize = Self::ALL.len();
 
     /// Returns the name of the protocol's flag.
     pub fn name(self) -> &'static str {

@@ -2,6 +2,7 @@
 
 use std::{fmt::Display, io, sync::Arc};
 
+use roster_api::resolver;
 use rustix::io::Errno;
 use rustls::pki_types::ServerName;
 use tokio::{
@@ -13,7 +14,6 @@ use tokio_rustls::client::TlsStream;
 use super::{
     credentials::Credentials,
     reach::{Effect, Reach},
-    resolver,
     tls::{self, Connectors, Handshake},
 };
 
@@ -45,7 +45,7 @@ impl Dialer {
     /// addresses that it checks.
     pub(super) async fn connect(&self, address: &str, effect: Effect) -> Result<TcpStream, String> {
         let mut result = Err("cannot connect".into());
-        for target in resolver::resolve(address)
+        for target in resolver::resolve_target(address)
             .await
             .map_err(|error| connect_failure(&error))?
         {

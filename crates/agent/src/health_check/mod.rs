@@ -1,4 +1,4 @@
-//! Health checks. They run in the process that holds the instance's lease (ADR 19).
+//! Health checks. They run in the process that holds the instance's lease (docs/design/leases.md).
 //!
 //! [`HealthCheck::run`] probes the instance and reports each change in its [`Health`]. A [`Publisher`] writes the
 //! health to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
@@ -9,7 +9,6 @@ mod http_probe;
 mod probe;
 mod publish;
 mod reach;
-mod resolver;
 mod tls;
 mod tracker;
 

@@ -1,4 +1,4 @@
-//! Limits the addresses that the probes of a remote caller may connect to (ADR 19).
+//! Limits the addresses that the probes of a remote caller may connect to (docs/design/leases.md).
 //!
 //! A probe comes from the agent's host, so its target trusts it as local, whoever has registered the check.
 

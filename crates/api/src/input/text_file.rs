@@ -7,51 +7,53 @@ use std::{
     path::Path,
 };
 
+use encoding_rs::UTF_8;
+
 /// The maximum size of a text file. The limit keeps a file that was named by mistake from exhausting the memory.
 pub const TEXT_FILE_MAX_BYTES: usize = 16 << 20;
 
-pub(crate) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
-
 /// Reads a file or a pipe in UTF-8, or in UTF-16 with a byte order mark.
 pub fn read(path: &Path) -> io::Result<String> {
-    String::from_utf8(read_bytes(path)?).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.split(|&byte| byte == b'\n').count();
-        let message = format!("line {line} is not valid UTF-8: expected a text file in that encoding");
-        io::Error::new(io::ErrorKind::InvalidData, message)
-    })
+    Ok(decode(&read_limited(path)?)?.into_owned())
 }
 
-/// Like [`read`], but allows invalid UTF-8, such as in the comments of a PEM file.
+/// Like [`read`], but replaces malformed text, which the comments of a PEM file may have. Returns UTF-8.
 pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+    let bytes = read_limited(path)?;
+    let (text, ..) = UTF_8.decode(&bytes);
+    Ok(text.into_owned().into_bytes())
+}
+
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut file = File::open(path)?.take(TEXT_FILE_MAX_BYTES as u64 + 1);
     if file.read_to_end(&mut bytes)? > TEXT_FILE_MAX_BYTES {
         let message = format!("the file is too large: the limit is {} MiB", TEXT_FILE_MAX_BYTES >> 20);
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    Ok(decode(&bytes).into_owned())
+    Ok(bytes)
 }
 
-/// Removes a byte order mark. If it announces UTF-16, which Windows PowerShell writes, converts the text to UTF-8.
-/// Returns anything else unchanged.
-#[must_use]
-pub fn decode(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let converted = match bytes {
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes),
-        _ => None,
-    };
-    match converted {
-        Some(text) => text.into_bytes().into(),
-        None => bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes).into(),
+/// Decodes UTF-8, or the encoding that a byte order mark announces. Windows PowerShell writes UTF-16 with such a mark.
+pub fn decode(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if !is_malformed {
+        return Ok(text);
     }
+    let valid = text.chars().take_while(|&it| it != char::REPLACEMENT_CHARACTER);
+    let line = 1 + valid.filter(|&it| it == '\n').count();
+    let message = format!(
+        "line {line} is not valid {}: expected text in that encoding",
+        encoding.name()
+    );
+    Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }
 
-fn from_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, []) = bytes.as_chunks() else { return None };
-    let characters = char::decode_utf16(pairs.iter().copied().map(to_unit));
-    characters.map(Result::ok).collect()
+/// Removes what surrounds a secret that another program has copied from a file: spaces and a byte order mark.
+#[doc(hidden)]
+#[must_use]
+pub fn trim_secret(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}').trim()
 }
 
 #[cfg(test)]
@@ -83,7 +85,11 @@ mod tests {
                 .unwrap_err()
                 .starts_with("line 2 is not valid UTF-8")
         );
-        assert!(read_file(b"\xff\xfea").is_err());
+        assert!(
+            read_file(b"\xff\xfea")
+                .unwrap_err()
+                .starts_with("line 1 is not valid UTF-16LE")
+        );
     }
 
     #[test]

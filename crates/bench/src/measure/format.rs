@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
+
 /// Returns the rate per second, or 0 if no time has passed.
 pub fn per_second(count: u64, duration: Duration) -> f64 {
     if duration.is_zero() {
@@ -33,11 +35,8 @@ pub fn format_micros(us: u64) -> String {
 
 /// Formats a size in bytes, which may be negative if it is a difference.
 pub fn format_bytes(size: i64) -> String {
-    match size.unsigned_abs() {
-        0..10_240 => format!("{size} B"),
-        10_240..10_485_760 => format!("{:.1} KiB", size as f64 / 1_024.0),
-        _ => format!("{:.1} MiB", size as f64 / 1_048_576.0),
-    }
+    let sign = if size < 0 { "-" } else { "" };
+    format!("{sign}{}", ByteSize(size.unsigned_abs()).display().iec())
 }
 
 /// Converts a size to `i64`, so that sizes can be subtracted.
@@ -67,7 +66,7 @@ mod tests {
         );
         assert_eq!(
             (format_bytes(-1_024), format_bytes(3 << 20)),
-            ("-1024 B".to_owned(), "3072.0 KiB".to_owned())
+            ("-1.0 KiB".to_owned(), "3.0 MiB".to_owned())
         );
     }
 }

@@ -4,7 +4,6 @@
 
 mod client;
 mod delivery_tracker;
-mod deprecated;
 mod format;
 mod gap_tracker;
 mod measurements;
@@ -17,7 +16,6 @@ mod write_counts;
 pub(crate) use client::run_client_in_group;
 pub use client::{ClientResult, ClosedLoopClient, run_client};
 pub use delivery_tracker::{Anomalies, DeliveryTracker, WriteTag};
-pub use deprecated::*;
 pub use format::{format_bytes, format_micros, format_rate, per_second, to_signed};
 pub use gap_tracker::GapTracker;
 pub use measurements::{CallError, ErrorCounts, Measurements, micros};

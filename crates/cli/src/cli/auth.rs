@@ -222,7 +222,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 /// Reads a secret as clients read their token files, and returns its hash.
 fn hash_secret_file(path: &Path) -> Result<SecretHash, String> {
     let text = text_file::read(path).map_err(|error| error.to_string())?;
-    let secret = text.trim_start_matches('\u{feff}').trim();
+    let secret = text_file::trim_secret(&text);
     let length = secret.chars().count();
     if length < SECRET_MIN_CHARS {
         return Err(format!(
@@ -289,7 +289,7 @@ async fn revoke(session: &mut Session, name: &TokenName, deregister: bool) -> Re
         deregister,
         ..Default::default()
     };
-    let response = session.client.revoke_token_with(request).await?;
+    let response = session.client.revoke_token(request).await?;
     if !response.existed && !deregister {
         return Err(not_found(name));
     }

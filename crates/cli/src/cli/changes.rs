@@ -6,13 +6,7 @@ use clap::Args;
 use prost_types::Timestamp;
 use roster_api::v1;
 
-use super::{
-    failure::Failure,
-    history::{history_failure, time_or_dash},
-    select::ReadArgs,
-    session::Session,
-    suggest, timeline,
-};
+use super::{failure::Failure, history::time_or_dash, select::ReadArgs, session::Session, suggest, timeline};
 use crate::wire::past_time::parse_past_time;
 
 /// Lists what has changed in the cluster, when, and who did it
@@ -50,8 +44,7 @@ pub struct ChangesArgs {
 impl ChangesArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let request = self.request(session)?;
-        let response = timeline::read(&session.client, request.clone(), self.limit as usize).await;
-        let response = response.map_err(history_failure)?;
+        let response = timeline::read(&session.client, request.clone(), self.limit as usize).await?;
         let (is_wide, output) = (session.output.is_wide(), &mut session.output);
         let render = || timeline::lines(&response.rows, is_wide);
         output.print_read_response(&response, response.header.as_ref(), render)?;

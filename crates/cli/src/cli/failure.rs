@@ -177,10 +177,8 @@ fn advice(error: &Error) -> Option<&'static str> {
             }
             Reason::QuorumAtRisk => Some("repair or remove the other voters first; see `roster cluster members`"),
             Reason::TooManyMembers => Some("remove a member first"),
-            Reason::FormatNotActive => {
-                Some("upgrade all nodes, then wait a minute; `roster cluster status -o wide` shows their versions")
-            }
             Reason::InvalidField
+            | Reason::FormatNotActive
             | Reason::PageExpired
             | Reason::LastVoter
             | Reason::TooManyWatches

@@ -1,12 +1,12 @@
-//! Formats the authors, times and errors of the replicated history.
+//! Formats the authors, times and failures of the replicated history.
 
 use std::time::SystemTime;
 
-use roster_api::{error::Reason, v1};
-use roster_client::{Error, host_port};
-use tonic::Code;
+use jiff::Timestamp;
+use roster_api::v1;
+use roster_client::host_port;
 
-use super::{failure::Failure, table::escape_control_chars};
+use super::table::escape_control_chars;
 
 /// Returns `TOKEN` or `ON_BEHALF_OF via TOKEN`. The first name never stands alone, because it is an unverified claim.
 pub(super) fn author_name(author: Option<&v1::Author>) -> Option<String> {
@@ -26,7 +26,7 @@ pub(super) fn author_or_dash(author: Option<&v1::Author>) -> String {
 
 pub(super) fn format_time(time: Option<prost_types::Timestamp>) -> Option<String> {
     let time = SystemTime::try_from(time?).ok()?;
-    Some(humantime::format_rfc3339_millis(time).to_string())
+    Some(format!("{:.3}", Timestamp::try_from(time).ok()?))
 }
 
 pub(super) fn time_or_dash(time: Option<prost_types::Timestamp>) -> String {
@@ -48,22 +48,6 @@ pub(super) fn describe_failure(event: &v1::ServiceEvent) -> Option<String> {
         "failed"
     };
     (!event.failure.is_empty()).then(|| format!("{verb} ({})", escape_control_chars(&event.failure)))
-}
-
-/// Returns true if the node's release or the cluster's log format has no history.
-pub(super) fn is_unsupported(error: &Error) -> bool {
-    error.code() == Code::Unimplemented || error.reason() == Some(Reason::FormatNotActive)
-}
-
-/// Converts an error of the `History` service. The usual advice for an unknown method would blame the port.
-pub(super) fn history_failure(error: Error) -> Failure {
-    if error.code() != Code::Unimplemented {
-        return error.into();
-    }
-    Failure::Other(format!(
-        "{} doesn't serve the history of services and keys: upgrade all nodes",
-        error.endpoint
-    ))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use roster_api::v1;
 
 use super::{
     failure::Failure,
-    history::{describe_failure, event_endpoint, history_failure, time_or_dash},
+    history::{describe_failure, event_endpoint, time_or_dash},
     instance::format_service,
     session::{Session, WARNING_TIMEOUT},
     table::{Table, age_or_dash},
@@ -21,8 +21,8 @@ const HINT_NAMES_MAX: i32 = 5;
 
 pub(super) async fn print_list(session: &mut Session, request: v1::ListLostServicesRequest) -> Result<(), Failure> {
     let (with_namespace, wide) = (request.all_namespaces, session.output.is_wide());
-    let response = session.client.list_all_lost_services(request).await;
-    let (response, now) = (response.map_err(history_failure)?, SystemTime::now());
+    let response = session.client.list_all_lost_services(request).await?;
+    let now = SystemTime::now();
     let expiry = |lost: &v1::LostService| lost.expiry.clone().unwrap_or_default();
     let render = || {
         Table::new(&response.services)
@@ -96,11 +96,7 @@ impl DismissArgs {
             service: self.service,
             ..Default::default()
         };
-        let response = session
-            .client
-            .dismiss_lost_service(request)
-            .await
-            .map_err(history_failure)?;
+        let response = session.client.dismiss_lost_service(request).await?;
         let line = if response.changed {
             format!("dismissed {name}")
         } else {

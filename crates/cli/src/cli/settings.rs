@@ -55,7 +55,7 @@ Examples:
   roster cluster settings versioned-keys=config/,flags/
   roster cluster settings prod:instances=50000
   roster cluster settings prod:expiry-guard=30% prod/web:expiry-guard=50%,5m
-  roster cluster settings format-max=1       # before an upgrade, so that you can roll back
+  roster cluster settings format-max=4       # before an upgrade, so that you can roll back
   roster cluster settings format-max=auto    # after the upgrade",
     format_range(&limits::INSTANCES_MAX_RANGE),
     format_range(&limits::LEASES_MAX_RANGE),
@@ -79,11 +79,6 @@ impl SettingsArgs {
         if self.changes.is_empty() {
             let response = session.client.settings().await?;
             let mut rows = rows(response.settings.clone().unwrap_or_default());
-            if response.format < versioned_keys::FORMAT_MIN {
-                for [_, value] in rows.iter_mut().filter(|row| row[0] == versioned_keys::SETTING) {
-                    *value = format!("{value} (needs log format {})", versioned_keys::FORMAT_MIN);
-                }
-            }
             rows.push(["active log format".to_owned(), response.format.to_string()]);
             return session
                 .output
@@ -103,20 +98,12 @@ impl SettingsArgs {
     }
 }
 
-/// Fails if the cluster doesn't know `versioned-keys` yet, or if the change erases versions without permission.
+/// Fails if a change of `versioned-keys` erases versions without permission.
 async fn check_versioned_keys(session: &Session, changes: &v1::Settings, may_erase: bool) -> Result<(), Failure> {
     let Some(after) = &changes.versioned_keys else {
         return Ok(());
     };
     let response = session.client.settings().await?;
-    if response.format < versioned_keys::FORMAT_MIN {
-        return Err(Failure::Other(format!(
-            "versioned-keys needs log format {}, but the cluster has format {}: upgrade all nodes, check format-max, \
-             and wait a minute",
-            versioned_keys::FORMAT_MIN,
-            response.format
-        )));
-    }
     let before = versioned_keys::prefixes(&response.settings.unwrap_or_default());
     match versioned_keys::describe_erasure(before, &after.prefixes) {
         Some(erasure) if !may_erase => Err(Failure::Other(erasure)),

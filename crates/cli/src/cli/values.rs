@@ -160,9 +160,11 @@ mod tests {
     fn durations_without_a_unit_are_seconds() {
         assert_eq!(parse_duration("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
+        assert_eq!(parse_duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
+        assert_eq!(parse_duration("1y"), parse_duration("365d"));
         assert_eq!(parse_duration("15"), Ok(Duration::from_secs(15)));
         assert_eq!(parse_duration(" 1.5\r"), Ok(Duration::from_millis(1_500)));
-        for text in ["", ".", "-1s", "-1", "1m30", "1 5", "1,5", "1.2.3"] {
+        for text in ["", ".", "-1s", "-1", "1m30", "1 5", "1,5", "1,500ms", "5m ago", "1.2.3"] {
             assert!(parse_duration(text).is_err(), "{text:?}");
         }
         assert!(parse_duration("0s").is_ok() && parse_nonzero_duration("0s").is_err());

@@ -3,8 +3,6 @@
 use roster_api::{limits::VERSIONED_PREFIX_DEFAULT, v1};
 
 pub(super) const SETTING: &str = "versioned-keys";
-/// The first log format that has the setting.
-pub(super) const FORMAT_MIN: u32 = 3;
 const OFF: &str = "off";
 
 /// Parses `off` or `PREFIX,…`. As in a grant, a prefix may end with `*`.

@@ -20,7 +20,6 @@ impl CacheFormat for ListFormat {
     type Value = Instances;
 
     const MAGIC: &[u8] = b"roster instances 1\n";
-    const MODE: u32 = 0o666;
 
     fn encode(&self, instances: &Instances) -> Vec<u8> {
         let list = v1::ListResponse {

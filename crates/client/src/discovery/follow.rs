@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use roster_api::{
     error::{ApiError, Reason},
-    time::{duration_from_proto, duration_to_proto},
+    time::duration_from_proto,
     v1::{self, watch_request::Start},
 };
 use tokio::time::sleep;
@@ -18,10 +18,6 @@ use super::{
 };
 use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher};
 
-/// Only nodes up to version 0.3 need the next two. Later ones send progress for all discoveries together, with its age.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between the linearizable reads that bound the age.
-const AGE_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest silence, and the highest age, that is tolerated from a node at first.
 const PATIENCE_MIN: Duration = Duration::from_secs(2);
 const PATIENCE_DOUBLINGS_MAX: usize = 3;
@@ -88,11 +84,10 @@ impl Follower {
         let request = v1::WatchRequest {
             selector: Some(self.selector.clone()),
             start: listed.view.position().cloned().map(Start::After),
-            progress_interval: Some(duration_to_proto(PROGRESS_INTERVAL)),
+            progress_interval: None,
             max_age: None,
         };
         let mut watcher = Watcher::new(self.client.clone(), request)
-            .with_age_interval(AGE_INTERVAL)
             .on_shared_stream()
             .with_view(listed.view);
         let mut listed_at = listed.origin.current_at;

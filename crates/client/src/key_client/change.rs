@@ -62,8 +62,7 @@ impl ChangeStream {
                 request_union: Some(PROBE),
             }));
             let request = request.map(|()| UnboundedReceiverStream::new(queue));
-            // Nodes of earlier releases don't split a large revision.
-            let mut stub = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+            let mut stub = WatchClient::new(channel);
             mark_definite_errors(async move { Ok(stub.watch(request).await?.map(|responses| (requests, responses))) })
         };
         let opened = client.call_idempotent((), send).await;

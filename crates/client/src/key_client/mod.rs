@@ -18,10 +18,9 @@ use roster_api::{
     etcd::{
         errors::mark_definite_errors,
         rpc::{
-            CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
-            LeaseGrantResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse,
-            StatusRequest, StatusResponse, TxnRequest, TxnResponse, kv_client::KvClient, lease_client::LeaseClient,
-            maintenance_client::MaintenanceClient,
+            DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseTimeToLiveRequest,
+            LeaseTimeToLiveResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse, TxnRequest,
+            TxnResponse, kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         },
     },
 };
@@ -76,11 +75,6 @@ impl<'a> KeyClient<'a> {
         let key = request.key.clone();
         let send = |channel, request| async move { kv_stub(channel).delete_range(request).await };
         self.call_once(&key, request, send).await
-    }
-
-    pub async fn compact(self, request: CompactionRequest) -> Result<CompactionResponse, Error> {
-        let send = |channel, request| async move { kv_stub(channel).compact(request).await };
-        self.call_idempotent(request, send).await
     }
 
     /// Grants a lease. If the request has no id, a retry may leave an unused lease behind.

@@ -112,8 +112,6 @@ impl CacheFormat for ValueFormat {
     type Value = Option<Arc<Entry>>;
 
     const MAGIC: &[u8] = b"roster key 1\n";
-    /// The value may be a secret.
-    const MODE: u32 = 0o600;
 
     fn encode(&self, entry: &Self::Value) -> Vec<u8> {
         let kv = entry.as_deref().map(|entry| KeyValue {

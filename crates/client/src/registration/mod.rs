@@ -14,7 +14,8 @@
 //! also registered again when a renewal returns another cluster id.
 //!
 //! If two processes register the same instance, the one with the higher incarnation wins. The other fails with `FENCED`,
-//! unless the id is `ADDRESS:PORT`. It then waits in `Registering` until the winner's record is gone (ADR 54).
+//! unless the id is `ADDRESS:PORT`. It then waits in `Registering` until the winner's record is gone
+//! (docs/design/clients.md).
 
 mod address;
 mod failure;

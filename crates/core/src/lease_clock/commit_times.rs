@@ -13,7 +13,6 @@ const SAMPLES_MAX: usize = 1_024;
 
 /// The times from appending an entry on this node until it is known to be committed.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct CommitTimes {
     /// The last index and the time of each append that isn't committed yet, oldest first.
     pending: VecDeque<(u64, MonotonicTime)>,

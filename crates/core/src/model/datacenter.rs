@@ -1,4 +1,5 @@
-//! The names of datacenters, and the rule by which nodes and agents fail over between them (ADR 45).
+//! The names of datacenters, and the rule by which nodes and agents fail over between them
+//! (docs/design/other-registries.md).
 
 use std::{fmt, time::Duration};
 

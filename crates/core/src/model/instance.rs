@@ -77,7 +77,7 @@ pub struct InstanceSpec {
     pub annotations: Metadata,
 }
 
-/// The parts of a record that its owner can't write (ADR 27).
+/// The parts of a record that its owner can't write (docs/design/leases.md).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// True if an operator has drained the instance, which overrides its status.

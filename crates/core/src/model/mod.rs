@@ -3,11 +3,9 @@
 //! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
 //! here depends on gRPC, clocks or I/O.
 
-#[doc(hidden)]
 pub mod annotations;
 mod author;
 pub mod datacenter;
-mod deprecated;
 mod id;
 mod instance;
 mod key;
@@ -19,9 +17,7 @@ mod stored_key;
 mod text;
 mod token;
 
-#[doc(hidden)]
 pub use author::Author;
-pub use deprecated::*;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
 pub use instance::{Instance, InstanceSpec, Marks, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};

@@ -25,7 +25,7 @@ pub struct StoredKey {
     pub attributes: Option<Box<KeyAttributes>>,
 }
 
-/// The data that Consul's API stores beside a value (ADR 38).
+/// The data that Consul's API stores beside a value (docs/design/keys.md).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyAttributes {
     pub flags: u64,

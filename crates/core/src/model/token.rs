@@ -133,7 +133,6 @@ pub enum Grant {
     Keys(Role, Pattern),
     Admin,
     /// Allows saving backups, and covers no service or key.
-    #[doc(hidden)]
     Backups,
 }
 
@@ -205,7 +204,6 @@ pub struct Token {
     /// The creation time in Unix milliseconds, according to the leader's wall clock.
     pub created_at_ms: u64,
     /// The lifetime, or `None` if the token never expires.
-    #[doc(hidden)]
     pub valid_for_ms: Option<u64>,
 }
 
@@ -219,12 +217,10 @@ impl Token {
     }
 
     /// Returns the Unix time in milliseconds from which the token is refused.
-    #[doc(hidden)]
     pub fn expires_at_ms(&self) -> Option<u64> {
         Some(self.created_at_ms.saturating_add(self.valid_for_ms?))
     }
 
-    #[doc(hidden)]
     pub fn is_expired_at(&self, wall_ms: u64) -> bool {
         self.expires_at_ms().is_some_and(|end| end <= wall_ms)
     }

@@ -1,4 +1,5 @@
-//! Keeps what the framework of an etcd preset writes, although it doesn't fit the preset's mount (ADR 56).
+//! Keeps what the framework of an etcd preset writes, although it doesn't fit the preset's mount
+//! (docs/design/agent.md).
 //!
 //! An IPv6 address without brackets is an instance that remembers its key. Anything else is a *stand-in*: a record that
 //! is `DOWN`, and that only its own mount shows, with the key and the value as they were written.
@@ -22,7 +23,6 @@ pub(super) fn stand_in_value(spec: &InstanceSpec) -> Option<&str> {
 }
 
 /// Returns true if the readers of a mount see the record, provided that it has a path there.
-#[doc(hidden)]
 pub fn is_visible(record: &Instance) -> bool {
     record.is_serving() || (stand_in_value(&record.spec).is_some() && !record.marks.drained)
 }
@@ -53,7 +53,6 @@ impl Mount {
     }
 
     /// Returns the record for a write that [`Self::parse_record`] rejects, if it has the format of the framework.
-    #[doc(hidden)]
     pub fn parse_irregular(&self, path: &str, value: &[u8]) -> Option<InstanceSpec> {
         let mut spec = if self.has_stand_ins() {
             self.stand_in(path, value)?

@@ -1,15 +1,13 @@
 //! Keeps what a client wrote beyond a record's fields in the record's annotations, for the readers of the same mount
-//! (ADR 42).
+//! (docs/design/agent.md).
 
 use serde_json::Value as Json;
 
-use super::url;
 use crate::model::{InstanceSpec, Text};
 
 /// The maximum size of what one mount keeps for an instance.
 pub(super) const KEPT_MAX_BYTES: usize = 32 << 10;
 const PREFIX: &str = "mount.";
-const REST_SUFFIX: &str = ".rest";
 
 /// The names of one mount's annotations. They are stored, so the way to derive them must never change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +32,7 @@ impl AnnotationNames {
         let prefix = format!("{PREFIX}{}", checksum(&format!("{adapter}{path}")));
         Self {
             text: format!("{prefix}.text"),
-            rest: format!("{prefix}{REST_SUFFIX}"),
+            rest: format!("{prefix}.rest"),
             checksum: format!("{prefix}.sum"),
             down: format!("{prefix}.down"),
             path: format!("{prefix}.path"),
@@ -57,15 +55,7 @@ pub(super) fn checksum(text: &str) -> String {
 }
 
 /// Adds or replaces an annotation.
-#[doc(hidden)]
 pub fn annotate(spec: &mut InstanceSpec, name: &str, value: &str) {
     let others = spec.annotations.iter().cloned();
     spec.annotations = others.chain([(name.into(), value.into())]).collect();
-}
-
-/// Returns true if a record would lose data, and not only its spelling, in a log format without annotations.
-#[doc(hidden)]
-pub fn needs_annotations(spec: &InstanceSpec) -> bool {
-    let mut names = spec.annotations.iter().map(|(name, _)| name);
-    names.any(|name| name.ends_with(REST_SUFFIX) || name == url::ANNOTATION)
 }

@@ -2,7 +2,7 @@
 //! expects.
 //!
 //! A [`Mount`] translates between records and (path, value) pairs. It stores nothing and does no I/O.
-//! `docs/use/mounts.md` is the user guide, and ADR 23 gives the rationale.
+//! `docs/use/mounts.md` is the user guide, and docs/design/agent.md gives the rationale.
 
 mod config;
 pub mod etcd;
@@ -25,7 +25,7 @@ use std::{collections::BTreeMap, sync::Arc};
 pub use self::{
     config::{Adapter, Expire, MountConfig, PublishConfig, ScoreKind, ValueConfig},
     irregular::is_visible,
-    kept::{annotate, needs_annotations},
+    kept::annotate,
     mounts::Mounts,
 };
 use self::{
@@ -149,12 +149,10 @@ impl Mount {
     }
 
     /// Returns the name of the annotation in which the adapter can keep data for this mount.
-    #[doc(hidden)]
     pub fn adapter_annotation(&self) -> &str {
         &self.value.annotations.adapter
     }
 
-    #[doc(hidden)]
     pub fn annotations_of_others<'a>(&'a self, spec: &'a InstanceSpec) -> impl Iterator<Item = &'a (Text, Text)> {
         spec.annotations
             .iter()
@@ -201,7 +199,6 @@ impl Mount {
     }
 
     /// Returns true if `path` matches the path template, whether or not its names are valid.
-    #[doc(hidden)]
     pub fn resembles(&self, path: &str) -> bool {
         let mut pairs = self.segments.iter().zip(path.split('/'));
         path.split('/').count() == self.segments.len() && pairs.all(|(segment, text)| segment.capture(text).is_some())

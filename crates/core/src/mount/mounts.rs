@@ -46,19 +46,16 @@ impl Mounts {
     }
 
     /// Returns an adapter's mounts without the built-in one.
-    #[doc(hidden)]
     pub fn configured(&self, adapter: Adapter) -> impl Iterator<Item = &Mount> {
         self.0[1..].iter().filter(move |mount| mount.adapter() == adapter)
     }
 
     /// Encodes an adapter's mounts for [`Self::from_json`].
-    #[doc(hidden)]
     pub fn to_json(&self, adapter: Adapter) -> String {
         let pairs = self.configured(adapter).map(|it| (&it.config, &it.config.framework));
         serde_json::json!(Vec::from_iter(pairs)).to_string()
     }
 
-    #[doc(hidden)]
     pub fn from_json(json: &str) -> Result<Self, String> {
         let pairs: Vec<(MountConfig, _)> = serde_json::from_str(json).map_err(|error| error.to_string())?;
         Self::new(

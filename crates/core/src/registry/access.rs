@@ -1,6 +1,6 @@
 //! The replicated access control state: tokens, the role of anonymous callers, and lease owners.
 //!
-//! The state machine only stores the access rules. The node that receives a call enforces them (ADR 25).
+//! The state machine only stores the access rules. The node that receives a call enforces them (docs/design/access.md).
 
 use std::sync::Arc;
 
@@ -18,7 +18,6 @@ pub struct AccessRules {
 }
 
 /// A revocation that also deregisters the token's services. It outlives the token, because an agent may be down.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenCutoff {
     pub(crate) revoked_at: Revision,
@@ -62,7 +61,6 @@ impl AccessRules {
     }
 
     /// Returns the revision before which registrations under a token's name count as deregistered.
-    #[doc(hidden)]
     pub fn cutoff_revision(&self, name: &TokenName) -> i64 {
         match self.cutoffs.get(name) {
             Some(cutoff) => cutoff.reused_at.map_or(i64::MAX, Revision::as_i64),
@@ -111,10 +109,8 @@ pub enum AccessChange {
     RevokeToken(TokenName),
     SetAnonymous(Option<Role>),
     /// Revokes a token if it exists, and records a [`TokenCutoff`] in any case.
-    #[doc(hidden)]
     CutOffToken(TokenName),
     /// Revokes a token if it has expired by the entry's wall-clock time. A successor with the same name is thus safe.
-    #[doc(hidden)]
     ExpireToken(TokenName),
 }
 
@@ -124,7 +120,6 @@ pub enum AccessItem {
     /// The role of callers without a token. Omitted from the snapshot if it is the default role.
     Anonymous(Option<Role>),
     Token(Arc<Token>),
-    #[doc(hidden)]
     Cutoff(TokenName, TokenCutoff),
     LeaseOwner(LeaseId, LeaseOwner),
 }

@@ -34,7 +34,6 @@ pub struct Request {
     /// command.
     pub checksum: u32,
     pub command: Command,
-    #[doc(hidden)]
     pub author: Author,
 }
 
@@ -125,11 +124,9 @@ pub enum Command {
     /// Hides the revisions before this one from etcd's API. Creates no revision.
     Compact(Revision),
     /// Stops reporting a service as lost. It isn't an error if the service isn't lost.
-    #[doc(hidden)]
     Dismiss(ServiceKey),
     /// Names the author of the promotion or removal of these members that is about to follow. Creates no revision, and
     /// has the outcome [`Outcome::AccessChanged`].
-    #[doc(hidden)]
     AnnounceMemberChange(Vec<NodeId>),
 }
 
@@ -198,12 +195,10 @@ pub struct Deregister {
     pub incarnation: Incarnation,
     /// If set, the instance is removed only if it is attached to this lease.
     pub lease_id: Option<LeaseId>,
-    #[doc(hidden)]
     pub failure: Option<Failure>,
 }
 
 /// The reason for the removal of an instance that nobody has asked to stop.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// Never empty.
@@ -295,7 +290,6 @@ pub enum Outcome {
         /// False if the revision was already compacted.
         changed: bool,
     },
-    #[doc(hidden)]
     Dismissed {
         changed: bool,
     },

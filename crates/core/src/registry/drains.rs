@@ -1,4 +1,4 @@
-//! Drains, which let an operator override the status of an instance (ADR 27).
+//! Drains, which let an operator override the status of an instance (docs/design/leases.md).
 //!
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
 //! [`DRAIN_RETENTION`], and a new record with that key is drained as soon as it is registered.

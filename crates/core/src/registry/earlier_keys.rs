@@ -1,4 +1,5 @@
-//! Reconstructs the versioned keys with a prefix at an earlier revision, or says why that is impossible (ADR 62).
+//! Reconstructs the versioned keys with a prefix at an earlier revision, or says why that is impossible
+//! (docs/design/keys.md).
 
 use std::{iter, sync::Arc};
 
@@ -46,7 +47,6 @@ impl EarlierKey {
 /// A key with its recorded versions and its current value, at least one of which exists.
 type KnownKey<'a> = (&'a Arc<[u8]>, Option<&'a Versions>, Option<&'a StoredKey>);
 
-#[doc(hidden)]
 impl State {
     /// Returns the revision of a point, if the versions of the keys with `prefix` reach back to it.
     pub fn revision_of_keys(&self, prefix: &[u8], point: KeysPoint) -> Result<Revision, MissingVersions> {

@@ -1,4 +1,4 @@
-//! The guard against mass expiry (ADR 27).
+//! The guard against mass expiry (docs/design/leases.md).
 //!
 //! If many instances of a service stop renewing their leases at the same time, they are more likely to have lost their
 //! connection to the cluster than to have crashed. The guard then *keeps* their leases alive instead of expiring them,

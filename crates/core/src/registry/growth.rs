@@ -1,4 +1,5 @@
-//! Estimates whether a command would make the state larger. A leader uses this while the disks are full (ADR 47).
+//! Estimates whether a command would make the state larger. A leader uses this while the disks are full
+//! (docs/design/storage.md).
 //!
 //! `apply` doesn't depend on the estimate, so it can change without a new log format.
 

@@ -1,4 +1,4 @@
-//! The last versions of the stored keys under the prefixes of a setting (ADR 55).
+//! The last versions of the stored keys under the prefixes of a setting (docs/design/keys.md).
 
 use std::{collections::VecDeque, sync::Arc};
 

@@ -1,7 +1,7 @@
 //! The keys whose holder's lease has ended a short time ago.
 //!
-//! The former holder may not have noticed yet, so Consul's clients expect that nobody else gets such a lock (ADR 38).
-//! A delay outlives its key, and is measured in lease time.
+//! The former holder may not have noticed yet, so Consul's clients expect that nobody else gets such a lock
+//! (docs/design/keys.md). A delay outlives its key, and is measured in lease time.
 
 use std::sync::Arc;
 

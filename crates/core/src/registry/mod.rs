@@ -25,7 +25,6 @@
 mod access;
 mod apply;
 mod command;
-mod deprecated;
 mod drains;
 mod earlier_keys;
 mod expiry_guard;
@@ -45,7 +44,6 @@ mod lock_delays;
 mod query;
 mod rejection;
 mod requests;
-mod required_format;
 mod service_history;
 mod settings;
 mod snapshot;
@@ -56,30 +54,23 @@ mod timeline;
 mod tombstones;
 mod txn;
 
-#[doc(hidden)]
 pub use access::TokenCutoff;
 pub use access::{AccessChange, AccessItem, AccessRules};
 pub use apply::Registry;
 pub use command::*;
-pub use deprecated::*;
 pub use drains::{DrainScope, DrainSummary};
-#[doc(hidden)]
 pub use earlier_keys::{EarlierKey, KeysPoint, MissingVersions};
-#[doc(hidden)]
 pub use key_versions::{KeyVersion, KeyVersions};
 pub use keys::{KeyChange, Keys};
 pub use limits::{EXAMINED_KEYS_MAX, REMOVALS_PER_ENTRY};
 pub use rejection::{InvalidFieldReason, Rejection};
 pub use requests::{CachedOutcome, DedupEntry};
-#[doc(hidden)]
 pub use service_history::{ServiceEvent, ServiceEventKind, ServiceHistory};
 pub use settings::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange};
-#[doc(hidden)]
 pub use snapshot::HistoryBounds;
 pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
-#[doc(hidden)]
 pub use timeline::{
     MemberAnnouncement, Moment, Timeline, TimelineChange, TimelineEntry, TimelineKind, TimelinePage, TimelineRow,
     TimelineSubject, TimelineTable,

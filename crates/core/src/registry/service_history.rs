@@ -1,5 +1,5 @@
-//! The recent removals of each service's instances (ADR 55). A service is *lost* while its newest event is the expiry or
-//! the failure of its last instance.
+//! The recent removals of each service's instances (docs/design/keys.md). A service is *lost* while its newest event is
+//! the expiry or the failure of its last instance.
 //!
 //! There is no index by age or size, because each removal would pay for it. Rare scans enforce the limits instead.
 

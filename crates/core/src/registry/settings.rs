@@ -27,7 +27,6 @@ pub struct Settings {
     pub namespace_quotas: OrdMap<Namespace, u64>,
     pub expiry_guards: OrdMap<GuardScope, ExpiryGuard>,
     /// The sorted prefixes of the keys that keep their versions. `None` for the default, which older formats can encode.
-    #[doc(hidden)]
     pub versioned_keys: Option<Arc<[Text]>>,
 }
 
@@ -76,7 +75,6 @@ pub struct SettingsChange {
     pub namespace_quotas: BTreeMap<Namespace, Option<u64>>,
     /// The guards to change. A value of `None` removes the guard.
     pub expiry_guards: BTreeMap<GuardScope, Option<ExpiryGuard>>,
-    #[doc(hidden)]
     pub versioned_keys: Option<Arc<[Text]>>,
 }
 
@@ -132,14 +130,17 @@ pub struct Format {
 impl Format {
     /// The format version of an empty registry.
     pub const FIRST: u32 = 1;
-    /// The format that adds what the programs of Consul and etcd need (ADR 38).
+    /// The format that adds what the programs of Consul and etcd need (docs/design/keys.md).
     pub const SECOND: u32 = 2;
-    /// The format that adds the lifetimes and the cutoffs of tokens (ADR 52), and the history (ADR 55).
-    #[doc(hidden)]
+    /// The format that adds the lifetimes and the cutoffs of tokens (docs/design/access.md), and the history
+    /// (docs/design/keys.md).
     pub const THIRD: u32 = 3;
-    /// The format that adds the grant for backups (ADR 61), and failures and the timeline (ADR 62).
-    #[doc(hidden)]
+    /// The format that adds the grant for backups (docs/design/storage.md), and failures and the timeline
+    /// (docs/design/keys.md).
     pub const FOURTH: u32 = 4;
+    /// The oldest format in which a cluster accepts writes, and which each member must support. Older data is only
+    /// replayed and read, until the leader has raised its format (docs/design/storage.md).
+    pub const OLDEST_WRITABLE: u32 = Self::FOURTH;
 
     /// Returns a format as this version of Roster enables it.
     pub fn of_this_version(number: u32) -> Self {

@@ -113,14 +113,10 @@ pub enum SnapshotItem {
         expires_at: LeaseTime,
     },
     Key(Arc<StoredKey>),
-    #[doc(hidden)]
     ServiceEvent(Arc<ServiceEvent>),
-    #[doc(hidden)]
     KeyVersion(Arc<KeyVersion>),
     /// Omitted if it has only defaults.
-    #[doc(hidden)]
     HistoryBounds(Box<HistoryBounds>),
-    #[doc(hidden)]
     Timeline(Arc<TimelineEntry>),
     Request(DedupEntry),
 }

@@ -69,6 +69,11 @@ impl State {
         &self.format
     }
 
+    /// Returns true if the setting `format_max` keeps the cluster in a format in which it refuses writes.
+    pub fn is_pinned_to_old_format(&self) -> bool {
+        (1..Format::OLDEST_WRITABLE).contains(&self.settings.format_max)
+    }
+
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -77,7 +82,6 @@ impl State {
         &self.keys
     }
 
-    #[doc(hidden)]
     pub fn service_history(&self) -> &ServiceHistory {
         &self.service_history
     }
@@ -132,7 +136,6 @@ impl State {
     }
 
     /// Like [`Self::put`], for the mirror of another cluster, which has neither drains nor leases.
-    #[doc(hidden)]
     pub fn put_mirrored(&mut self, mut instance: Arc<Instance>) {
         if let Some(Instance { spec, .. }) = Arc::get_mut(&mut instance) {
             spec.key = self.summaries.intern(&spec.key);
@@ -143,7 +146,6 @@ impl State {
         self.account_for_replaced_record(before.as_deref());
     }
 
-    #[doc(hidden)]
     pub fn remove_mirrored(&mut self, key: &InstanceKey) {
         if let Some(before) = self.instances.remove(key) {
             self.summaries.update(Some(&before), None);
@@ -151,7 +153,6 @@ impl State {
         }
     }
 
-    #[doc(hidden)]
     pub fn set_mirrored_revision(&mut self, revision: Revision) {
         self.revision = revision;
     }
@@ -242,7 +243,6 @@ impl State {
     }
 
     /// Turns an empty state into the first state of a new cluster.
-    #[doc(hidden)]
     #[must_use]
     pub fn founding(mut self, cluster_id: ClusterId, format: Format) -> Self {
         self.settings.max_instances_per_lease = INSTANCES_PER_LEASE_AT_START;
@@ -347,7 +347,6 @@ impl State {
     }
 }
 
-#[doc(hidden)]
 impl State {
     pub fn key_versions(&self) -> &KeyVersions {
         &self.key_versions

@@ -22,10 +22,8 @@ pub struct ServiceSummary {
     /// The highest `mod_revision` of the current instances.
     pub mod_revision: Revision,
     /// The number of instances that callers can reach.
-    #[doc(hidden)]
     pub serving: u32,
     /// The number of failures and expiries in the last hour, and the wall-clock time of the last one.
-    #[doc(hidden)]
     pub failures: Option<(u32, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! A bounded record of the keys that were deleted in compacted revisions (ADR 34).
+//! A bounded record of the keys that were deleted in compacted revisions (docs/design/watches.md).
 //!
 //! A key that exists shows its last change in `mod_revision`, but a deleted key leaves no trace in the state. With this
 //! record, a node can prove that a range hasn't changed since a revision that its history no longer has.

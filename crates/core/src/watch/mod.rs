@@ -1,4 +1,4 @@
-//! Publishes each new version of the registry's state to readers and watches (ADR 5).
+//! Publishes each new version of the registry's state to readers and watches (docs/design/watches.md).
 //!
 //! [`Hub::publish`] appends the changes to one in-memory log, the *history*. Each watch is a *cursor* into the history.
 //! Watches with the same selector form a *group*, which indexes the offsets of its unread changes, so a watch never
@@ -24,7 +24,6 @@
 
 mod deletions;
 mod delivery;
-mod deprecated;
 mod filter;
 #[cfg(any(test, feature = "test-support"))]
 #[allow(clippy::unwrap_used, reason = "tests may panic")]
@@ -42,8 +41,6 @@ mod stats;
 
 pub use deletions::Deletions;
 pub use delivery::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Start, View, WatchChange, WatchError};
-pub use deprecated::*;
-#[doc(hidden)]
 pub use hub::{ChangedSpan, IdleCheck, KeySignal};
 pub use hub::{Hub, InstanceHistory, Watch};
 pub use key_history::{KeyCursor, KeyHistory};

@@ -37,7 +37,6 @@ pub struct ResetCounts {
 }
 
 /// The caller that has opened a watch.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WatchOwner {
     pub token: Option<TokenName>,

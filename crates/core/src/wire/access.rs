@@ -39,20 +39,17 @@ pub fn grant_to_proto(grant: &Grant) -> v1::Grant {
 }
 
 /// Returns `None` if the grant is invalid, or of a kind that this version doesn't know.
-#[doc(hidden)]
 pub fn grant_from_proto(grant: &v1::Grant) -> Option<Grant> {
     Validator::run_without_api_limits(|validator| validator.grant(&Path::Root, grant.clone())).ok()
 }
 
 /// Validates the hashes of a LookUpTokens request.
-#[doc(hidden)]
 pub fn secret_hashes_from_proto(hashes: Vec<Vec<u8>>) -> Result<Vec<SecretHash>, FieldErrors> {
     let path = Path::Root.field("secret_hashes");
     Validator::run(|validator| validator.list(&path, hashes, TOKEN_LOOKUPS_MAX, Validator::secret_hash))
 }
 
 /// Validates the names of a GetTokenCutoffs request.
-#[doc(hidden)]
 pub fn token_names_from_proto(names: Vec<String>) -> Result<Vec<TokenName>, FieldErrors> {
     let parse = |validator: &mut Validator, path: &Path<'_>, name: String| {
         validator.ok_or_reject(path, TokenName::parse(&name))

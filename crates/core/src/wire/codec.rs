@@ -1,7 +1,7 @@
 //! The server's gRPC codec. It rejects writes with unknown fields, and preallocates buffer space for each response.
 //!
 //! An unknown field in a write may be a precondition or data that a newer release added. Ignoring the field would
-//! silently change the meaning of the write (ADR 16).
+//! silently change the meaning of the write (docs/design/storage.md).
 //!
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
 //! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of the 8 KiB.
@@ -199,10 +199,6 @@ impl<T: Message, U> Encoder for ServerCodec<T, U> {
         BufferSettings::new(INITIAL_BUFFER_BYTES, FLUSH_THRESHOLD_BYTES)
     }
 }
-
-#[doc(hidden)]
-#[deprecated = "use `ServerCodec`"]
-pub type RoomyCodec<T, U> = ServerCodec<T, U>;
 
 #[cfg(test)]
 mod tests {

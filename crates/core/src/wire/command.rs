@@ -84,7 +84,6 @@ impl Write {
     }
 
     /// Names the author of a write that has none. Needs log format 3.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_author(mut self, author: Author) -> Self {
         let field = internal::Command {
@@ -106,7 +105,6 @@ impl Write {
     }
 
     /// Creates the write that revokes a token if it has expired.
-    #[doc(hidden)]
     pub fn expire_token(name: TokenName) -> Self {
         let encoded = encode(&WriteRequest::ExpireToken(name.to_string())).into();
         let request = Box::new(Command::ChangeAccess(AccessChange::ExpireToken(name)).into());

@@ -92,11 +92,6 @@ impl FieldErrors {
         &self.violations
     }
 
-    /// Returns the number of violations beyond those of [`Self::violations`].
-    pub fn left_out(&self) -> usize {
-        self.omitted_count
-    }
-
     fn push(&mut self, path: &Path<'_>, description: impl fmt::Display) {
         // Check the limit first, so that a request with a million invalid fields doesn't format a million violations.
         if self.violations.len() >= VIOLATIONS_MAX || self.bytes >= VIOLATIONS_MAX_BYTES {

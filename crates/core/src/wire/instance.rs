@@ -386,7 +386,7 @@ impl FieldWriter<'_> {
         self.write_text(5, region);
         self.write_text(6, zone);
         self.write_text(7, version);
-        for tag in tags {
+        for tag in tags.iter() {
             self.write_bytes(8, tag.as_bytes());
         }
         self.write_map(9, metadata);
@@ -396,7 +396,7 @@ impl FieldWriter<'_> {
     }
 
     fn write_map(&mut self, tag: u32, map: &Metadata) {
-        for (key, value) in map {
+        for (key, value) in map.iter() {
             self.write_message(tag, |entry| {
                 entry.write_text(1, key);
                 entry.write_text(2, value);

@@ -6,7 +6,8 @@ use crate::{
     registry::RenewalOutcome,
 };
 
-/// The metadata key with which an agent asks `Renew` to wait for the commit until the call's deadline (ADR 47).
+/// The metadata key with which an agent asks `Renew` to wait for the commit until the call's deadline
+/// (docs/design/agent.md).
 pub const WAIT_FOR_COMMIT_KEY: &str = "roster-wait-for-commit";
 
 pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {

@@ -109,8 +109,3 @@ impl Validator {
         })
     }
 }
-
-#[deprecated = "validate the whole request with `wire::request`"]
-pub fn position_from_proto(position: &v1::Position, path: &Path<'_>) -> Result<Position, FieldErrors> {
-    Validator::run(|validator| validator.position(path, position))
-}

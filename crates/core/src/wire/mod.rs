@@ -28,11 +28,9 @@ pub mod command;
 pub mod config_file;
 pub mod decode;
 pub mod deltas;
-mod deprecated;
 mod element_count;
 pub mod field;
 pub mod field_writer;
-#[doc(hidden)]
 pub mod history;
 pub mod instance;
 pub mod json;
@@ -40,10 +38,8 @@ pub mod json_input;
 pub mod lease;
 pub mod log;
 pub mod member;
-#[doc(hidden)]
 pub mod output_fields;
 pub mod page_token;
-#[doc(hidden)]
 pub mod past_time;
 mod rejection;
 pub mod reply;
@@ -53,7 +49,6 @@ pub mod settings;
 pub mod snapshot;
 pub mod text;
 pub mod time;
-#[doc(hidden)]
 pub mod timeline;
 pub mod txn;
 
@@ -62,19 +57,10 @@ use std::sync::LazyLock;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 pub use decode::{DecodeError, decode_strict};
-pub use deprecated::*;
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
 pub use generated::{etcd, internal, server_stubs, xds};
-pub use roster_api::{etcd::errors as etcd_errors, raw, v1};
-
-/// The API's error reasons and details.
-pub mod error {
-    pub use roster_api::error::*;
-
-    #[allow(deprecated, reason = "keeps a released path")]
-    pub use super::deprecated::ErrorDetail;
-}
+pub use roster_api::{error, etcd::errors as etcd_errors, raw, v1};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
 #[allow(
@@ -113,18 +99,15 @@ mod generated {
 ///   settings;
 /// - the default of a field in a write, such as the TTL, because the log contains requests as they were sent.
 ///
-/// Don't use a new format until the cluster has upgraded to it. Add each new feature to
-/// [`Command::required_format`](crate::registry::Command::required_format), so that its writes are rejected with
-/// [`Reason::FormatNotActive`] until then. See ADR 16.
+/// Don't use a new format until the cluster has upgraded to it: reject the writes that need it with
+/// [`Reason::FormatNotActive`] until then. See docs/design/storage.md.
 pub const FORMAT: u32 = 4;
 
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));
 /// The descriptor set of the log, the snapshots and the peer protocol, for tests.
-#[doc(hidden)]
 pub const INTERNAL_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 /// The descriptor set of xDS and etcd's API, for tests.
-#[doc(hidden)]
 pub const ADAPTER_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/adapters.bin"));
 
 /// Returns the descriptors of the public API.

@@ -2,13 +2,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use jiff::civil::DateTime;
 use prost_types::Timestamp;
 
 use super::text::{parse_duration, truncate};
 
 const EXPECTED: &str = "expected an age such as 12h, or a time such as 2027-01-04T02:00Z";
-/// The length of `2027-01-04T02:00`.
-const MINUTES_END: usize = 16;
 /// Allows for a clock that is ahead of ours.
 const FUTURE_TOLERANCE_S: i64 = 60;
 
@@ -25,17 +24,21 @@ pub fn parse_past_time(text: &str, now: SystemTime) -> Result<Timestamp, String>
             .ok_or_else(|| invalid(EXPECTED))?;
         return Ok(now.checked_sub(age).unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH).into());
     }
-    let (start, rest) = text.split_at_checked(MINUTES_END).ok_or_else(|| invalid(EXPECTED))?;
-    let rest = rest.replace(' ', "").replace("UTC", "Z").to_ascii_uppercase();
-    let seconds = if rest.starts_with(':') { "" } else { ":00" };
-    let time: Timestamp = format!("{start}{seconds}{rest}")
-        .parse()
-        .map_err(|_| invalid(EXPECTED))?;
-    if !rest.contains(['Z', '+', '-']) {
-        return Err(invalid(
-            "it has no time zone; add Z for UTC, or an offset such as +01:00",
-        ));
-    }
+    // `date` and `git log` print a space before the zone, which RFC 3339 doesn't allow.
+    let compact = text
+        .replace("UTC", "Z")
+        .replace(" Z", "Z")
+        .replace(" +", "+")
+        .replace(" -", "-");
+    let time = match compact.parse::<jiff::Timestamp>() {
+        Ok(time) => Timestamp::from(SystemTime::from(time)),
+        Err(_) if compact.parse::<DateTime>().is_ok() => {
+            return Err(invalid(
+                "it has no time zone; add Z for UTC, or an offset such as +01:00",
+            ));
+        }
+        Err(_) => return Err(invalid(EXPECTED)),
+    };
     if time.seconds > Timestamp::from(now).seconds + FUTURE_TOLERANCE_S {
         return Err(invalid("it is in the future"));
     }
@@ -58,6 +61,7 @@ mod tests {
             " 10h ago ",
             "600m",
             "2027-01-04T02:00Z",
+            "2027-01-04t02:00z",
             "2027-01-04T02:00:00.000Z",
             "2027-01-04 02:00 UTC",
             "2027-01-04T03:00:00+01:00",

@@ -276,10 +276,3 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
     };
     Ok((Revision(revision), outcome))
 }
-
-// The names of release 9021821.
-#[doc(hidden)]
-pub use {
-    self::register_effect_to_proto as registered_to_proto,
-    super::lease::{renewals_from_proto, renewals_to_proto},
-};

@@ -174,8 +174,3 @@ impl Validator {
         self.ok_or_reject(path, name.ok_or("must be STARTING, UP, DRAINING or DOWN"))
     }
 }
-
-#[deprecated = "validate the whole request with `wire::request`"]
-pub fn selector_from_proto(selector: v1::Selector, path: &Path<'_>) -> Result<Selector, super::FieldErrors> {
-    Validator::run(|validator| validator.selector(path, Some(selector)))
-}

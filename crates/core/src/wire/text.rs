@@ -103,15 +103,13 @@ pub fn matches_from_filters(
         .collect()
 }
 
-/// Formats a size with a binary unit, such as `96 MiB` or `1.5 GiB`. Rounds down.
+/// Formats a size with a binary unit, such as `96 MiB` or `1.5 GiB`.
 pub fn format_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let exponent = bytes.max(1).ilog2() / 10;
-    let (tenths, unit) = ((u128::from(bytes) * 10) >> (10 * exponent), UNITS[exponent as usize]);
-    match (tenths / 10, tenths % 10) {
-        (whole @ ..10, tenth @ 1..) => format!("{whole}.{tenth} {unit}"),
-        (whole, _) => format!("{whole} {unit}"),
-    }
+    bytesize::ByteSize(bytes)
+        .display()
+        .iec()
+        .to_string()
+        .replace(".0 ", " ")
 }
 
 #[cfg(test)]
@@ -123,7 +121,7 @@ mod tests {
     #[test]
     fn sizes_have_binary_units() {
         let texts = [0, 1_023, 1_536, 96 << 20, (61 << 30) + (1 << 29), u64::MAX].map(format_bytes);
-        assert_eq!(texts, ["0 B", "1023 B", "1.5 KiB", "96 MiB", "61 GiB", "15 EiB"]);
+        assert_eq!(texts, ["0 B", "1023 B", "1.5 KiB", "96 MiB", "61.5 GiB", "16 EiB"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `roster sync kubernetes`: keeps an instance for each endpoint of the Services that have the label `roster/sync=true`.
 //!
-//! The sync stores nothing itself, and all its replicas are active (ADR 64).
+//! The sync stores nothing itself, and all its replicas are active (docs/design/other-registries.md).
 //!
 //! | module | contents |
 //! |---|---|

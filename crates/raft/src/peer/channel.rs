@@ -1,4 +1,4 @@
-//! A channel to another node, which notices if its host name has led to the wrong one (ADR 48).
+//! A channel to another node, which notices if its host name has led to the wrong one (docs/design/members.md).
 
 use std::{
     task::{Context, Poll},

@@ -124,7 +124,6 @@ impl Peers {
         Self::build(name, runtime, connector, false)
     }
 
-    #[doc(hidden)]
     pub fn with_tls(name: NodeName, runtime: Handle, tls: Tls) -> Arc<Self> {
         let connector = peer_connector(tls, CONNECT_TIMEOUT);
         Self::build(name, runtime, connector, true)
@@ -149,7 +148,6 @@ impl Peers {
         peers
     }
 
-    #[doc(hidden)]
     pub fn uses_tls(&self) -> bool {
         self.uses_tls
     }
@@ -192,7 +190,6 @@ impl Peers {
 
     /// Uses `address` for a member until its address in the configuration changes. Returns true if `address` differs
     /// from the address that was in use.
-    #[doc(hidden)]
     pub fn override_address(&self, node_id: NodeId, address: &str) -> bool {
         let mut peers = self.peers.lock();
         let Some(peer) = peers.get_mut(&node_id).filter(|peer| peer.address != address) else {
@@ -212,7 +209,6 @@ impl Peers {
     }
 
     /// Returns the address in use for a member.
-    #[doc(hidden)]
     pub fn address(&self, node_id: NodeId) -> Option<String> {
         Some(self.peers.lock().get(&node_id)?.address.clone())
     }
@@ -224,7 +220,6 @@ impl Peers {
     }
 
     /// Returns the round trip of the last heartbeat to a member. Only meaningful on the leader.
-    #[doc(hidden)]
     pub fn round_trip(&self, node_id: NodeId) -> Duration {
         self.peers
             .lock()
@@ -232,7 +227,6 @@ impl Peers {
             .map_or(Duration::ZERO, |peer| peer.round_trip)
     }
 
-    #[doc(hidden)]
     pub fn other_clusters(&self) -> &OtherClusters {
         &self.other_clusters
     }
@@ -245,7 +239,6 @@ impl Peers {
     }
 
     /// Replaces all connections without failing the calls on them, so that new certificates take effect.
-    #[doc(hidden)]
     pub fn reconnect(&self) {
         self.peers.lock().values_mut().for_each(Peer::reconnect);
     }
@@ -310,7 +303,6 @@ impl Peers {
     /// Forwards a Cluster service call to another node. API errors are returned as [`PeerError::Remote`].
     ///
     /// The call is sent when the future is polled, even if the target node is no longer a member by then.
-    #[doc(hidden)]
     pub fn forward_cluster_call(
         &self,
         to: NodeId,
@@ -347,7 +339,6 @@ impl Peers {
     }
 
     /// Asks a member for the role that it was started with.
-    #[doc(hidden)]
     pub async fn role_of(&self, to: NodeId) -> Result<Option<MemberRole>, PeerError> {
         let (mut client, name) = (self.client(to, ConnectionClass::Control)?, self.name.to_string());
         match call(HELLO_TIMEOUT, client.hello(HelloRequest { name })).await? {

@@ -85,7 +85,6 @@ impl Peers {
     }
 
     /// Returns a Join request that describes this node, with `last_log_index` set to 0.
-    #[doc(hidden)]
     pub fn join_request(&self, own: &Addresses, format: u32) -> JoinRequest {
         let identity = self.identity.get();
         JoinRequest {
@@ -103,7 +102,6 @@ impl Peers {
     }
 
     /// Calls Join at `address`, and follows at most one redirect to the leader.
-    #[doc(hidden)]
     pub async fn request_join(&self, address: &str, request: &JoinRequest) -> Result<(ClusterId, NodeId), JoinError> {
         use join_response::Result as Reply;
         let mut response = self.call_join(address, request).await?;

@@ -10,7 +10,6 @@
 //! Every queue is bounded. This module doesn't interpret messages and doesn't know the leader.
 
 mod channel;
-mod deprecated;
 mod dial;
 mod forward;
 mod idle_timeout;
@@ -23,7 +22,6 @@ mod serve;
 mod voters;
 
 pub(crate) use channel::PeerChannel;
-pub use deprecated::*;
 pub(crate) use dial::ConnectionClass;
 pub use dial::{PEER_MESSAGE_MAX_BYTES, PeerError, Peers};
 pub use forward::ForwardReply;

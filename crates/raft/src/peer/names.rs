@@ -1,4 +1,4 @@
-//! Keeps the members' host names resolved (ADR 48).
+//! Keeps the members' host names resolved (docs/design/members.md).
 //!
 //! A follower may not call another follower until the leader fails. Its address must be known by then, so that the
 //! election doesn't depend on DNS.
@@ -19,7 +19,6 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the host of `HOST:PORT`, unless it is an IP address.
-#[doc(hidden)]
 pub fn host_name(address: &str) -> Option<String> {
     let address: Authority = address.parse().ok()?;
     resolver::is_name(address.host()).then(|| address.host().to_owned())

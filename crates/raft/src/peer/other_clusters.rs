@@ -11,7 +11,6 @@ use crate::model::ClusterId;
 const MEMORY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct Contact {
     pub cluster_id: ClusterId,
     /// The peer address of the other node. Not every call carries it.
@@ -21,7 +20,6 @@ pub struct Contact {
 
 /// The latest contact with another cluster. Clones share it.
 #[derive(Clone, Debug, Default)]
-#[doc(hidden)]
 pub struct OtherClusters(Arc<Mutex<Option<Contact>>>);
 
 impl OtherClusters {

@@ -1,7 +1,7 @@
-//! The call with which members show each other that they are running, and compare their logs (ADR 33, ADR 46).
+//! The call with which members show each other that they are running, and compare their logs (docs/design/members.md).
 //!
 //! The call is an `Append` stream without messages. Its request and its response each carry a [`LogReport`] in the
-//! metadata `roster-log-report-bin`. Earlier releases ignore that key, and their responses lack it.
+//! metadata `roster-log-report-bin`.
 
 use prost::Message;
 use tonic::{
@@ -18,7 +18,6 @@ use crate::{model::NodeId, wire::internal::LogId};
 const REPORT_KEY: &str = "roster-log-report-bin";
 
 /// A member's knowledge of its own log, and of the receiver's.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Message)]
 pub struct LogReport {
     /// The last entry that the sender knows to be committed.
@@ -67,9 +66,8 @@ impl LogReport {
 }
 
 impl Peers {
-    /// Shows a member that this cluster counts it as one, and sends it `report`. Returns the member's report, unless
-    /// it runs an earlier release.
-    pub(crate) async fn show_presence(&self, to: NodeId, report: LogReport) -> Result<Option<LogReport>, PeerError> {
+    /// Shows a member that this cluster counts it as one, and sends it `report`. Returns the member's report.
+    pub(crate) async fn show_presence(&self, to: NodeId, report: LogReport) -> Result<LogReport, PeerError> {
         let mut client = self.client(to, ConnectionClass::Control)?;
         let mut request = self.request_with_address(to, futures_util::stream::empty())?;
         report.insert_into(request.metadata_mut());
@@ -77,7 +75,7 @@ impl Peers {
             let (metadata, mut responses, _) = client.append(request).await?.into_parts();
             // Read the stream to its end, because HTTP/2 servers limit the number of cancelled streams.
             responses.message().await?;
-            Ok(Response::new(LogReport::from_metadata(&metadata)))
+            Ok(Response::new(LogReport::from_metadata(&metadata).unwrap_or_default()))
         };
         call(HELLO_TIMEOUT, rpc).await
     }

@@ -28,8 +28,8 @@ use super::{
     metadata::{check_metadata, cluster_id, sender_address},
 };
 use crate::{
+    budget::Budget,
     model::{ClusterId, NodeId},
-    quota::Quota,
     transport::{Acceptor, Port, Tls},
     wire::internal::{
         AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ClusterRequest, ClusterResponse,
@@ -79,13 +79,11 @@ pub trait Consensus: Send + Sync + 'static {
     fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse>;
 
     /// Takes a member's report, and returns this node's report for that member.
-    #[doc(hidden)]
     fn exchange_reports(&self, _from: NodeId, _report: LogReport) -> LogReport {
         LogReport::default()
     }
 
     /// Fails if a node that goes by these voters must not ask for a vote or act as the leader.
-    #[doc(hidden)]
     fn check_voters(&self, _from: NodeId, _voters: &Voters) -> Result<(), Status> {
         Ok(())
     }
@@ -151,7 +149,6 @@ impl PeerService {
     }
 
     /// Records the calls of other clusters in `other_clusters`.
-    #[doc(hidden)]
     pub fn with_other_clusters(self, other_clusters: OtherClusters) -> Self {
         Self { other_clusters, ..self }
     }
@@ -182,7 +179,7 @@ pub async fn serve(
     service: PeerService,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    let acceptor = Acceptor::new(listener, Port::Peer, Quota::new(CONNECTIONS_MAX), tls);
+    let acceptor = Acceptor::new(listener, Port::Peer, Budget::new(CONNECTIONS_MAX), tls);
     serve_connections(acceptor.into_stream(), service, shutdown).await
 }
 

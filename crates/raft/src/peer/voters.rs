@@ -1,5 +1,5 @@
 //! The voters that a node goes by. Its Raft calls carry them in the metadata `roster-voters-bin`, so that the receiver
-//! can tell a node whose disk is from before a membership change (ADR 46). Earlier releases neither send nor read them.
+//! can tell a node whose disk is from before a membership change (docs/design/members.md).
 
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -7,7 +7,6 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 const VOTERS_KEY: &str = "roster-voters-bin";
 
 /// The voters of one configuration. A joint configuration has those of both halves.
-#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Voters {
     /// The log index of the configuration.

@@ -1,5 +1,5 @@
 //! Backups. A backup is a snapshot file that also identifies its source cluster, and can be used to bootstrap a new
-//! cluster (ADR 21).
+//! cluster (docs/design/storage.md).
 
 use std::{
     collections::BTreeMap,

@@ -33,7 +33,6 @@ pub struct MemberProgress {
     pub since_contact: Option<Duration>,
     pub is_quarantined: bool,
     /// True if the member is quarantined because it has committed entries that the leader lacks.
-    #[doc(hidden)]
     pub has_diverged: bool,
 }
 
@@ -60,7 +59,6 @@ impl Raft {
     }
 
     /// Returns true if this node votes in the committed configuration, and in both halves if that is joint.
-    #[doc(hidden)]
     pub fn is_committed_voter(&self) -> bool {
         self.shared.metrics(|metrics| {
             let voter_sets = metrics.committed_membership_config.membership().get_joint_config();
@@ -76,7 +74,6 @@ impl Raft {
 
     /// Returns true if this node has applied a configuration that lists it. Its state then includes every write from
     /// before it joined.
-    #[doc(hidden)]
     pub fn has_applied_own_join(&self) -> bool {
         let applied = self.shared.hub.view().applied;
         self.shared.metrics(|metrics| {

@@ -1,6 +1,7 @@
 //! Keeps nodes running and leases renewable when disks fill up.
 //!
-//! A full disk must neither terminate a node nor block writes that shrink the registry. ADR 13 explains the rules.
+//! A full disk must neither terminate a node nor block writes that shrink the registry. docs/design/storage.md explains
+//! the rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Detects a leader that lacks entries which this node has committed (ADR 46).
+//! Detects a leader that lacks entries which this node has committed (docs/design/members.md).
 //!
 //! Every leader has all committed entries, unless a voter has forgotten some. openraft relies on that: it takes any log
 //! id at or below the commit index for a match, and would apply the new leader's entries on top of the old ones.
@@ -22,7 +22,6 @@ use crate::{
 
 impl Raft {
     /// Returns true if this node's state may serve reads once it has reached `index`, the read index from `leader`.
-    #[doc(hidden)]
     pub async fn accepts_read_index(&self, leader: NodeId, term: Term, index: LogIndex) -> bool {
         // A read index is always that of an entry of the leader's own term.
         let vote = Vote::new_committed(term.0, leader.0);

@@ -1,4 +1,4 @@
-//! Lets an election finish before the next one starts, however slow the disks and links are (ADR 32).
+//! Lets an election finish before the next one starts, however slow the disks and links are (docs/design/consensus.md).
 //!
 //! openraft's timers are fixed and short, but they only start pre-votes. This module withholds pre-votes, which can
 //! delay an election but never affects safety.

@@ -156,13 +156,11 @@ impl Raft {
     }
 
     /// Returns the time to allow for a commit, judging by the recent ones.
-    #[doc(hidden)]
     pub fn commit_allowance(&self) -> Duration {
         self.shared.log.commit_allowance()
     }
 
     /// Returns the time that commits currently take at least.
-    #[doc(hidden)]
     pub fn steady_commit_latency(&self) -> Duration {
         self.shared.log.steady_commit_latency()
     }
@@ -200,7 +198,6 @@ impl Raft {
     }
 
     /// Returns the lease time after which the history of services needs an entry, so that it ages in an idle cluster.
-    #[doc(hidden)]
     pub fn next_history_tick(&self) -> Option<LeaseTime> {
         self.shared.progress.next_history_tick()
     }

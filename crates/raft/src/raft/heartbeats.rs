@@ -1,9 +1,10 @@
-//! Keeps several heartbeats in flight, so that a long round trip doesn't lengthen the interval between them (ADR 32).
+//! Keeps several heartbeats in flight, so that a long round trip doesn't lengthen the interval between them
+//! (docs/design/consensus.md).
 //!
 //! openraft sends a heartbeat only after the previous one has ended, and dates the acknowledgement by the time of
 //! sending. Here, a call ends before the next is due, and reports the responses that have *arrived* in the meantime.
 //! openraft's leader lease then lasts as long as acknowledgements keep arriving. That would be wrong for lease reads,
-//! which Roster doesn't use (ADR 15).
+//! which Roster doesn't use (docs/design/consensus.md).
 
 use std::time::Duration;
 

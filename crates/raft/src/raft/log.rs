@@ -279,7 +279,8 @@ impl RaftLogReader<TypeConfig> for Log {
         }
         *latest_vote = Some(vote);
         // The node is starting. It keeps its vote, but forgets that the candidate has won. Otherwise, a former leader
-        // would campaign without a pre-vote, and a follower would refuse to vote for a whole leader lease (ADR 9).
+        // would campaign without a pre-vote, and a follower would refuse to vote for a whole leader lease
+        // (docs/design/consensus.md).
         Ok(Some(Vote {
             committed: false,
             ..vote

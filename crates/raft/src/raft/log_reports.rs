@@ -93,7 +93,7 @@ impl SharedState {
         if cause == Some(QuarantineCause::Diverged) {
             self.standing.forget_reported_commit(reporter);
         } else if let Some(committed) = decode(report.committed) {
-            if let Some(voters) = report.voters.clone().or_else(|| self.assumed_voters()) {
+            if let Some(voters) = report.voters.clone() {
                 self.check_reported_commit(reporter, ReportedCommit { committed, voters })
                     .await;
             }

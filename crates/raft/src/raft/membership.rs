@@ -1,11 +1,12 @@
-//! Performs cluster membership changes on the leader (ADR 20).
+//! Performs cluster membership changes on the leader (docs/design/members.md).
 //!
 //! ```text
 //! new node ──add_learner──► learner ──promote──► voter
 //!                              └──────remove───────┴──► removed permanently
 //! ```
 //!
-//! A learner may have the name of a voter that has lost its data. Promoting it removes that voter (ADR 33).
+//! A learner may have the name of a voter that has lost its data. Promoting it removes that voter
+//! (docs/design/members.md).
 //!
 //! Changes run one at a time. Each change starts from a committed configuration, after a quorum has confirmed the
 //! leader. The change is only appended if the leader and the configuration are still the same. Changing the set of
@@ -441,7 +442,7 @@ impl MembershipChange {
         let current = self.base.membership();
         let target = change.clone().apply(current, false).ok()?;
         let mut previous = *self.base.log_id();
-        // openraft would skip the joint configuration if only one voter changes (ADR 1).
+        // openraft would skip the joint configuration if only one voter changes (docs/design/consensus.md).
         if current.get_joint_config().last() != target.get_joint_config().last() {
             let joint = core.append_membership(
                 current.joint_with(&target),

@@ -36,7 +36,6 @@ mod backup;
 mod codec;
 mod commit_notice;
 mod configuration;
-mod deprecated;
 mod disk_space;
 mod divergence;
 mod election_pacer;
@@ -75,7 +74,6 @@ mod withdrawal;
 
 pub use backup::{Backup, BackupError, store_initial_state};
 pub use configuration::{Configuration, MemberProgress};
-pub use deprecated::*;
 pub use disk_space::DiskSpace;
 pub use fatal::FatalErrorSlot;
 pub use handle::{CommittedEntry, ProposeError, Raft};
@@ -87,7 +85,6 @@ pub use status::{RaftStatus, Role};
 pub use timings::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings};
 pub use types::{Leadership, TermStart};
 
-#[doc(hidden)]
 pub use crate::storage::QuarantineCause;
 
 #[cfg(test)]

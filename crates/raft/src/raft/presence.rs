@@ -1,7 +1,8 @@
 //! Calls the members with which this node exchanges no heartbeats, and compares logs with them.
 //!
 //! A member that has lost its disk learns from these calls that its cluster still exists, and doesn't found another one
-//! (ADR 33). A member whose disk was rolled back learns that it has lost entries (ADR 46).
+//! (docs/design/members.md). A member whose disk was rolled back learns that it has lost entries
+//! (docs/design/members.md).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -79,7 +80,6 @@ pub(super) async fn exchange_reports(
             Some((id, result)) = calls.next() => {
                 pending.remove(&id);
                 let Ok(report) = result else { continue };
-                let report: LogReport = Option::unwrap_or_default(report);
                 raft.record_condition(id, &report);
                 (id, report)
             }

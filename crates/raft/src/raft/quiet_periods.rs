@@ -1,4 +1,5 @@
-//! Silences a leader that has no quorum, so that the followers that still hear it can elect another one (ADR 9).
+//! Silences a leader that has no quorum, so that the followers that still hear it can elect another one
+//! (docs/design/consensus.md).
 //!
 //! The leader alternates between quiet periods and sending. Unlike openraft's own quiet periods, these end as soon as a
 //! late acknowledgement arrives, which a leader with long round trips depends on.

@@ -10,7 +10,7 @@
 //! recently, and the remaining voters after a short delay.
 //!
 //! openraft's own ReadIndex implementation isn't used, because it accepts confirmations sent before the read arrived
-//! (see `docs/adr/0015-read-indexes.md`).
+//! (see `docs/design/consensus.md`).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

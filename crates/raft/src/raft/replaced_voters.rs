@@ -1,4 +1,4 @@
-//! Keeps a history that former voters have continued apart from the cluster's own (ADR 46).
+//! Keeps a history that former voters have continued apart from the cluster's own (docs/design/members.md).
 //!
 //! Nodes whose disks are from before a membership change can be a quorum of the former voters, and elect a leader
 //! without any intact node. Their terms and commits then say nothing about the cluster:
@@ -35,7 +35,6 @@ fn is_initial_member(id: u64) -> bool {
 
 impl Raft {
     /// Returns true if this node is the only voter in its newest configuration.
-    #[doc(hidden)]
     pub fn is_sole_voter(&self) -> bool {
         self.shared.metrics(is_sole_voter)
     }
@@ -44,13 +43,6 @@ impl Raft {
 impl SharedState {
     pub(super) fn committed_voters(&self) -> Option<Voters> {
         self.metrics(|metrics| voters_of(&metrics.committed_membership_config))
-    }
-
-    /// Returns the voters of a member whose release doesn't name them, unless a voter has joined since the cluster
-    /// formed. The member may then go by former voters.
-    pub(super) fn assumed_voters(&self) -> Option<Voters> {
-        let voters = self.committed_voters()?;
-        voters.ids.iter().copied().all(is_initial_member).then_some(voters)
     }
 
     /// Fails if this node has committed a configuration that replaces the sender's `voters`.

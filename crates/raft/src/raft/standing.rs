@@ -1,4 +1,4 @@
-//! Decides whether this node may take part in elections and replication (ADR 46).
+//! Decides whether this node may take part in elections and replication (docs/design/members.md).
 //!
 //! Raft assumes that no node forgets what it has stored. A disk that returns from a snapshot breaks that assumption,
 //! and the node itself can't tell. Three rules limit the damage:

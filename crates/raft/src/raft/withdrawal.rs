@@ -1,4 +1,4 @@
-//! Takes this node out of its cluster once its log is proven wrong (ADR 46).
+//! Takes this node out of its cluster once its log is proven wrong (docs/design/members.md).
 //!
 //! Raft stops, so the data stays as it is. The process keeps running, so that it can report the cause. The quarantine
 //! is stored in the data directory, and applies again after a restart.
@@ -15,12 +15,10 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Raft {
     /// Returns the cause of this node's quarantine, if it is quarantined. A quarantine never ends while Raft exists.
-    #[doc(hidden)]
     pub fn quarantine(&self) -> Option<QuarantineCause> {
         self.shared.standing.cause()
     }
 
-    #[doc(hidden)]
     pub async fn wait_for_quarantine(&self) -> QuarantineCause {
         self.shared.standing.wait_for_quarantine(None).await.cause
     }
@@ -28,7 +26,6 @@ impl Raft {
     /// Waits until this node's data is of no use to the cluster: it has lost entries, and a leader that has its
     /// committed entries has a quorum without it. Never returns for a node that has diverged, because no other node may
     /// have its writes.
-    #[doc(hidden)]
     pub async fn wait_until_replaceable(&self) {
         self.wait_for_quarantine().await;
         // Until then, the leader's quorum may rest on what this node acknowledged before.

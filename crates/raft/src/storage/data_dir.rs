@@ -52,7 +52,7 @@ const PID_MAX_BYTES: u64 = 20;
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The reserve file is only allocated while the free space, in bytes, is in this range. Below the range, the file
 /// itself could fill the disk. Above the range, the file isn't needed yet, because ordinary writes can't fill the disk
-/// before the free space is checked again. ADR 13 lists the exceptions.
+/// before the free space is checked again. docs/design/storage.md lists the exceptions.
 const FREE_SPACE_RANGE_FOR_RESERVE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
@@ -103,7 +103,6 @@ impl DataDir {
     }
 
     /// Returns true if the directory at `path` has an identity file, without opening or locking the directory.
-    #[doc(hidden)]
     pub fn has_identity(path: &Path) -> bool {
         path.join(IDENTITY_FILE).exists()
     }
@@ -138,13 +137,11 @@ impl DataDir {
     }
 
     /// Returns true if the node in the directory at `path` has been removed from its cluster.
-    #[doc(hidden)]
     pub fn is_removed(path: &Path) -> bool {
         path.join(REMOVED_FILE).exists()
     }
 
     /// Records that the node has been removed from its cluster. Blocks on disk I/O.
-    #[doc(hidden)]
     pub fn mark_removed(&self) -> io::Result<()> {
         let text =
             "This node was removed from its cluster. To add it again, start it with --join and an empty directory.\n";
@@ -153,13 +150,11 @@ impl DataDir {
 
     /// Makes the next [`DataDir::open`] move all data into a subdirectory, and return an empty directory. Blocks on disk
     /// I/O.
-    #[doc(hidden)]
     pub fn set_aside_at_next_open(&self) -> Result<(), OpenError> {
         create_directory(&self.path().join(OLD_DATA_DIR))
     }
 
     /// Returns the file for the time of the last backup.
-    #[doc(hidden)]
     pub fn last_backup_path(&self) -> PathBuf {
         self.path().join(LAST_BACKUP_FILE)
     }

@@ -1,4 +1,5 @@
-//! The file in which a node keeps its record of deleted keys, for the watches that resume after a restart (ADR 34).
+//! The file in which a node keeps its record of deleted keys, for the watches that resume after a restart
+//! (docs/design/watches.md).
 //!
 //! ```text
 //! file = "roster deletions 1 CLUSTER_ID\n", body, CRC-32C of both (u32, little-endian)

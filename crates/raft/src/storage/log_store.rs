@@ -183,7 +183,6 @@ impl LogStore {
     }
 
     /// Returns the median duration of the last few syncs.
-    #[doc(hidden)]
     pub fn typical_sync(&self) -> Duration {
         self.0.writer.state.lock().recent_syncs.median()
     }

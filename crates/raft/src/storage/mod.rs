@@ -32,7 +32,6 @@
 mod data_dir;
 mod database;
 mod deletions_file;
-mod deprecated;
 mod durable;
 mod encoding;
 mod error;
@@ -51,7 +50,6 @@ mod stopped_node;
 mod wal;
 
 pub use data_dir::DataDir;
-pub use deprecated::*;
 pub use encoding::{Marker, RawEntry};
 pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;

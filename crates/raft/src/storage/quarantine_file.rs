@@ -1,4 +1,5 @@
-//! The file that marks a data directory as one with which its node must not take part in the cluster (ADR 46).
+//! The file that marks a data directory as one with which its node must not take part in the cluster
+//! (docs/design/members.md).
 //!
 //! ```text
 //! roster quarantine 1
@@ -15,7 +16,6 @@ const HEADER_PREFIX: &str = "roster quarantine ";
 const FORMAT: u32 = 1;
 
 /// The reason why a node's log can't be trusted.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuarantineCause {
     /// The log lacks entries that the node has acknowledged. Other members have them.

@@ -1,4 +1,5 @@
-//! Moves a quarantined node's data into a subdirectory, so that the node can join as a new member (ADR 46).
+//! Moves a quarantined node's data into a subdirectory, so that the node can join as a new member
+//! (docs/design/members.md).
 //!
 //! Creating the directory `old-data` decides the move. [`DataDir::open`](super::DataDir::open) carries it out before it
 //! reads anything else, and then renames that directory to `old-data-N`. A crash therefore never leaves a node with a

@@ -32,7 +32,11 @@ use super::{
     config::Port,
     handshake::{self, Accepted, Handshake},
 };
-use crate::{budget::Share, listen, quota::Quota, throttle::Throttle};
+use crate::{
+    budget::{Budget, Share},
+    listen,
+    throttle::Throttle,
+};
 
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
@@ -51,11 +55,10 @@ impl Port {
     }
 }
 
-#[doc(hidden)]
 pub struct Acceptor {
     listener: TcpListener,
     port: Port,
-    connections: Quota,
+    connections: Budget,
     tls: Option<Tls>,
     /// The remote address and the close signal of each pending connection, oldest first. Triggering the signal closes
     /// the connection.
@@ -64,7 +67,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    pub fn new(listener: TcpListener, port: Port, connections: Quota, tls: Option<Tls>) -> Self {
+    pub fn new(listener: TcpListener, port: Port, connections: Budget, tls: Option<Tls>) -> Self {
         Self {
             listener,
             port,
@@ -119,13 +122,13 @@ impl Acceptor {
 
     /// Acquires a permit for a new connection. If no permit is available, tries to evict another connection.
     async fn acquire_permit(&mut self, evict: impl FnOnce() -> bool) -> Option<Share> {
-        if let Some(permit) = self.connections.try_acquire() {
+        if let Ok(permit) = self.connections.try_acquire(None, 1) {
             return Some(permit);
         }
         if !self.evict_pending() && !evict() {
             return None;
         }
-        let permit = self.connections.acquire();
+        let permit = self.connections.acquire(None, 1);
         tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()
     }
 
@@ -149,7 +152,6 @@ impl Acceptor {
 
 /// An accepted connection. It counts towards the limit until it is dropped. The first read or write performs the
 /// handshake, so that a slow client can't delay the accept loop.
-#[doc(hidden)]
 pub struct Connection {
     pub address: IpAddr,
     stream: MaybeDone<BoxFuture<'static, io::Result<Accepted>>>,
@@ -265,7 +267,7 @@ mod tests {
     async fn listen() -> (std::net::SocketAddr, impl Stream<Item = io::Result<Connection>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let acceptor = Acceptor::new(listener, Port::Peer, Quota::new(CONNECTIONS_MAX), None);
+        let acceptor = Acceptor::new(listener, Port::Peer, Budget::new(CONNECTIONS_MAX), None);
         (address, acceptor.into_stream())
     }
 

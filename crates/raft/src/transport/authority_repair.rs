@@ -49,7 +49,6 @@ const INVALID_STARTS: &[InvalidStart] = &[
 ];
 
 #[derive(Default)]
-#[doc(hidden)]
 pub struct AuthorityRepair {
     frames: FrameScanner,
     is_in_headers: bool,

@@ -1,4 +1,4 @@
-//! The CA whose certificates identify clients (ADR 22). It must be separate from the CA of the nodes.
+//! The CA whose certificates identify clients (docs/design/access.md). It must be separate from the CA of the nodes.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -50,7 +50,6 @@ impl ClientCa {
 }
 
 /// The certificate that a client has presented in its handshake.
-#[doc(hidden)]
 pub struct ClientCertificate {
     /// The common name.
     pub name: String,

@@ -14,7 +14,6 @@ pub struct TlsConfig {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Port {
     /// At the connection limit, the caller of [`Acceptor::accept`] may evict an existing connection. If no connection
     /// is evicted, the new connection is closed immediately, so that its client fails over to another node.

@@ -19,7 +19,6 @@ use super::{
 use crate::tls::{KeyPairFiles, PemFile, ServerCredentials, path_expiry};
 
 /// The file with the trusted CAs in a certificate directory, as in a Kubernetes secret.
-#[doc(hidden)]
 pub const CA_FILE: &str = "ca.crt";
 
 const EXPECT_TLS_VERSIONS: &str = "the provider supports TLS 1.2 and 1.3";

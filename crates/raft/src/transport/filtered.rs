@@ -10,7 +10,6 @@ use roster_api::transport::ByteStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Inspects, delays or fails the reads of a stream.
-#[doc(hidden)]
 pub trait ReadFilter: Sized + Unpin {
     /// Reads from `stream` into `buffer`, like [`AsyncRead::poll_read`].
     fn poll_read(
@@ -29,7 +28,6 @@ pub trait ReadFilter: Sized + Unpin {
 }
 
 /// A stream that passes the bytes it reads through `filter`.
-#[doc(hidden)]
 pub struct FilteredStream<S, F> {
     stream: S,
     filter: F,

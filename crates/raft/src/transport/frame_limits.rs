@@ -33,7 +33,6 @@ const TRAILERS_MAX: u32 = 8;
 const SETTINGS_TYPE: u8 = 4;
 
 /// Fails all reads once the client has sent too many SETTINGS frames or trailers. HTTP/1 passes through unchanged.
-#[doc(hidden)]
 pub struct FrameLimits {
     frames: FrameScanner,
     period_start: Instant,

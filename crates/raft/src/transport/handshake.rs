@@ -30,7 +30,6 @@ pub(super) struct Accepted {
 }
 
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub enum Handshake {
     Complete,
     /// The client connected in plaintext to a port that requires TLS. The client's requests must be answered with an
@@ -192,7 +191,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        quota::Quota,
+        budget::Budget,
         tls::handshake::HANDSHAKE_TIMEOUT,
         transport::{
             TlsConfig,
@@ -257,12 +256,12 @@ mod tests {
             runtime.spawn(async move { [barrier.wait(), barrier.wait()] });
         }
         barrier.wait();
-        let permits = Quota::new(1);
-        let permit = Arc::new(permits.try_acquire().unwrap());
+        let permits: Budget = Budget::new(1);
+        let permit = Arc::new(permits.try_acquire(None, 1).unwrap());
         assert!(accept_tls(stream, permit, Port::Peer, tls).now_or_never().is_none());
-        let available = permits.limit() - permits.used();
+        let available = permits.capacity() - permits.used();
         barrier.wait();
         assert_eq!(available, 0);
-        drop(timeout(HANDSHAKE_TIMEOUT, permits.acquire()).await.unwrap());
+        drop(timeout(HANDSHAKE_TIMEOUT, permits.acquire(None, 1)).await.unwrap());
     }
 }

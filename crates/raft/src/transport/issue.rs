@@ -33,7 +33,6 @@ use crate::{
 };
 
 const CA_KEY_FILE: &str = "ca.key";
-#[doc(hidden)]
 pub const CLIENT_CA_FILE: &str = "client-ca.crt";
 const CLIENT_CA_KEY_FILE: &str = "client-ca.key";
 const CLIENTS_DIR: &str = "clients";
@@ -41,7 +40,6 @@ const AGENTS_DIR: &str = "agents";
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3_650);
 /// The default validity of a node's certificate.
-#[doc(hidden)]
 pub const NODE_VALIDITY: Duration = DAY.saturating_mul(365);
 /// Certificates are backdated by this much, for hosts whose clocks are behind.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3_600);
@@ -50,7 +48,6 @@ const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const PUBLIC_MODE: u32 = 0o644;
 
 /// A certificate authority whose certificate and key are stored in a directory. All methods block on disk I/O.
-#[doc(hidden)]
 pub struct Authority {
     directory: PathBuf,
     certificate_pem: String,

@@ -14,7 +14,7 @@
 //! | `frame_scanner` | finds the HTTP/2 frames for those two filters |
 //! | `issue` | creates CAs, and certificates for nodes, agents and clients |
 //!
-//! The parts that the agent also needs are in `roster_runtime::tls`. ADR 22 gives the rationale.
+//! The parts that the agent also needs are in `roster_runtime::tls`. docs/design/access.md gives the rationale.
 
 mod accept;
 mod authority_repair;
@@ -44,5 +44,4 @@ pub use roster_api::transport::{ByteStream, Connector};
 pub use tls::Tls;
 
 pub use crate::tls::TlsError;
-#[doc(hidden)]
 pub use crate::tls::handshake::PLAIN_TEXT_REFUSED;

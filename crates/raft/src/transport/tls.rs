@@ -51,7 +51,6 @@ impl Tls {
     }
 
     /// Like [`Self::load_with_client_ca`]. If there are `names`, a node's certificate must list one of them.
-    #[doc(hidden)]
     pub fn load_with_peer_names(
         config: &TlsConfig,
         client_ca: Option<&Path>,
@@ -73,7 +72,6 @@ impl Tls {
     }
 
     /// Returns true if the node's certificate comes from an intermediate CA, whose root probably signs others too.
-    #[doc(hidden)]
     pub fn has_intermediate(&self) -> bool {
         has_intermediate(&self.0.peer.load().chain)
     }
@@ -108,7 +106,6 @@ impl Tls {
 
     /// Waits until a client's certificate has expired, or its CA is no longer trusted. That may be at once, because a
     /// resumed session skips the verification.
-    #[doc(hidden)]
     pub async fn wait_until_client_is_invalid(&self, mut certificate: ClientCertificate) {
         let mut checks = self.0.verifications.subscribe();
         while self.client_ca().is_some_and(|ca| certificate.is_valid_under(&ca)) {
@@ -117,7 +114,6 @@ impl Tls {
     }
 
     /// Returns the shortest time until expiry among the node's certificates and their issuers.
-    #[doc(hidden)]
     pub fn time_until_expiry(&self) -> Duration {
         let mut expires_at = self.0.peer.load().expires_at;
         if self.0.config.client_directory != self.0.config.directory {
@@ -127,13 +123,11 @@ impl Tls {
     }
 
     /// Returns true if one of the node's certificates expires within [`EXPIRY_WARNING_PERIOD`], or has expired.
-    #[doc(hidden)]
     pub fn expires_soon(&self) -> bool {
         self.time_until_expiry() < EXPIRY_WARNING_PERIOD
     }
 
     /// Returns the error if reloading the files keeps failing. The node continues to use the previous certificates.
-    #[doc(hidden)]
     pub fn reload_error(&self) -> Option<String> {
         self.0.reload_error.lock().clone()
     }
@@ -152,7 +146,6 @@ impl Tls {
 
     /// Reloads the certificates when their files change. Calls `reconnect` when this node should reconnect to its
     /// peers. Runs until the runtime shuts down.
-    #[doc(hidden)]
     pub async fn reload_periodically(self, reconnect: impl Fn()) {
         let reconnects = Throttle::new(RECONNECT_INTERVAL);
         // A new throttle always allows the first call. Make that call now, so that the first periodic reconnect happens

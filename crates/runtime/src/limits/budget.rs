@@ -1,4 +1,4 @@
-//! Limits the use of a resource, in total and for each holder (ADR 28).
+//! Limits the use of a resource, in total and for each holder (docs/design/overload.md).
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,53 +1,13 @@
-//! Limits the concurrent use of a resource, such as the number of open connections.
+//! Limits the connections of each remote address.
 
-use std::{
-    net::IpAddr,
-    panic::{RefUnwindSafe, UnwindSafe},
-};
+use std::net::IpAddr;
 
 use crate::budget::{Budget, Rule, Share};
-
-/// A limit, and its current usage. Clones share their state.
-#[derive(Clone, Debug)]
-pub struct Quota(Budget);
-
-// A budget without a rule only uses its semaphore, which has these traits.
-impl UnwindSafe for Quota {}
-impl RefUnwindSafe for Quota {}
-
-impl Quota {
-    pub fn new(limit: usize) -> Self {
-        Self(Budget::new(limit))
-    }
-
-    #[doc(hidden)]
-    pub fn limit(&self) -> usize {
-        self.0.capacity()
-    }
-
-    #[doc(hidden)]
-    pub fn used(&self) -> usize {
-        self.0.used()
-    }
-
-    /// Returns a permit, which counts towards the limit until it is dropped, or `None` if the limit is reached.
-    #[doc(hidden)]
-    pub fn try_acquire(&self) -> Option<Share> {
-        self.0.try_acquire(None, 1).ok()
-    }
-
-    /// Waits until a permit is available.
-    #[doc(hidden)]
-    pub async fn acquire(&self) -> Share {
-        self.0.acquire(None, 1).await
-    }
-}
 
 /// A limit for each remote address. Clones share their state.
 ///
 /// Loopback addresses have no limit, because all clients of a local proxy appear to come from the same address.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct AddressQuota {
     budget: Budget<IpAddr>,
     limit: usize,

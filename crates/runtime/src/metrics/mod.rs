@@ -1,4 +1,4 @@
-//! Counters and histograms that are cheap to update, and their encoding for Prometheus (ADR 26).
+//! Counters and histograms that are cheap to update, and their encoding for Prometheus (docs/design/api.md).
 //!
 //! An update takes no lock and allocates nothing. No label depends on what clients send, so the number of time series
 //! is bounded. `server::metrics` lists the metrics of a node.
@@ -23,7 +23,6 @@ mod wakeups;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-#[doc(hidden)]
 pub use self::wakeups::task_wakeups;
 pub use self::{
     histogram::{Histogram, HistogramSample},

@@ -27,14 +27,12 @@ impl AllowedHosts {
             .map(Self)
     }
 
-    #[doc(hidden)]
     pub fn contains(&self, host: &str) -> bool {
         host.parse::<IpAddr>().is_ok() || host == "localhost" || self.0.iter().any(|allowed| allowed == host)
     }
 }
 
 /// Returns the host from a request's URI or `Host` header. Browsers always send a host.
-#[doc(hidden)]
 pub fn requested_host(head: &Parts) -> Result<Option<String>, &'static str> {
     let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
     let authority = authority.or(head.headers.get(header::HOST).map(HeaderValue::as_bytes));
@@ -44,7 +42,6 @@ pub fn requested_host(head: &Parts) -> Result<Option<String>, &'static str> {
 }
 
 /// Returns the host of `HOST[:PORT]` in lower case, without brackets or a trailing dot.
-#[doc(hidden)]
 pub fn host_name(authority: &[u8]) -> Option<String> {
     let authority = Authority::try_from(authority).ok()?;
     let host = authority.host().trim_start_matches('[').trim_end_matches([']', '.']);

@@ -1,4 +1,4 @@
-//! The server side of TLS, as far as nodes and agents share it (ADR 22).
+//! The server side of TLS, as far as nodes and agents share it (docs/design/access.md).
 
 mod chain;
 pub mod handshake;

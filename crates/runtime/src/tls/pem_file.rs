@@ -16,7 +16,6 @@ pub struct TlsError {
 
 impl TlsError {
     /// Returns a function that attributes an error to a file.
-    #[doc(hidden)]
     pub fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Self {
         move |error| Self {
             path: path.to_owned(),

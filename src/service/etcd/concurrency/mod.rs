@@ -1,4 +1,4 @@
-//! etcd's Lock and Election services (ADR 40).
+//! etcd's Lock and Election services (docs/design/keys.md).
 //!
 //! A candidate for `NAME` is the key `NAME/LEASE`, and the oldest candidate wins. `roster lock` and Go's `concurrency`
 //! package follow the same rule, so all of them exclude each other. All writes go through the KV service.

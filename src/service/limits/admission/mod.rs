@@ -1,4 +1,4 @@
-//! Admission control, which keeps floods of calls from delaying renewals (ADR 37).
+//! Admission control, which keeps floods of calls from delaying renewals (docs/design/overload.md).
 //!
 //! Calls start in [`rounds`], and the runtime finishes the work that is ready before the next round starts. Writes are
 //! also bounded while they are [`in_progress`]. Waiting calls queue in a [`Lane`], in which callers take turns.

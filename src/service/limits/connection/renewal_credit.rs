@@ -1,4 +1,4 @@
-//! The input that a connection may send to an overloaded node without waiting for a turn (ADR 25).
+//! The input that a connection may send to an overloaded node without waiting for a turn (docs/design/overload.md).
 //!
 //! Input is paced before it is parsed, so renewals look like any other bytes. A connection with thousands of leases
 //! needs more than its turns beside a flood allow. Each confirmed renewal therefore pays for the bytes of the next one.

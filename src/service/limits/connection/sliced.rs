@@ -1,4 +1,4 @@
-//! Runs the tasks of a connection within its token's time slice (ADR 29).
+//! Runs the tasks of a connection within its token's time slice (docs/design/overload.md).
 
 use std::{
     pin::Pin,

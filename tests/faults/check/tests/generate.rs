@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom as _};
-use roster::{
+use roster_core::{
     model::LeaseInfo,
     registry::{ApplyResult, Outcome, RenewalOutcome, Settings},
 };
@@ -325,7 +325,7 @@ impl Generator {
     fn random_lease(&mut self) -> i64 {
         let records = self.model.records();
         let own = records.iter().filter_map(|it| it.lease_id());
-        let own = own.map(roster::model::LeaseId::as_i64);
+        let own = own.map(roster_core::model::LeaseId::as_i64);
         let all: Vec<i64> = own.chain(self.leases.iter().copied()).collect();
         all.choose(&mut self.rng).copied().unwrap_or(1)
     }
@@ -659,7 +659,7 @@ fn write_result(applied: &ApplyResult) -> CallResult {
         Ok(outcome) => outcome,
         Err(rejection) => {
             let revision = match rejection {
-                roster::registry::Rejection::RevisionMismatch { current, .. } => current.as_i64(),
+                roster_core::registry::Rejection::RevisionMismatch { current, .. } => current.as_i64(),
                 _ => reply.revision.as_i64(),
             };
             return CallResult::Rejected {

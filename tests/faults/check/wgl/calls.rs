@@ -5,7 +5,7 @@ use std::{
     ops::Range,
 };
 
-use roster::registry::Outcome;
+use roster_core::registry::Outcome;
 
 use super::state::{Operation, RecordVersion, State};
 use crate::{

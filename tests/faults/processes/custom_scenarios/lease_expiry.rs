@@ -3,7 +3,9 @@
 use std::{io, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use roster::wire::v1::{GetLeaseRequest, GrantLeaseRequest, RenewRequest, leases_client::LeasesClient, renew_result};
+use roster_core::wire::v1::{
+    GetLeaseRequest, GrantLeaseRequest, RenewRequest, leases_client::LeasesClient, renew_result,
+};
 use tokio::time::Instant;
 use tonic::{Code, transport::Channel};
 

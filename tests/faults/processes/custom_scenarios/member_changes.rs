@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, io, time::Duration};
 
 use rand::{Rng as _, seq::IndexedRandom as _};
-use roster::wire::v1::{ListMembersRequest, Member, cluster_client::ClusterClient, member::Role};
+use roster_core::wire::v1::{ListMembersRequest, Member, cluster_client::ClusterClient, member::Role};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -53,7 +53,7 @@ pub(crate) async fn catch_up_from_snapshots(test: &mut TestRun) -> io::Result<()
 
 async fn wait_for_log_growth(test: &mut TestRun, leader: usize) -> io::Result<()> {
     let log_index =
-        |status: Option<roster::wire::v1::GetNodeStatusResponse>| status.map_or(0, |status| status.log_index);
+        |status: Option<roster_core::wire::v1::GetNodeStatusResponse>| status.map_or(0, |status| status.log_index);
     let from = log_index(test.cluster.status(leader).await);
     let until = Instant::now() + DOWNTIME_MAX;
     while Instant::now() < until && log_index(test.cluster.status(leader).await) < from + MISSED_ENTRIES {

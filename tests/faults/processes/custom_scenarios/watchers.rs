@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use roster::wire::v1::{Selector, WatchRequest, registry_client::RegistryClient, selector::Scope};
+use roster_core::wire::v1::{Selector, WatchRequest, registry_client::RegistryClient, selector::Scope};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 

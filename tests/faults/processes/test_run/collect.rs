@@ -2,7 +2,7 @@
 
 use std::{io, sync::atomic::Ordering, time::Duration};
 
-use roster::wire::v1::{GetNodeStatusRequest, cluster_client::ClusterClient};
+use roster_core::wire::v1::{GetNodeStatusRequest, cluster_client::ClusterClient};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -48,7 +48,8 @@ impl TestRun {
             let at = line
                 .split_whitespace()
                 .next()
-                .and_then(|at| humantime::parse_rfc3339(at).ok());
+                .and_then(|at| at.parse::<jiff::Timestamp>().ok())
+                .map(std::time::SystemTime::from);
             let since = at
                 .and_then(|at| at.duration_since(self.started_at).ok())
                 .unwrap_or_default();

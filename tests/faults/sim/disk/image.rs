@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message as _;
-use roster::{
-    storage::{Marker, RawEntry},
-    wire::internal::{LogRecord, PeerLog},
-};
+use roster_core::wire::internal::{LogRecord, PeerLog};
+use roster_raft::storage::{Marker, RawEntry};
 
 /// The contents of a log.
 #[derive(Clone, Debug, Default)]

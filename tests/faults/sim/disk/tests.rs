@@ -1,6 +1,6 @@
 //! Tests of the simulated disk.
 
-use roster::wire::internal::{LogRecord, PeerLog};
+use roster_core::wire::internal::{LogRecord, PeerLog};
 use tokio::sync::oneshot;
 
 use super::*;
@@ -102,7 +102,7 @@ async fn frozen_disk_completes_writes_after_thaw() {
 #[tokio::test(start_paused = true)]
 async fn purge_archives_only_committed_entries() {
     let marker = |term: u64, index: u64| {
-        let log_id = roster::wire::internal::LogId { term, index };
+        let log_id = roster_core::wire::internal::LogId { term, index };
         let marked = PeerLog {
             node_id: 0,
             log_id: Some(log_id),

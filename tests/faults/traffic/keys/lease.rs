@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use roster::wire::etcd::{self, lease_client::LeaseClient};
+use roster_core::wire::etcd::{self, lease_client::LeaseClient};
 use tonic::{Status, transport::Channel};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::Rng as _;
-use roster::wire::etcd::{self, kv_client::KvClient, request_op::Request, response_op::Response};
+use roster_core::wire::etcd::{self, kv_client::KvClient, request_op::Request, response_op::Response};
 use tonic::{Status, transport::Channel};
 
 use super::{

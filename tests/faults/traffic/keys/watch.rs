@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
 use rand::Rng as _;
-use roster::wire::etcd::{self, watch_client::WatchClient, watch_request::RequestUnion};
+use roster_core::wire::etcd::{self, watch_client::WatchClient, watch_request::RequestUnion};
 use tonic::Status;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Converts transactions to etcd's messages, and etcd's responses and events to the history's types.
 
-use roster::{
+use roster_core::{
     model::LeaseId,
     wire::etcd::{self, compare, event::EventType, request_op::Request, response_op::Response},
 };

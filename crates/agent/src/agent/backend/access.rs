@@ -1,4 +1,5 @@
-//! The permissions of a client. The agent then acts with its own token, which is thus the upper bound (ADR 51).
+//! The permissions of a client. The agent then acts with its own token, which is thus the upper bound
+//! (docs/design/access.md).
 
 use std::{fmt::Display, future::pending, sync::Arc};
 

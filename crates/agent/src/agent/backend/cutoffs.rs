@@ -19,11 +19,8 @@ impl Backend {
         let mut cutoffs = BTreeMap::new();
         for names in Vec::from_iter(names).chunks(TOKENS_MAX) {
             let request = v1::GetTokenCutoffsRequest { names: names.into() };
-            match self.client.token_cutoffs(request).await {
-                // A cluster with such a node is in a log format without cutoffs.
-                Err(error) if error.code() == tonic::Code::Unimplemented => break,
-                result => cutoffs.extend(names.iter().cloned().zip(result?.revisions)),
-            }
+            let response = self.client.token_cutoffs(request).await?;
+            cutoffs.extend(names.iter().cloned().zip(response.revisions));
         }
         Ok(Cutoffs(cutoffs))
     }

@@ -1,4 +1,4 @@
-//! Shares the watches of blocking queries for keys (ADR 59).
+//! Shares the watches of blocking queries for keys (docs/design/watches.md).
 //!
 //! The queries with one token share a stream, so the node still checks each token. Those for one range share a watch,
 //! which ends with its first change or its last query. A stream ends with its last watch.
@@ -25,7 +25,6 @@ use crate::{
     throttle::Throttle,
 };
 
-/// Nodes of earlier releases allow no more.
 const WATCHES_PER_STREAM_MAX: usize = 1_000;
 
 /// The hash of the caller's token, or `None` for the agent's own.

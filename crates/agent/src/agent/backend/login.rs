@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use roster_api::input::text_file::trim_secret;
 use roster_client::Token;
 use tokio::time::{Instant, timeout};
 
@@ -42,15 +43,10 @@ impl OldPasswords {
     }
 }
 
-/// Removes what surrounds a password that was read from a file.
-pub(in crate::agent) fn trim_password(text: &str) -> &str {
-    text.trim_start_matches('\u{feff}').trim()
-}
-
 impl Backend {
     /// Returns the access of a caller with this password. On an open agent, one that is no token counts as none.
     pub(in crate::agent) async fn log_in(&self, policy: &Policy, password: &str) -> Result<Access> {
-        let password = trim_password(password);
+        let password = trim_secret(password);
         if policy.is_closed() {
             return self.log_in_with_token(policy, password).await;
         }

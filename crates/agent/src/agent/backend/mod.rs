@@ -17,16 +17,12 @@ mod token_cache;
 mod token_lookup;
 mod writes;
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{convert::Infallible, sync::Arc};
 
 use roster_client::Client;
 
 pub(super) use self::{
     access::Access,
-    login::trim_password,
     writes::{WRITE_CONCURRENCY, lease_id_for, write_concurrently},
 };
 use self::{key_watches::KeyWatches, keys::KeyStore, login::OldPasswords, space::Space, token_cache::TokenCache};
@@ -55,9 +51,6 @@ pub(super) struct Backend {
     key_watches: Arc<KeyWatches>,
     tokens: TokenCache,
     old_passwords: OldPasswords,
-    /// True once the cluster is known to use log format 2.
-    is_upgraded: AtomicBool,
-    format_read: SharedRead<bool>,
 }
 
 impl Backend {
@@ -70,8 +63,6 @@ impl Backend {
             key_watches: Arc::default(),
             tokens: TokenCache::default(),
             old_passwords: OldPasswords::default(),
-            is_upgraded: false.into(),
-            format_read: SharedRead::default(),
         }
     }
 

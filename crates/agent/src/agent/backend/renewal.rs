@@ -1,4 +1,4 @@
-//! Renews the lease of a client's session (ADR 47).
+//! Renews the lease of a client's session (docs/design/agent.md).
 //!
 //! An agent can't tell a slow commit from a node that has failed. So it tries the next node after the client library's
 //! usual timeout, but also keeps waiting for the earlier attempts. The first confirmation counts.

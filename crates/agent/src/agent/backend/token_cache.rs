@@ -1,4 +1,4 @@
-//! Remembers the tokens of the agent's clients, and learns of their end in the background (ADR 51).
+//! Remembers the tokens of the agent's clients, and learns of their end in the background (docs/design/access.md).
 //!
 //! A known token never waits for the cluster. The cache only holds tokens that exist, so the cluster's limit bounds it.
 

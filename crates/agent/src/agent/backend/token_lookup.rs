@@ -32,7 +32,7 @@ impl From<v1::Token> for Found {
     }
 }
 
-/// Looks up tokens with a quorum. The results end early if a node is too old for that, or refuses the agent's token.
+/// Looks up tokens with a quorum. The results end early if a node refuses the agent's token.
 pub(super) async fn by_hashes(client: &Client, hashes: &[SecretHash], in_use: bool) -> Result<Vec<Option<Found>>> {
     let send = |channel, request| async move { AuthClient::new(channel).look_up_tokens(request).await };
     let mut results = Vec::new();
@@ -45,14 +45,14 @@ pub(super) async fn by_hashes(client: &Client, hashes: &[SecretHash], in_use: bo
             Ok((response, _)) if !response.results.is_empty() => {
                 results.extend(response.results.into_iter().map(|it| it.token.map(Found::from)));
             }
-            Err(error) if error.code() != tonic::Code::Unimplemented && !is_refusal(&error) => return Err(error.into()),
+            Err(error) if !is_refusal(&error) => return Err(error.into()),
             _ => break,
         }
     }
     Ok(results)
 }
 
-/// Looks up a token by presenting it, which every release understands.
+/// Looks up a token by presenting it, which needs no grant.
 pub(super) async fn by_secret(client: &Client, secret: Token) -> Result<Option<Found>> {
     match client.with_call_token(secret).caller().await {
         // A node takes an unknown secret without Roster's prefix for none.

@@ -1,10 +1,6 @@
 //! Writes records and leases. A write returns once it is visible in the agent's view.
 
-use std::{
-    borrow::Cow,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use roster_api::time::duration_to_proto;
@@ -17,13 +13,12 @@ use super::{
 };
 use crate::{
     agent::{
-        consul_model::has_annotation,
         copy::snapshot::Snapshot,
         error::{Error, Result},
         limits::budgets::CONCURRENT_WRITES,
     },
-    model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Ttl},
-    mount::{needs_annotations, requests},
+    model::{Instance, InstanceSpec, LeaseId, LeaseMode, Ttl},
+    mount::requests,
     wire::{Reason, instance::key_from_proto, v1},
 };
 
@@ -60,66 +55,11 @@ impl Backend {
         attempt(snapshot).await
     }
 
-    /// Returns a client whose writes name the token `author` in the history, next to the agent's (ADR 55).
+    /// Returns a client whose writes name the token `author` in the history, next to the agent's (docs/design/keys.md).
     fn client_for(&self, author: Option<&str>) -> Cow<'_, Client> {
         author.map_or(Cow::Borrowed(&self.client), |name| {
             Cow::Owned(self.client.on_behalf_of(name))
         })
-    }
-
-    async fn has_second_format(&self) -> Result<bool> {
-        let read = || Box::pin(self.format_read.run(self.accepts_second_format()));
-        if !self.is_upgraded.load(Ordering::Relaxed) && read().await? {
-            self.is_upgraded.store(true, Ordering::Relaxed);
-        }
-        Ok(self.is_upgraded.load(Ordering::Relaxed))
-    }
-
-    async fn accepts_second_format(&self) -> Result<bool> {
-        match self.client.settings().await {
-            // Only a token for all services may read the format. A node that knows datacenters also knows format 2,
-            // so it rejects a write that the cluster can't store yet.
-            Err(error) if error.reason() == Some(Reason::NotAllowed) => match self.client.datacenters().await {
-                Err(error) if error.code() == tonic::Code::Unimplemented => Ok(false),
-                result => Ok(result.map(|_| true)?),
-            },
-            result => Ok(result?.format >= 2),
-        }
-    }
-
-    /// Fails unless all nodes know the additions of format 2, which an older node would ignore.
-    pub(in crate::agent) async fn require_second_format(&self, features: &str) -> Result<()> {
-        if self.has_second_format().await? {
-            return Ok(());
-        }
-        Err(Error::Failed(format!(
-            "{features} need log format 2, which becomes active a minute after all nodes have been upgraded, unless the \
-             format-max setting is lower"
-        )))
-    }
-
-    /// Like [`Self::put`], for a record that a mount has parsed. In format 1, it does without annotations if it can.
-    pub(in crate::agent) async fn put_mounted(
-        &self,
-        access: &Access,
-        snapshot: &Snapshot,
-        spec: &InstanceSpec,
-        lease: LeaseMode,
-    ) -> Result<()> {
-        if spec.annotations.is_empty() || self.has_second_format().await? {
-            match self.put(access, snapshot, spec, lease).await {
-                Err(Error::OldFormat) => {}
-                result => return result,
-            }
-        }
-        if needs_annotations(spec) {
-            return Err(Error::Invalid(Error::OldFormat.to_string()));
-        }
-        let plain = InstanceSpec {
-            annotations: Default::default(),
-            ..spec.clone()
-        };
-        self.put(access, snapshot, &plain, lease).await
     }
 
     /// Writes a record. Fails if the stored record has changed since `snapshot`.
@@ -151,30 +91,12 @@ impl Backend {
         if let Ok(key) = key_from_proto(request.instance.as_ref().and_then(|instance| instance.key.clone())) {
             self.view.import().require_instance(&key)?;
         }
-        let is_annotated = request.instance.as_ref().is_some_and(has_annotation);
-        let response = match self.client_for(author).register(request).await {
-            Err(error) if error.reason() == Some(Reason::FormatNotActive) => return Err(Error::OldFormat),
-            result => result?,
-        };
+        let response = self.client_for(author).register(request).await?;
         let written = response.instance.unwrap_or_default();
         // Wait for the record's own revision. If the write changed nothing, the header's revision may be later.
         let revision = written.mod_revision;
         self.wait_until_visible(response.header.map(|header| v1::Header { revision, ..header }))
-            .await?;
-        // A node of an earlier release drops annotations without an error.
-        if is_annotated && !written.address.is_empty() && !has_annotation(&written) {
-            return Err(Error::OldFormat);
-        }
-        Ok(())
-    }
-
-    /// Removes the record of a failed write, if a node of an earlier release has stored it without its annotation.
-    pub(in crate::agent) async fn remove_unannotated(&self, key: &InstanceKey) -> Result<()> {
-        let snapshot = self.view.loaded_snapshot()?;
-        let record = snapshot
-            .instance(key)
-            .filter(|record| record.spec.annotations.is_empty());
-        self.remove(&Access::OF_AGENT, record.cloned().as_slice()).await
+            .await
     }
 
     /// Removes records. Each removal fails if its record has changed since it was read.

@@ -72,14 +72,12 @@ pub struct Config {
     pub(super) enable_script_checks: bool,
     pub(super) dns_ttl: Duration,
     pub(super) dns_max_age: Option<Duration>,
-    #[doc(hidden)]
     pub mounts: Mounts,
     pub(super) services: Vec<Registration>,
 }
 
 impl Config {
     /// Says that the default address was detected, so that the agent replaces it if the host loses it.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_detected_address(self, address: IpAddr) -> Self {
         Self {
@@ -94,8 +92,7 @@ impl Config {
 
     /// Returns each protocol once, even if it has two ports.
     pub(super) fn protocols(&self) -> impl Iterator<Item = Protocol> + Clone {
-        let all = Protocol::ALL.into_iter().chain([Protocol::Eureka]);
-        all.filter(|protocol| self.serves(*protocol))
+        Protocol::ALL.into_iter().filter(|protocol| self.serves(*protocol))
     }
 
     pub(super) fn serves_consul_or_dns(&self) -> bool {
@@ -245,14 +242,10 @@ impl Settings {
 
     fn listeners(&self) -> Result<Vec<(Protocol, SocketAddr)>, String> {
         let mut listeners = Vec::new();
-        for (protocol, address) in Protocol::ALL
-            .into_iter()
-            .zip([self.consul, self.dns, self.redis, self.zookeeper])
-            .chain(self.eureka.map(|address| (Protocol::Eureka, Some(address))))
-        {
-            let usual = self
-                .all
-                .then(|| SocketAddr::from(([127, 0, 0, 1], protocol.default_port())));
+        let addresses = [self.consul, self.dns, self.redis, self.zookeeper, self.eureka];
+        for (protocol, address) in Protocol::ALL.into_iter().zip(addresses) {
+            let is_implied = self.all && protocol != Protocol::Eureka;
+            let usual = is_implied.then(|| SocketAddr::from(([127, 0, 0, 1], protocol.default_port())));
             let Some(address) = address.or(usual) else { continue };
             let needs_tls = self.insecure != Some(true) && !address.ip().to_canonical().is_loopback();
             if needs_tls && protocol == Protocol::Consul && self.consul_https.is_some() {

@@ -340,10 +340,6 @@ pub fn consul_token_name(record: &v1::Instance) -> Option<String> {
         .token
 }
 
-pub(in crate::agent) fn has_annotation(record: &v1::Instance) -> bool {
-    record.annotations.contains_key(KEY)
-}
-
 pub(in crate::agent) fn is_recordable(text: &str, max_bytes: usize) -> bool {
     text.len() <= max_bytes && !text.contains(char::is_control)
 }

@@ -1,4 +1,4 @@
-//! Translates between instance records and Consul's services, nodes and checks (ADR 39).
+//! Translates between instance records and Consul's services, nodes and checks (docs/design/agent.md).
 //!
 //! A [`ServiceDefinition`] becomes a record and an [`Annotation`], which holds whatever the record can't express. An
 //! [`Entry`] combines the two again for the readers of Consul's API and of DNS.
@@ -18,7 +18,7 @@ pub use self::{
 pub(super) use self::{
     annotation::{
         Annotation, CheckState, CheckStatus, Extras, Locality, NamedPort, Node, OUTPUT_MAX_BYTES, TaggedAddress,
-        Weights, has_annotation, is_recordable,
+        Weights, is_recordable,
     },
     check_definition::CheckDefinition,
     definition::ServiceDefinition,

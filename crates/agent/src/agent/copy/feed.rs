@@ -1,4 +1,5 @@
-//! Delivers each item to the readers that have subscribed to one of its topics, and wakes no others (ADR 59).
+//! Delivers each item to the readers that have subscribed to one of its topics, and wakes no others
+//! (docs/design/watches.md).
 //!
 //! A reader may also get items of other topics, so it checks each one itself.
 

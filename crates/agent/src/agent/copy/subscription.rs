@@ -104,7 +104,6 @@ impl Subscription {
         let send = |channel, mut request: Request<v1::ListRequest>| async move {
             request.metadata_mut().insert(LAST_CHANGE_KEY, 1.into());
             let response = RegistryClient::new(channel).list(request).await?;
-            // A node of an earlier release doesn't report it.
             let changed_at = response
                 .metadata()
                 .get(LAST_CHANGE_KEY)

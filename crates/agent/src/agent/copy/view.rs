@@ -34,7 +34,8 @@ use crate::{
 pub(in crate::agent) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// If its view is older than this, the agent warns, and reports that it isn't ready.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(10);
-/// If its view is older than this, the agent assumes that it is cut off. The holders of locks rely on it (ADR 47).
+/// If its view is older than this, the agent assumes that it is cut off. The holders of locks rely on it
+/// (docs/design/agent.md).
 const CUT_OFF_AGE: Duration = Duration::from_secs(6);
 /// The time that a call still gets then, because the view alone may be at fault.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(1);

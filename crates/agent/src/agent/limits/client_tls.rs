@@ -1,4 +1,4 @@
-//! Serves TLS on the agent's TCP ports, and reloads its certificate (ADR 22).
+//! Serves TLS on the agent's TCP ports, and reloads its certificate (docs/design/access.md).
 
 use std::{
     io,

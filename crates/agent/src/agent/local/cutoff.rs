@@ -1,4 +1,4 @@
-//! Drops the services of tokens that were revoked with `--deregister` (ADR 52).
+//! Drops the services of tokens that were revoked with `--deregister` (docs/design/access.md).
 //!
 //! A missing record can't tell the agent that, because it may also have expired. The agent therefore asks the cluster
 //! before it creates a record. It also asks periodically, for the records that the command has missed.

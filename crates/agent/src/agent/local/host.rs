@@ -123,8 +123,6 @@ pub(super) enum Action {
 pub(super) struct Destination<'a> {
     pub(super) namespace: &'a Namespace,
     pub(super) node: &'a Node,
-    /// False while the cluster is known to be in a log format without annotations.
-    pub(super) has_annotations: bool,
     /// True if the records stay listed when the agent dies.
     pub(super) lingers: bool,
 }
@@ -314,9 +312,7 @@ impl Host {
         let own = record.filter(|record| service.lease_if_owner(record).is_some() && service.pending_rewrites == 0);
         let stored = own.and(entry).and_then(|entry| entry.annotation);
         let lingers = own.is_some_and(|record| record.spec.annotations.get(LINGER).is_some());
-        let is_described = stored.map_or(!to.has_annotations, |it| {
-            lingers == to.lingers && self.is_described_by(it, service, to.node)
-        });
+        let is_described = stored.is_some_and(|it| lingers == to.lingers && self.is_described_by(it, service, to.node));
         let is_serving_copy = entry.is_some_and(|it| it.is_imported() && it.instance.is_serving());
         let current = match own {
             // A restarted agent must not take an instance out of service before the instance has been probed.
@@ -339,17 +335,15 @@ impl Host {
             return None;
         }
         let is_required = service.definition.requires_annotation(to.namespace, &to.node.name);
-        if to.has_annotations || is_required || stored.is_some() {
-            wanted.annotations.remove(LINGER);
-            wanted
-                .annotations
-                .extend(to.lingers.then(|| (LINGER.into(), String::new())));
-            let mut annotation = stored.cloned().unwrap_or(new_annotation);
-            annotation.node = to.node.clone();
-            annotation.token = service.token_name().map(String::from);
-            annotation.checks = self.states_for(service).map(|check| check.to_static()).collect();
-            annotation.write_within_limit(&mut wanted, is_required);
-        }
+        wanted.annotations.remove(LINGER);
+        wanted
+            .annotations
+            .extend(to.lingers.then(|| (LINGER.into(), String::new())));
+        let mut annotation = stored.cloned().unwrap_or(new_annotation);
+        annotation.node = to.node.clone();
+        annotation.token = service.token_name().map(String::from);
+        annotation.checks = self.states_for(service).map(|check| check.to_static()).collect();
+        annotation.write_within_limit(&mut wanted, is_required);
         (current.as_ref() != Some(&wanted)).then(|| Action::Register(Box::new(wanted)))
     }
 }

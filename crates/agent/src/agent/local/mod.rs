@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use roster_client::new_incarnation;
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard},
-    time::{Instant, timeout},
+    time::timeout,
 };
 
 use self::{
@@ -86,8 +86,6 @@ pub(super) struct LocalState {
     namespace: Namespace,
     /// True if the agent's node has a record, and it and its services stay listed when the agent dies.
     lists_node: bool,
-    /// The last time at which the cluster turned out to be in a log format without annotations.
-    old_format_seen_at: Mutex<Option<Instant>>,
     hosts: Mutex<BTreeMap<String, Host>>,
     capacity: Capacity,
     dialers: Dialers,
@@ -137,7 +135,6 @@ impl LocalState {
             backend,
             identity: Arc::clone(&config.identity),
             lists_node: config.consul_defaults,
-            old_format_seen_at: Mutex::default(),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
             capacity: Capacity::default(),
@@ -255,9 +252,6 @@ impl LocalState {
         if let Err(error) = self.save_and_reconcile(host, &id).await {
             self.with_host(host, |host| host.undo_registration(&id, old, &registered));
             self.save().await?;
-            if matches!(error, Error::OldFormat) && snapshot.instance(&key).is_none() {
-                self.backend.remove_unannotated(&key).await?;
-            }
             return Err(error);
         }
         match old.map(|old| (old.definition.key(&self.namespace, host), old.incarnation)) {

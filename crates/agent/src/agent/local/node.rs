@@ -1,4 +1,4 @@
-//! Keeps the record of the agent's own node, for `--consul-defaults` (ADR 58).
+//! Keeps the record of the agent's own node, for `--consul-defaults` (docs/design/leases.md).
 
 use std::{convert::Infallible, time::Duration};
 
@@ -68,7 +68,6 @@ impl LocalState {
         if current.is_some_and(|it| it.instance.spec.annotations == spec.annotations) {
             return Ok(());
         }
-        self.backend.require_second_format("the records of nodes").await?;
         self.backend
             .put(&Access::OF_AGENT, snapshot, &spec, LeaseMode::Dedicated { ttl: TTL })
             .await

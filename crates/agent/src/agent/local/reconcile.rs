@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, convert::Infallible, mem, sync::Arc, time::Dura
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use roster_client::Client;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{
     Check, Host, LocalService, LocalState, alias,
@@ -19,7 +19,7 @@ use crate::{
     agent::{
         backend::{Snapshot, WRITE_CONCURRENCY},
         consul_model::Entry,
-        error::{Error, Result},
+        error::Result,
     },
     health_check::REASON_KEY,
     model::{InstanceKey, LeaseId, LeaseMode},
@@ -35,8 +35,6 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of concurrent calls into which a batch of renewals is split after a permission error. Two rounds of
 /// splitting are enough to isolate a denied lease, even with the maximum number of services.
 const RENEWAL_SPLIT_FACTOR: usize = 128;
-/// The time after which the agent tries again to write annotations to a cluster that couldn't store them.
-const FORMAT_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -213,12 +211,10 @@ impl LocalState {
         service: &LocalService,
         entry: Option<Entry<'_>>,
     ) -> Option<Action> {
-        let old_format_seen_at = *self.old_format_seen_at.lock();
         let destination = Destination {
             namespace: &self.namespace,
             node: &self.identity.node_of(name),
             lingers: self.lists_node && name == self.identity.node().name,
-            has_annotations: old_format_seen_at.is_none_or(|time| time.elapsed() > FORMAT_RETRY_INTERVAL),
         };
         host.plan(service, &destination, entry)
     }
@@ -267,15 +263,6 @@ impl LocalState {
                 None => Ok(()),
             }
         };
-        let result = self.backend.retry_on_conflict(attempt).await;
-        if !matches!(result, Err(Error::OldFormat)) {
-            return result;
-        }
-        *self.old_format_seen_at.lock() = Some(Instant::now());
-        let definition = self.with_host(host, |host| Some(host.services.get(id)?.definition.clone()));
-        if definition.is_some_and(|it| it.requires_annotation(&self.namespace, host)) {
-            return result;
-        }
         self.backend.retry_on_conflict(attempt).await
     }
 }

@@ -47,7 +47,6 @@ fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
             ..Node::default()
         },
         lingers: false,
-        has_annotations: true,
     };
     Host::default().plan(service, &destination, entry)
 }

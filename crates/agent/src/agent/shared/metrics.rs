@@ -1,7 +1,5 @@
 //! The agent's metrics.
 
-use std::time::SystemTime;
-
 use serde_json::{Value as Json, json};
 
 use super::context::Context;
@@ -118,9 +116,9 @@ pub(in crate::agent) fn page(context: &Context) -> Page {
 /// Returns the gauges in the form of Consul's `agent/metrics`.
 pub(in crate::agent) fn consul_summary(context: &Context) -> Json {
     let gauge = |(name, _, value)| json!({ "Name": format!("roster_{name}"), "Value": value, "Labels": {} });
-    let now = humantime::format_rfc3339_seconds(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
+    let now = jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M:%S +0000 UTC");
     json!({
-        "Timestamp": now.replace('T', " ").replace('Z', " +0000 UTC"),
+        "Timestamp": now.to_string(),
         "Gauges": Json::from_iter(gauges(context).into_iter().map(gauge)),
         "Points": [], "Counters": [], "Samples": [],
     })

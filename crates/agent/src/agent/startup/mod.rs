@@ -93,7 +93,6 @@ impl Agent {
 
     /// Checks all that a start does, except for the ports, and writes nothing. Unlike a start, it also fails if the agent
     /// would be more open than Consul. `grants` are those of the agent's token, if they are known.
-    #[doc(hidden)]
     pub fn dry_run(config: &Config, client: &Client, grants: Option<&[v1::Grant]>) -> Result<(), String> {
         let inputs = Inputs::load(config, client).map_err(|error| error.to_string())?;
         let (from_files, from_data_dir) = (inputs.files.services.len(), inputs.inheritance.services.len());
@@ -121,7 +120,6 @@ impl Agent {
     }
 
     /// Returns a function that starts a reload of `--consul-config-dir`, whose result is logged.
-    #[doc(hidden)]
     pub fn reloader(&self) -> impl Fn() + use<> {
         let context = Arc::clone(&self.context);
         move || drop(context.main_runtime.spawn(reload_and_log(Arc::clone(&context))))

@@ -20,7 +20,7 @@ use roster_api::{
 use roster_client::{Client, Error};
 
 use self::merge::{History, merge};
-use super::{edit::TargetArgs, failure::Failure, history::is_unsupported, session::Session, suggest, timeline};
+use super::{edit::TargetArgs, failure::Failure, session::Session, suggest, timeline};
 use crate::wire::json::Json;
 
 /// The default timeout for each node's response.
@@ -82,9 +82,7 @@ impl ExplainArgs {
         }
         let instance = read_instance(&newest.client, &key).await?;
         let removals = read_removals(&newest.client, &key).await.unwrap_or_else(|error| {
-            if !is_unsupported(&error) {
-                notes.push(format!("authors and older removals are missing: {error}"));
-            }
+            notes.push(format!("authors and older removals are missing: {error}"));
             Vec::new()
         });
         let newest_client = newest.client.clone();
@@ -192,7 +190,7 @@ async fn read_removals(client: &Client, key: &v1::InstanceKey) -> Result<Vec<v1:
     Ok(events)
 }
 
-/// Reads the newest drains, undrains and updates of a service. A cluster without a timeline has none.
+/// Reads the newest drains, undrains and updates of a service.
 async fn read_actions(
     client: &Client,
     namespace: &str,
@@ -205,11 +203,8 @@ async fn read_actions(
         read: Some(read),
         ..Default::default()
     };
-    match timeline::read(client, request, TIMELINE_ROWS_MAX).await {
-        Ok(response) => Ok(response.rows.into_iter().filter(timeline::is_operator_action).collect()),
-        Err(error) if is_unsupported(&error) => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    let response = timeline::read(client, request, TIMELINE_ROWS_MAX).await?;
+    Ok(response.rows.into_iter().filter(timeline::is_operator_action).collect())
 }
 
 fn stale_read() -> v1::ReadOptions {

@@ -10,7 +10,7 @@ use tonic::Code;
 use crate::{
     cli::{
         failure::Failure,
-        history::{author_or_dash, describe_failure, event_endpoint, history_failure, is_unsupported, time_or_dash},
+        history::{author_or_dash, describe_failure, event_endpoint, time_or_dash},
         instance::{self, format_service},
         session::Session,
         suggest,
@@ -28,8 +28,7 @@ struct Report {
     events: Vec<v1::ServiceEvent>,
     /// The drains, undrains and updates, newest first.
     actions: Vec<v1::TimelineRow>,
-    /// `None` if the cluster has no history.
-    lost: Option<bool>,
+    lost: bool,
     /// Each watcher, with the name of its node.
     watchers: Vec<(String, v1::ServiceWatcher)>,
     has_all_watchers: bool,
@@ -96,17 +95,14 @@ impl Report {
             service: service.into(),
             read: Some(read()),
         };
-        match client.explain_service(request).await {
-            Ok(response) => (report.events, report.lost) = (response.events, Some(response.lost)),
-            Err(error) if is_unsupported(&error) => report.add_error("the history is missing", error),
-            Err(error) => return Err(error),
-        }
+        let response = client.explain_service(request).await?;
+        (report.events, report.lost) = (response.events, response.lost);
         match super::read_actions(client, namespace, service, read()).await {
             Ok(actions) => report.actions = actions,
             Err(error) => report.add_error("drains and updates are missing", error),
         }
         // A lost service has no instances, and a later read could contradict that.
-        if report.lost != Some(true) {
+        if !report.lost {
             let names = vec![service.into()];
             let request = v1::ListRequest {
                 selector: Some(v1::Selector {
@@ -124,7 +120,7 @@ impl Report {
 
     fn add_error(&mut self, consequence: &str, error: Error) {
         self.notes
-            .push(format!("{consequence}: {}", history_failure(error).message()));
+            .push(format!("{consequence}: {}", Failure::from(error).message()));
     }
 
     fn add_watchers(&mut self, result: Result<v1::ListWatchersResponse, Error>) {
@@ -176,7 +172,7 @@ impl Report {
         };
         let age = age_or_dash(event.time, now);
         match event.kind() {
-            _ if self.lost == Some(true) => {
+            _ if self.lost => {
                 let cause = describe_failure(event).unwrap_or_else(|| "expired".into());
                 format!("{name} is lost: its last instance {cause} {age} ago.")
             }

@@ -1,4 +1,5 @@
-//! `--copy-back`: registers Roster's own instances at the source, for the callers that haven't moved (ADR 57).
+//! `--copy-back`: registers Roster's own instances at the source, for the callers that haven't moved
+//! (docs/design/other-registries.md).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

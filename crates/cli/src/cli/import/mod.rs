@@ -1,4 +1,4 @@
-//! `roster import`: copies keys, leases and services from another system (ADR 41).
+//! `roster import`: copies keys, leases and services from another system (docs/design/other-registries.md).
 //!
 //! A `source` reads the other system, and knows nothing of the copying. `run` orders the steps of an import. `keys` and
 //! `instances` write to Roster what `verdict` allows, based on the `journal` of the import's own writes.

@@ -1,4 +1,4 @@
-//! Corrects the journal after Roster has been restored from a backup (ADR 61).
+//! Corrects the journal after Roster has been restored from a backup (docs/design/other-registries.md).
 //!
 //! The backup may lack the import's later writes. A restore keeps the revisions of keys, and later writes get higher ones
 //! than any in the old cluster. So a key below the revision in its entry has lost a write of the import.

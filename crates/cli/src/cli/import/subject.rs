@@ -13,7 +13,7 @@ pub(super) struct Subject {
     pub(super) cluster_id: u64,
 }
 
-/// Returns the part of a cluster's id that a restore keeps (ADR 21).
+/// Returns the part of a cluster's id that a restore keeps (docs/design/storage.md).
 pub(super) fn lineage(cluster_id: u64) -> u64 {
     cluster_id >> 32
 }

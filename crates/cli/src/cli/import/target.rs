@@ -17,9 +17,9 @@ use crate::{
     mount::{Adapter, Mounts, etcd::lease_to_etcd},
     wire::{
         etcd::{
-            CompactionRequest, Compare, DeleteRangeRequest, HistoryGap, KeyValue, LeaseGrantRequest,
-            LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, ResponseOp,
-            StatusRequest, TxnRequest, TxnResponse,
+            Compare, DeleteRangeRequest, HistoryGap, KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest,
+            LeaseTimeToLiveResponse, PutRequest, RangeRequest, RequestOp, ResponseOp, StatusRequest, TxnRequest,
+            TxnResponse,
             compare::{CompareResult, CompareTarget},
             range_request::{SortOrder, SortTarget},
             request_op::Request,
@@ -31,10 +31,6 @@ use crate::{
     },
 };
 
-/// The first format whose nodes know `min_revision`, `origin` and `attributes`. Older nodes would ignore them.
-const FORMAT_MIN: u32 = 2;
-/// The first format whose nodes know `history_gap` and `with_mounts`.
-const FORMAT_WITH_GAPS: u32 = 3;
 /// The distance at which Roster's revisions stay ahead of etcd's. Every copy is then newer than the position of any
 /// watch that moves over, so the watch learns the copy's `mod_revision`.
 const LEAD: i64 = 500_000_000;
@@ -50,9 +46,8 @@ pub(super) struct Target {
     pub(super) client: Client,
     pub(super) cluster_id: u64,
     pub(super) key_bytes_max: usize,
-    /// The nodes' mounts, which are unknown before format 3.
+    /// The nodes' mounts. Only an import from etcd reads them.
     pub(super) mounts: Mounts,
-    pub(super) knows_gaps: bool,
     lead: i64,
 }
 
@@ -71,13 +66,6 @@ pub(super) struct Write<'a> {
 impl Target {
     pub(super) async fn open(client: &Client) -> Result<Self, Failure> {
         let response = client.settings().await?;
-        if response.format < FORMAT_MIN {
-            return Err(Failure::Other(format!(
-                "an import needs log format {FORMAT_MIN}, but the cluster has format {}: upgrade all nodes, check \
-                 format-max in `roster cluster settings`, and wait a minute",
-                response.format
-            )));
-        }
         let key_bytes_max = response.settings.unwrap_or_default().max_total_key_bytes();
         let read = KeyClient::new(client)
             .range(key_only_request(STORED_KEY))
@@ -88,26 +76,23 @@ impl Target {
             cluster_id: read.header.unwrap_or_default().cluster_id,
             key_bytes_max: key_bytes_max.try_into().unwrap_or(usize::MAX),
             mounts: Mounts::new(Vec::new()).map_err(Failure::Other)?,
-            knows_gaps: response.format >= FORMAT_WITH_GAPS,
             lead: 0,
         })
     }
 
     /// Prepares for the writes of an import from etcd.
     pub(super) async fn expect_etcd(&mut self, guards_history: bool) -> Result<(), Failure> {
-        if self.knows_gaps {
-            let status = self
-                .keys()
-                .status(StatusRequest { with_mounts: true })
-                .await
-                .map_err(explain_denial)?;
-            self.mounts = Mounts::from_json(&status.mounts).map_err(|reason| {
-                Failure::Other(format!(
-                    "cannot read the nodes' mounts: {reason}; use their version of Roster"
-                ))
-            })?;
-            self.lead = if guards_history { LEAD } else { 0 };
-        }
+        let status = self
+            .keys()
+            .status(StatusRequest { with_mounts: true })
+            .await
+            .map_err(explain_denial)?;
+        self.mounts = Mounts::from_json(&status.mounts).map_err(|reason| {
+            Failure::Other(format!(
+                "cannot read the nodes' mounts: {reason}; use their version of Roster"
+            ))
+        })?;
+        self.lead = if guards_history { LEAD } else { 0 };
         Ok(())
     }
 
@@ -187,20 +172,9 @@ impl Target {
         self.raise_to(revision.saturating_add(1)).await.map_err(explain_denial)
     }
 
-    /// Makes watches fail as compacted if they start at `revision` or earlier.
-    pub(super) async fn compact_through(&self, revision: i64) -> Result<(), Error> {
-        let request = CompactionRequest {
-            revision: revision.saturating_add(1),
-        };
-        match self.keys().compact(request).await {
-            Err(error) if !has_message(&error, etcd_errors::COMPACTED) => Err(error),
-            _ => Ok(()),
-        }
-    }
-
     /// Reads the keys of as many changes as a transaction can have.
     ///
-    /// Nodes of any release reject a transaction that mixes mounted and stored keys. Halving a
+    /// Nodes reject a transaction that mixes mounted and stored keys. Halving a
     /// rejected transaction therefore finds the mounted keys.
     pub(super) async fn read(&self, changes: &[&Change]) -> Result<Vec<Slot>, Error> {
         let request = |change: &Change| range_request(&&change.key[..]);

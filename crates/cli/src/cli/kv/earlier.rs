@@ -6,7 +6,7 @@ use roster_api::v1::{self, list_keys_at_request::At};
 use roster_client::Client;
 
 use crate::{
-    cli::{failure::Failure, history::history_failure},
+    cli::failure::Failure,
     wire::{past_time::parse_past_time, text::parse_digits},
 };
 
@@ -34,10 +34,7 @@ pub(super) async fn read(
         read: None,
         start_key,
     };
-    let mut all = client
-        .list_keys_at(request(at, Vec::new()))
-        .await
-        .map_err(history_failure)?;
+    let mut all = client.list_keys_at(request(at, Vec::new())).await?;
     while !all.next_key.is_empty() {
         let page = client
             .list_keys_at(request(At::Revision(all.revision), all.next_key))

@@ -103,12 +103,12 @@ impl Record {
 
 /// Validates a whole file, and returns its contents by key.
 pub(super) fn parse(file: &[u8]) -> Result<BTreeMap<Vec<u8>, Content>, String> {
-    let json = text_file::decode(file);
+    let json = text_file::decode(file).map_err(|error| error.to_string())?;
     if json.trim_ascii().is_empty() {
         return Err("it is empty".into());
     }
     let records: Vec<Record> =
-        serde_json::from_slice(&json).map_err(|error| format!("{error}; expected the JSON of `roster kv export`"))?;
+        serde_json::from_str(&json).map_err(|error| format!("{error}; expected the JSON of `roster kv export`"))?;
     let mut contents = BTreeMap::new();
     for (record, number) in records.into_iter().zip(1_usize..) {
         let (key, content) = record.decode().map_err(|reason| format!("entry {number}: {reason}"))?;

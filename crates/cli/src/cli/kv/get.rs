@@ -9,7 +9,6 @@ use std::{
 use clap::Args;
 use roster_client::{Client, Error, ErrorKind};
 use serde_json::json;
-use tonic::Code;
 
 use super::{
     format::{key_json, lease_id, terminal_lines, text, with_values},
@@ -20,7 +19,6 @@ use super::{
 use crate::{
     cli::{
         failure::Failure,
-        history::is_unsupported,
         output::Output,
         session::Session,
         suggest,
@@ -34,8 +32,6 @@ use crate::{
 };
 
 const PAGE_KEYS: usize = 5_000;
-/// A page size that always fits in one response of release 967fb615, whose nodes don't shorten pages themselves.
-const SMALL_PAGE_KEYS: usize = 16;
 
 /// Prints the value of a key, or lists the keys with a prefix
 ///
@@ -118,10 +114,7 @@ impl GetArgs {
 
     /// Reads the key from its kept versions. Returns `None` if they don't cover the revision.
     async fn read_version(&self, client: &Client, revision: i64) -> Result<Option<Listing>, Error> {
-        let versions = match Versions::read(client, self.keys.key.as_bytes(), self.stale).await {
-            Err(error) if is_unsupported(&error) => return Ok(None),
-            result => result?,
-        };
+        let versions = Versions::read(client, self.keys.key.as_bytes(), self.stale).await?;
         Ok(versions.at(revision).map(|version| {
             let mut kv = versions.key_value(version);
             if self.keys_only {
@@ -180,20 +173,9 @@ fn is_compacted(error: &Error) -> bool {
 /// Reads up to `limit` keys. All pages are read at the revision of the first one.
 pub(super) async fn read_pages(client: &Client, request: RangeRequest, limit: usize) -> Result<Listing, Error> {
     let mut pages = Pages::at_one_revision(KeyClient::new(client), request);
-    let (mut listing, mut page_keys) = (Listing::default(), PAGE_KEYS);
+    let mut listing = Listing::default();
     while listing.kvs.len() < limit {
-        let page = match pages.next(page_keys.min(limit - listing.kvs.len())).await {
-            // The response would be too large, so retry with a smaller page.
-            Err(error)
-                if error.code() == Code::ResourceExhausted
-                    && error.reason().is_none()
-                    && page_keys > SMALL_PAGE_KEYS =>
-            {
-                page_keys = (page_keys / 8).max(SMALL_PAGE_KEYS);
-                continue;
-            }
-            result => result?,
-        };
+        let page = pages.next(PAGE_KEYS.min(limit - listing.kvs.len())).await?;
         let Some(page) = page else { break };
         (listing.revision, listing.more) = (pages.revision(), page.more);
         listing.kvs.extend(page.kvs);

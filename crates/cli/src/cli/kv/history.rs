@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{
     format::{text, with_values},
     keys::nonempty_key,
-    timeline::{Entry, Timeline, Versioning},
+    timeline::{Entry, Timeline},
 };
 use crate::{
     cli::{
@@ -52,7 +52,7 @@ impl HistoryArgs {
             let finding = format!("key {} doesn't exist, and has no known changes", text(key));
             session.output.print_note(&suggest::with_hint(&finding, hint));
         }
-        let (output, is_versioned) = (&mut session.output, timeline.versioning == Versioning::On);
+        let (output, is_versioned) = (&mut session.output, timeline.is_versioned);
         let (entries, start) = (&*timeline.entries.make_contiguous(), timeline.start_revision);
         if output.is_json() {
             let object = json!({
@@ -86,14 +86,13 @@ impl HistoryArgs {
         if !entries.is_empty() || start > 1 {
             output.print_note(&extent);
         }
-        match &timeline.versioning {
-            Versioning::Unsupported(reason) => output.print_note(&format!("no versions are kept: {reason}")),
-            _ if timeline.has_lease() => output.print_note("a key keeps no versions while it has a lease"),
-            Versioning::Off => output.print_note(
+        if timeline.has_lease() {
+            output.print_note("a key keeps no versions while it has a lease");
+        } else if !is_versioned {
+            output.print_note(
                 "this key keeps no versions; to turn them on, add its prefix to the current ones, as in \
                  `roster cluster settings versioned-keys=CURRENT,PREFIX`",
-            ),
-            Versioning::On => {}
+            );
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::{
     cli::{failure::Failure, session::Session},
     key_client::{
         KeyClient,
-        requests::{compare_mod_revision, key_only_request, operation, range_request},
+        requests::{compare_mod_revision, operation, range_request},
     },
     wire::etcd::{KeyAttributes, PutRequest, TxnRequest, request_op::Request},
 };
@@ -80,7 +80,6 @@ impl ImportArgs {
 
         if !self.dry_run {
             write_all(session, &writes).await?;
-            verify_flags(&session.client, &writes).await?;
         } else if !session.output.is_json() {
             session.output.print_lines(writes.iter().map(|write| {
                 let verb = if write.mod_revision == 0 { "create" } else { "update" };
@@ -194,22 +193,6 @@ async fn write_all(session: &mut Session, writes: &[Write]) -> Result<(), Failur
             )));
         }
         written += batch.len();
-    }
-    Ok(())
-}
-
-/// Reads one key with flags back, because nodes of release 967fb615 ignore them. A token for keys may not ask for the
-/// log format instead.
-async fn verify_flags(client: &Client, writes: &[Write]) -> Result<(), Failure> {
-    let has_flags = |write: &&Write| write.put.attributes.as_ref().is_some_and(|it| it.flags != 0);
-    let Some(write) = writes.iter().rfind(has_flags) else {
-        return Ok(());
-    };
-    let response = KeyClient::new(client).range(key_only_request(&write.put.key)).await?;
-    if response.kvs.iter().any(|kv| kv.attributes.is_none()) {
-        return Err(Failure::Other(
-            "the values were imported, but their flags are missing: upgrade all nodes, and import again".into(),
-        ));
     }
     Ok(())
 }

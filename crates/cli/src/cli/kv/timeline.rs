@@ -12,13 +12,7 @@ use super::{
     versions::Versions,
 };
 use crate::{
-    cli::{
-        etcd::one_key,
-        failure::Failure,
-        history::{format_time, history_failure, is_unsupported},
-        session::Session,
-        suggest,
-    },
+    cli::{etcd::one_key, failure::Failure, history::format_time, session::Session, suggest},
     key_client::{
         KeyClient,
         requests::{range_request, revision_of},
@@ -78,16 +72,6 @@ impl Entry {
     }
 }
 
-#[derive(Default, PartialEq)]
-pub(super) enum Versioning {
-    On,
-    /// The key has none of the prefixes of the setting.
-    #[default]
-    Off,
-    /// The cluster can't keep versions, for this reason.
-    Unsupported(String),
-}
-
 #[derive(Default)]
 pub(super) struct Timeline {
     key: Vec<u8>,
@@ -100,7 +84,8 @@ pub(super) struct Timeline {
     pub(super) start_revision: i64,
     /// True if older changes were omitted because of the limit.
     pub(super) more: bool,
-    pub(super) versioning: Versioning,
+    /// True if the key has one of the prefixes of the setting `versioned-keys`.
+    pub(super) is_versioned: bool,
 }
 
 impl Timeline {
@@ -122,13 +107,7 @@ impl Timeline {
         if timeline.entries.is_empty() {
             timeline.entries.extend(timeline.current.clone().map(Entry::put));
         }
-        match Versions::read(client, key, stale).await {
-            Ok(versions) => timeline.add_versions(&versions),
-            Err(error) if is_unsupported(&error) => {
-                timeline.versioning = Versioning::Unsupported(history_failure(error).message());
-            }
-            Err(error) => return Err(error.into()),
-        }
+        timeline.add_versions(&Versions::read(client, key, stale).await?);
         timeline.truncate(limit);
         Ok(timeline)
     }
@@ -166,9 +145,7 @@ impl Timeline {
     }
 
     fn add_versions(&mut self, versions: &Versions) {
-        if versions.is_versioned {
-            self.versioning = Versioning::On;
-        }
+        self.is_versioned = versions.is_versioned;
         for version in versions.list.iter().filter(|it| it.revision <= self.revision) {
             let known = self.entries.iter().rposition(|it| it.revision() == version.revision);
             let index = known.unwrap_or_else(|| {
@@ -269,10 +246,10 @@ impl Timeline {
     }
 
     fn lacks(&self, problem: &str) -> Failure {
-        let advice = match &self.versioning {
-            Versioning::On => "`roster kv history KEY` lists the revisions",
-            Versioning::Off => "it keeps no versions, and `roster kv history KEY` shows how to turn them on",
-            Versioning::Unsupported(reason) => reason,
+        let advice = if self.is_versioned {
+            "`roster kv history KEY` lists the revisions"
+        } else {
+            "it keeps no versions, and `roster kv history KEY` shows how to turn them on"
         };
         Failure::Other(format!("key {} has {problem}; {advice}", text(&self.key)))
     }

@@ -1,4 +1,4 @@
-//! Applies the commands that drain and undrain an instance (ADR 27).
+//! Applies the commands that drain and undrain an instance (docs/design/leases.md).
 
 use super::Applier;
 use crate::{

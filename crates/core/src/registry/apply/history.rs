@@ -1,4 +1,4 @@
-//! Records the events of services, and dismisses lost ones (ADR 55).
+//! Records the events of services, and dismisses lost ones (docs/design/keys.md).
 
 use std::sync::Arc;
 
@@ -10,7 +10,6 @@ use crate::{
 
 impl State {
     /// Returns true if the history may name the author of this command. Other commands don't need to carry one.
-    #[doc(hidden)]
     pub fn may_record(&self, command: &Command) -> bool {
         let is_lost = |spec: &InstanceSpec| self.service_history.loss(&spec.key.service_key()).is_some();
         let has_timeline = self.format.number >= Format::FOURTH;

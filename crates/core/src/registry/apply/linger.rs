@@ -1,4 +1,5 @@
-//! Keeps an expired record as `DOWN` if it asks for that, as Consul keeps the services of a failed node (ADR 58).
+//! Keeps an expired record as `DOWN` if it asks for that, as Consul keeps the services of a failed node
+//! (docs/design/leases.md).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Records changes in the timeline (ADR 62). All text in this file is replicated state, and so part of log format 4.
+//! Records changes in the timeline (docs/design/keys.md). All text in this file is replicated state, and so part of log
+//! format 4.
 
 use std::{fmt::Display, sync::Arc};
 
@@ -17,7 +18,6 @@ const LEASE_EXPIRED: &str = "lease expired";
 
 impl Registry {
     /// Records the difference between two configurations of Raft. The next log entry gives the changes their time.
-    #[doc(hidden)]
     pub fn record_members(&mut self, before: &[Member], after: &[Member]) {
         if self.state.format.number < Format::FOURTH {
             return;

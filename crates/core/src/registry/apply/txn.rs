@@ -1,4 +1,4 @@
-//! Applies transactions to the stored keys (ADR 24).
+//! Applies transactions to the stored keys (docs/design/keys.md).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

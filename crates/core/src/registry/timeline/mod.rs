@@ -1,4 +1,4 @@
-//! The timeline: the recent changes of services, versioned keys and the cluster itself (ADR 62).
+//! The timeline: the recent changes of services, versioned keys and the cluster itself (docs/design/keys.md).
 //!
 //! Each of the three has a table with a limit of its own, so that a restless service can't push out the change of a
 //! token. A change that repeats a recent one is folded into that entry, which keeps its place. The oldest entry of a

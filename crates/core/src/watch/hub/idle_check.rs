@@ -28,7 +28,6 @@ impl IdleCheck {
 }
 
 impl Watch {
-    #[doc(hidden)]
     pub fn idle_check(&mut self) -> IdleCheck {
         IdleCheck {
             hub: Arc::clone(&self.hub),

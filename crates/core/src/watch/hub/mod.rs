@@ -71,8 +71,6 @@ pub struct Hub {
     applied_tx: tokio::sync::watch::Sender<LogIndex>,
     /// Updated before `view`, so that the key history always includes all changes up to the published revision.
     key_history: ArcSwap<KeyHistory>,
-    /// Signals changes to `key_history`. The signal is sent only after `view` has also been updated.
-    keys_changed_tx: tokio::sync::watch::Sender<()>,
     /// Signals changes to the access rules. The signal is sent before any watch is woken.
     access_changed_tx: tokio::sync::watch::Sender<()>,
     scans: FairQueue,
@@ -144,7 +142,7 @@ impl Hub {
         inner.history.append(changes.into_iter().map(Entry::from));
         let mut to_wake = inner.index_changes(start, None, &self.limits);
         to_wake.extend(inner.key_waiters.mark(key_changes, self.limits.publish_cost));
-        self.finish_publish(inner, View { state, applied }, to_wake, !key_changes.is_empty());
+        self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
     /// Initializes the instance and key histories to start at the revision of a restored snapshot. Must be called
@@ -156,7 +154,6 @@ impl Hub {
 
     /// Adds changes to the history ahead of their state, which a later [`Self::publish`] brings. Only for a node that
     /// replays its log, and has no readers yet. Each published state would make it copy most of the next one.
-    #[doc(hidden)]
     pub fn replay(&self, changes: Vec<Change>) {
         let history = &mut self.lock().history;
         history.append(changes.into_iter().map(Entry::from));
@@ -221,10 +218,10 @@ impl Hub {
         inner.replacements += 1;
         let mut to_wake = inner.key_waiters.mark_all(previous.state.revision());
         to_wake.extend(inner.groups.iter().map(|(_, group)| Arc::clone(&group.notify)));
-        self.finish_publish(inner, View { state, applied }, to_wake, true);
+        self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
-    fn finish_publish(&self, guard: InnerGuard<'_>, view: View, to_wake: Vec<Arc<Notify>>, keys_changed: bool) {
+    fn finish_publish(&self, guard: InnerGuard<'_>, view: View, to_wake: Vec<Arc<Notify>>) {
         let InnerGuard { mut inner, old_state } = guard;
         let (applied, revision) = (view.applied, view.state.revision());
         let previous = self.view.swap(Arc::new(view));
@@ -238,10 +235,6 @@ impl Hub {
         self.applied_tx.send_replace(applied);
         for notify in to_wake {
             notify.notify_waiters();
-        }
-        if keys_changed {
-            // Sending fails only if nobody is subscribed.
-            let _ = self.keys_changed_tx.send(());
         }
         // Freeing memory can be slow, so readers and watchers are woken first.
         drop((previous, segments, old_state));
@@ -266,6 +259,13 @@ impl Hub {
         drop(result.expect("the channel should stay open while `self` holds its sender"));
     }
 
+    /// Waits until readers see the log format `number`, or a newer one. Cancel-safe.
+    pub async fn wait_for_format(&self, number: u32) {
+        let mut rx = self.applied_tx.subscribe();
+        let result = rx.wait_for(|_| self.view.load().state.format().number >= number).await;
+        drop(result.expect("the channel should stay open while `self` holds its sender"));
+    }
+
     /// Waits until `revision` is visible to readers. Cancel-safe.
     pub async fn wait_for_revision(&self, revision: Revision) {
         let mut rx = self.applied_tx.subscribe();
@@ -277,11 +277,6 @@ impl Hub {
     /// caller observed before this call.
     pub fn key_history(&self) -> Arc<KeyHistory> {
         self.key_history.load_full()
-    }
-
-    /// Returns a receiver that is notified when any stored key has changed. Prefer a [`KeySignal`].
-    pub fn subscribe_to_keys(&self) -> tokio::sync::watch::Receiver<()> {
-        self.keys_changed_tx.subscribe()
     }
 
     /// Waits in a fair queue until a watch may scan the history. Yields to the runtime's other tasks between scans.
@@ -489,7 +484,6 @@ impl Hub {
     }
 
     /// Returns an upper bound on the revision in which an instance last changed.
-    #[doc(hidden)]
     pub fn instances_changed_at(&self) -> Revision {
         let history = &self.lock().history;
         match history.len {
@@ -498,7 +492,6 @@ impl Hub {
         }
     }
 
-    #[doc(hidden)]
     pub fn watch_limit(&self) -> usize {
         self.limits.watches
     }

@@ -10,7 +10,6 @@ use crate::{
 
 impl Watch {
     /// Makes the watch appear in [`Hub::owners`].
-    #[doc(hidden)]
     pub fn set_owner(&self, owner: WatchOwner) {
         self.hub.lock().groups[self.group_id].set_owner(self.id, owner);
     }
@@ -18,7 +17,6 @@ impl Watch {
 
 impl Hub {
     /// Returns the owner of each watch that covers a service, and whether its selector names the service.
-    #[doc(hidden)]
     pub fn owners(&self, (namespace, service): &ServiceKey) -> Vec<(WatchOwner, bool)> {
         // The index ignores the id.
         let key = InstanceKey::new(namespace.clone(), service.clone(), "0".parse().expect("a valid id"));

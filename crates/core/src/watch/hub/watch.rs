@@ -114,7 +114,6 @@ impl Watch {
     }
 
     /// Completes when the next matching change is published.
-    #[doc(hidden)]
     pub fn notified(&self) -> OwnedNotified {
         Arc::clone(&self.notify).notified_owned()
     }

@@ -76,7 +76,6 @@ pub fn list_key_versions(request: &v1::ListKeyVersionsRequest) -> Result<(Revisi
     })
 }
 
-#[doc(hidden)]
 pub fn list_keys_at(request: &v1::ListKeysAtRequest) -> Result<(KeysPoint, ReadOptions), FieldErrors> {
     Validator::run(|validator| {
         validator.key_prefix("prefix", &request.prefix);
@@ -96,7 +95,6 @@ pub fn list_keys_at(request: &v1::ListKeysAtRequest) -> Result<(KeysPoint, ReadO
     })
 }
 
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ListTimeline {
     pub since_ms: u64,
@@ -110,7 +108,6 @@ pub struct ListTimeline {
     pub max_id: u64,
 }
 
-#[doc(hidden)]
 pub fn list_timeline(request: v1::ListTimelineRequest) -> Result<ListTimeline, FieldErrors> {
     Validator::run(|validator| {
         let since_ms = request.since.map_or(Some(0), |it| validator.wall_ms("since", it));

@@ -5,15 +5,12 @@
 //! The registry validates anything that depends on the state, such as whether a lease exists.
 
 mod datacenter;
-mod deprecated;
 mod history;
 mod members;
 mod reads;
 mod watches;
 
 pub use datacenter::*;
-pub use deprecated::*;
-#[doc(hidden)]
 pub use history::*;
 pub use members::*;
 pub use reads::*;

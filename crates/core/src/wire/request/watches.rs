@@ -39,7 +39,6 @@ pub struct Watch {
     pub selector: Selector,
     pub start: WatchStart,
     /// The time since the client received the position in `start`, if the client has said so.
-    #[doc(hidden)]
     pub position_age: Option<Duration>,
     /// The interval between progress messages on an idle watch.
     pub progress_interval: Duration,
@@ -82,7 +81,6 @@ pub enum WatchMany {
     Cancel {
         watch_id: i64,
     },
-    #[doc(hidden)]
     ShareProgress {
         interval: Duration,
         seq: i64,

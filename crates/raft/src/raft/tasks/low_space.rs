@@ -1,4 +1,4 @@
-//! Purges the log and transfers the leadership while disk space is low (ADR 13).
+//! Purges the log and transfers the leadership while disk space is low (docs/design/storage.md).
 
 use std::{sync::Arc, time::Duration};
 

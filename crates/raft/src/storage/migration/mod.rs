@@ -1,4 +1,4 @@
-//! Migrates a data directory of release 9021821 to format 1 (ADR 31).
+//! Migrates a data directory of release 9021821 to format 1 (docs/design/storage.md).
 //!
 //! That release encoded three commands differently, and its snapshots lack one setting. Each node converts its own
 //! files. Terms, indexes and the vote stay as they are, so Raft resolves the differences between the nodes as it does
@@ -34,7 +34,6 @@ struct OldData {
 
 /// Migrates the directory if it has data of release 9021821, or completes an interrupted migration. Must be called
 /// before the log or the snapshots are opened. Blocks on disk I/O.
-#[doc(hidden)]
 pub fn migrate(data_dir: &DataDir) -> Result<(), OpenError> {
     if data_dir.identity().is_none() {
         return Ok(());

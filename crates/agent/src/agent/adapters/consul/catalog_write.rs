@@ -430,11 +430,7 @@ impl Writes {
     async fn apply(&self, context: &Context, access: &backend::Access, snapshot: &Snapshot) -> Result<()> {
         let backend = &context.backend;
         if let Some(node) = &self.node {
-            let result = backend.put(access, snapshot, node, LeaseMode::Permanent).await;
-            if matches!(result, Err(Error::OldFormat)) {
-                backend.remove_unannotated(&node.key).await?;
-            }
-            result?;
+            backend.put(access, snapshot, node, LeaseMode::Permanent).await?;
         }
         // Remove first, so that a renamed service never leaves two records with one id.
         backend.remove(access, &self.removals).await?;

@@ -10,7 +10,6 @@ use super::{
 };
 
 /// Runs all parsers on the bytes, and returns true if any succeeds.
-#[doc(hidden)]
 pub fn fuzz_parsers(body: &[u8]) -> bool {
     kv::fuzz_parsers(body);
     let entry = json!({ "Service": { "Tags": ["a"], "Meta": { "k": "v" }, "Port": 80 }, "Checks": [{ "Name": "a" }] });

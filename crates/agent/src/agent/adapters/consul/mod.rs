@@ -45,7 +45,6 @@ use self::{
     replacement::IssuedIndexes,
     token::Access,
 };
-#[doc(hidden)]
 pub use self::{catalog_write::instance_from_consul, output::instance_to_consul};
 use crate::{
     agent::{

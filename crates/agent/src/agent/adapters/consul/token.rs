@@ -1,11 +1,12 @@
 //! The token of a Consul client, and what it may do with services.
 
 use http::{Method, request::Parts};
+use roster_api::input::text_file::trim_secret;
 
 use super::params::Params;
 use crate::{
     agent::{
-        backend::{self, trim_password},
+        backend,
         config::Config,
         consul_model::{Entry, service_name},
         error::Result,
@@ -38,7 +39,7 @@ pub(super) fn presented<'a>(head: &'a Parts, params: &'a Params) -> Option<&'a s
         header.and_then(|value| str::from_utf8(value.as_bytes()).ok()),
         authorization(head, "bearer"),
     ];
-    let tokens = tokens.into_iter().flatten().map(trim_password);
+    let tokens = tokens.into_iter().flatten().map(trim_secret);
     tokens
         .filter(|token| !token.is_empty())
         .min_by_key(|token| !is_from_roster(token))

@@ -1,4 +1,4 @@
-//! Eureka's REST API (ADR 44). `docs/use/eureka.md` lists the differences.
+//! Eureka's REST API (docs/design/agent.md). `docs/use/eureka.md` lists the differences.
 //!
 //! `input` parses a registration into an `InstanceInfo`, which `record` converts to a record and back. `write` applies
 //! Eureka's rules to the records. `catalog` indexes them for lists and deltas, which `output` encodes.
@@ -16,7 +16,6 @@ mod state;
 mod write;
 mod xml;
 
-#[doc(hidden)]
 pub use self::{fuzz::fuzz_parsers, output::instance_to_eureka, record::instance_from_eureka};
 pub(super) use self::{
     routes::serve,

@@ -39,10 +39,6 @@ pub(super) struct Writer<'a> {
 
 impl Writer<'_> {
     pub(super) async fn register(&self, info: &InstanceInfo) -> Result<()> {
-        self.context
-            .backend
-            .require_second_format("Eureka's registrations")
-            .await?;
         let attempt = |snapshot: Arc<Snapshot>| async move {
             let existing = self.find(&snapshot).ok().map(|(_, existing)| existing);
             self.write_as_owner(&snapshot, &info.clone().registered_over(existing))

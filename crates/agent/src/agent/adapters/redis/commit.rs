@@ -87,7 +87,7 @@ impl Draft<'_> {
             Some((lease_id, _)) if lease_id.is_caller_chosen() => LeaseMode::Shared { lease_id },
             Some((_, ttl)) => LeaseMode::Dedicated { ttl },
         };
-        backend.put_mounted(access, base, &record.spec, lease).await
+        backend.put(access, base, &record.spec, lease).await
     }
 
     /// Revokes the leases that this draft has granted. No other writer knows them while no record has them.

@@ -1,4 +1,4 @@
-//! Collects the effects of a command or a transaction, before any of them is written (ADR 42).
+//! Collects the effects of a command or a transaction, before any of them is written (docs/design/agent.md).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Commits the waiting writes to a node and its children together, in their order (ADR 60).
+//! Commits the waiting writes to a node and its children together, in their order (docs/design/agent.md).
 //!
 //! Each write succeeds or fails by itself. [`Zxids`] says which of them share a zxid.
 
@@ -6,7 +6,6 @@ use std::{
     collections::{BTreeMap, btree_map::Entry},
     mem,
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -36,8 +35,6 @@ pub(super) const WRITES_MAX: usize = 200;
 /// The same limit for a transaction with steps, in which each write takes six elements.
 const STEPS_MAX: usize = 150;
 pub(super) const MAX_BYTES: usize = 64 << 10;
-/// The time for which a cluster that has refused steps isn't asked again.
-const STEPS_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) type Results = Vec<Result<Written, ErrorCode>>;
 
@@ -53,8 +50,6 @@ enum Zxids {
     /// Each write is a step of the transaction, and has its own zxid.
     #[default]
     Separate,
-    /// For clusters before log format 4. A batch has one zxid, and at most one write that leaves it in a node.
-    OneStampedNode,
     /// With `--zookeeper-shared-zxids`, a batch has one zxid.
     Shared,
 }
@@ -75,7 +70,6 @@ pub(super) struct Batches {
     pub(super) store: NodeStore,
     /// A lane is in the map for as long as a task commits its jobs.
     lanes: Mutex<BTreeMap<Lane, Vec<Job>>>,
-    steps_refused_at: Mutex<Option<Instant>>,
 }
 
 pub(super) fn size_bytes(Operation { path, action }: &Operation) -> usize {
@@ -85,26 +79,20 @@ pub(super) fn size_bytes(Operation { path, action }: &Operation) -> usize {
     }
 }
 
-/// Returns true if the action gives a node its `czxid` or `mzxid`.
-fn stamps_node(action: &Action) -> bool {
-    matches!(action, Action::Create { .. } | Action::SetData { .. })
-}
-
 impl Batches {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
             store: NodeStore::new(context.backend.keys()),
             context,
             lanes: Mutex::default(),
-            steps_refused_at: Mutex::default(),
         }
     }
 
     fn zxids(&self) -> Zxids {
-        match *self.steps_refused_at.lock() {
-            _ if self.context.config.zookeeper_shared_zxids => Zxids::Shared,
-            Some(at) if at.elapsed() < STEPS_RETRY_DELAY => Zxids::OneStampedNode,
-            _ => Zxids::Separate,
+        if self.context.config.zookeeper_shared_zxids {
+            Zxids::Shared
+        } else {
+            Zxids::Separate
         }
     }
 
@@ -124,11 +112,6 @@ impl Batches {
             && !mounts
                 .for_adapter(Adapter::Zookeeper)
                 .any(|mount| mount.resembles(path))
-    }
-
-    /// Returns true if the operation may join the batch of an earlier write of its connection.
-    pub(super) fn accepts_as_next(&self, operation: &Operation) -> bool {
-        (self.zxids() != Zxids::OneStampedNode || !stamps_node(&operation.action)) && self.accepts(operation)
     }
 
     /// Runs as many of the operations as fit into the next batch.
@@ -185,14 +168,6 @@ impl Batches {
                     resolve_zxids(&mut results, &steps_so_far, revision);
                     for (job, results) in jobs.drain(..results.len()).zip(results) {
                         drop(job.reply.send(results.map(Batched::Ran)));
-                    }
-                }
-                Err(error) if zxids == Zxids::Separate && error.needs_newer_nodes() => {
-                    if self.steps_refused_at.lock().replace(Instant::now()).is_none() {
-                        tracing::info!(
-                            target: "roster::agent::zookeeper",
-                            "each ZooKeeper create takes a commit of its own until the cluster uses log format 4"
-                        );
                     }
                 }
                 Err(error) => {
@@ -252,7 +227,6 @@ fn run_jobs(draft: &mut Draft<'_>, jobs: &[Job], limits: &mut Limits, only: Opti
 #[derive(Default)]
 struct Limits {
     zxids: Zxids,
-    has_stamped_node: bool,
     /// For each write that has run, the number of steps that had ended after it.
     steps_so_far: Vec<usize>,
     bytes: usize,
@@ -269,8 +243,7 @@ impl Limits {
         let size = self.steps_so_far.len().max(draft.read.len() + draft.fences.len());
         let fits = match self.zxids {
             Zxids::Separate => size < STEPS_MAX && !draft.needs_earlier_zxid(operation),
-            Zxids::OneStampedNode if self.has_stamped_node && stamps_node(&operation.action) => false,
-            Zxids::OneStampedNode | Zxids::Shared => size < WRITES_MAX && self.may_share_zxid(draft.lease, operation),
+            Zxids::Shared => size < WRITES_MAX && self.may_share_zxid(draft.lease, operation),
         };
         if !fits || self.bytes > MAX_BYTES {
             return None;
@@ -280,7 +253,6 @@ impl Limits {
         if self.zxids == Zxids::Separate {
             draft.end_step();
         } else {
-            self.has_stamped_node |= result.is_ok() && stamps_node(&operation.action);
             let events = draft.events[earlier_events..].iter();
             self.written.extend(events.map(|(event, path)| (path.clone(), *event)));
         }
@@ -343,26 +315,26 @@ mod tests {
         (results, limits)
     }
 
-    fn batch_lengths(script: &str) -> [usize; 3] {
-        [Zxids::Separate, Zxids::OneStampedNode, Zxids::Shared].map(|zxids| run_batch(script, zxids).0.len())
+    fn batch_lengths(script: &str) -> [usize; 2] {
+        [Zxids::Separate, Zxids::Shared].map(|zxids| run_batch(script, zxids).0.len())
     }
 
     #[test]
     fn batch_ends_where_a_client_would_notice_a_wrong_zxid() {
         for (script, lengths) in [
-            ("create /c, create /d", [2, 1, 2]),
-            ("delete /a, create /c, delete /b", [3, 3, 3]),
+            ("create /c, create /d", [2, 2]),
+            ("delete /a, create /c, delete /b", [3, 3]),
             // A failed write leaves no zxid.
-            ("create /a, create /c", [2, 2, 2]),
-            ("set /a, set /a", [2, 1, 1]),
-            ("create /c, delete /c", [2, 1, 1]),
-            ("delete /a, delete /a", [2, 2, 2]),
-            ("create -e /a/x, create -e /a/y", [2, 1, 2]),
-            ("create -e -s /a/x, create -e -s /a/x", [2, 1, 1]),
-            ("create -e -s /a/x, create -e -s /b/x", [2, 1, 2]),
+            ("create /a, create /c", [2, 2]),
+            ("set /a, set /a", [2, 1]),
+            ("create /c, delete /c", [2, 1]),
+            ("delete /a, delete /a", [2, 2]),
+            ("create -e /a/x, create -e /a/y", [2, 2]),
+            ("create -e -s /a/x, create -e -s /a/x", [2, 1]),
+            ("create -e -s /a/x, create -e -s /b/x", [2, 2]),
             // The parent's stats would hold the zxid of the first step.
-            ("create /c, create /c/x", [1, 1, 2]),
-            ("create /a/x, set /a", [1, 1, 2]),
+            ("create /c, create /c/x", [1, 2]),
+            ("create /a/x, set /a", [1, 2]),
         ] {
             assert_eq!(batch_lengths(script), lengths, "{script}");
         }
@@ -371,7 +343,7 @@ mod tests {
     #[test]
     fn batch_has_a_limited_size() {
         let script = vec!["delete /missing"; WRITES_MAX + 1].join(", ");
-        assert_eq!(batch_lengths(&script), [STEPS_MAX, WRITES_MAX, WRITES_MAX]);
+        assert_eq!(batch_lengths(&script), [STEPS_MAX, WRITES_MAX]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! on any agent, so that a delayed write can't take effect after the client has looked for its outcome.
 //!
 //! If the cluster is full, a new session starts without its key, and tries to store it before each write. Until then it
-//! can't move to another connection, and the agent checks the session itself (ADR 47).
+//! can't move to another connection, and the agent checks the session itself (docs/design/agent.md).
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -45,7 +45,6 @@ impl Fence {
         lease_id: LeaseId,
         is_new: bool,
     ) -> Result<Option<Self>> {
-        backend.require_second_format("ZooKeeper's stored nodes").await?;
         let cluster = format!("{} ", backend.sync().await?.cluster_id);
         let mut fence = Self {
             key: key_of(lease_id),

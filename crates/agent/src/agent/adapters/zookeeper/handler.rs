@@ -289,7 +289,7 @@ impl<'a> Handler<'a> {
         for request in self.pipeline.requests() {
             match request {
                 Request::Write(operation)
-                    if batches.accepts_as_next(operation)
+                    if batches.accepts(operation)
                         && is_honoured(config, &self.digest_id, &operation.action)
                         && permissions
                             .check_request(tree, request)

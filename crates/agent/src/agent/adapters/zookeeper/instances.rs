@@ -72,7 +72,7 @@ impl MountedNode<'_> {
 
     async fn put(self, snapshot: &Snapshot, spec: &InstanceSpec, lease_id: Option<LeaseId>) -> RequestResult<Written> {
         self.backend
-            .put_mounted(self.access, snapshot, spec, lease_mode(lease_id))
+            .put(self.access, snapshot, spec, lease_mode(lease_id))
             .await?;
         // Another client may already have deleted the node.
         let node = self

@@ -1,7 +1,7 @@
-//! Stores the nodes whose paths don't fit into a key, such as the URLs of Dubbo's consumers (ADR 56).
+//! Stores the nodes whose paths don't fit into a key, such as the URLs of Dubbo's consumers (docs/design/agent.md).
 //!
 //! Such a key is cut, and ends with a control character and a hash of the whole. Its value starts with the part that was
-//! cut off. No valid path has a control character, so earlier releases ignore these keys.
+//! cut off. No valid path has a control character, so these keys are never taken for nodes.
 
 use bytes::Bytes;
 use imbl::OrdMap;

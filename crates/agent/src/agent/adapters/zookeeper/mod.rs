@@ -1,4 +1,5 @@
-//! ZooKeeper's protocol, on top of the instances in the mounts and of nodes that are stored as keys (ADR 43).
+//! ZooKeeper's protocol, on top of the instances in the mounts and of nodes that are stored as keys
+//! (docs/design/agent.md).
 //!
 //! ```text
 //! handler ──► position ──► tree ◄── the agent's view, and `store`'s copy of the stored nodes
@@ -50,7 +51,6 @@ use std::{convert::Infallible, future, io, sync::Arc};
 
 use tokio::time::timeout;
 
-#[doc(hidden)]
 pub use self::long_paths::{stored_key, stored_value};
 pub use self::wire::{decode_handshake, decode_request};
 use self::{

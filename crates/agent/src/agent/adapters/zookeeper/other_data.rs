@@ -1,4 +1,4 @@
-//! Keeps the data of a node that was created as an instance, but no longer describes one (ADR 56).
+//! Keeps the data of a node that was created as an instance, but no longer describes one (docs/design/agent.md).
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 

@@ -1,4 +1,5 @@
-//! Starts the sessions of a closed agent, whose clients only send their token after the handshake (ADR 51).
+//! Starts the sessions of a closed agent, whose clients only send their token after the handshake
+//! (docs/design/access.md).
 //!
 //! A new session gets no lease until then. A resumed one has to be renewed first, because its client trusts its locks
 //! as soon as the handshake is answered. Such renewals are limited, so that a revoked token can't keep a session alive.

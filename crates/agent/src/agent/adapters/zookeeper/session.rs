@@ -2,7 +2,8 @@
 //! Any agent can therefore verify the password and resume the session, and the agents don't need a shared secret.
 //!
 //! A client trusts its locks for two thirds of the timeout after any message. So the agent only sends one while the
-//! last confirmed renewal covers that time. The lease's TTL exceeds the timeout, to allow for slow commits (ADR 47).
+//! last confirmed renewal covers that time. The lease's TTL exceeds the timeout, to allow for slow commits
+//! (docs/design/agent.md).
 
 use std::{
     collections::BTreeMap,

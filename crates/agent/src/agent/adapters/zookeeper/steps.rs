@@ -1,5 +1,5 @@
 //! Turns a draft's changes into writes of keys. A transaction can have several *steps*, each with its own revision and
-//! with the writes that it would have as a transaction by itself (ADR 60).
+//! with the writes that it would have as a transaction by itself (docs/design/agent.md).
 
 use std::{collections::BTreeSet, mem};
 

@@ -1,4 +1,4 @@
-//! The nodes that are stored as keys, at one revision (ADR 43).
+//! The nodes that are stored as keys, at one revision (docs/design/agent.md).
 
 use std::sync::Arc;
 

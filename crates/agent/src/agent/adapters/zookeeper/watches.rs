@@ -18,7 +18,8 @@ use crate::{
 };
 
 const WATCHED_PATHS_MAX: usize = 500_000;
-/// A session that has missed more revisions has outlived its cluster: a restore skips ten times as many (ADR 21).
+/// A session that has missed more revisions has outlived its cluster: a restore skips ten times as many
+/// (docs/design/storage.md).
 const MISSED_REVISIONS_MAX: i64 = 100_000_000;
 
 pub(super) fn out_of_memory() -> ErrorCode {

@@ -9,7 +9,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Code;
 
 use super::topology::{Remote, Topology};
 use crate::{
@@ -108,8 +107,6 @@ impl Datacenters {
         let unnamed = DatacenterName::default().to_string();
         let (name, remotes) = match client.datacenters().await {
             Ok(response) => (response.local, response.remotes),
-            // During an upgrade, an old node must not undo what a new one has reported.
-            Err(error) if error.code() == Code::Unimplemented && !old.is_confirmed => (unnamed.clone(), Vec::new()),
             Err(error) => return tracing::debug!(target: "roster::agent", %error, "cannot list the datacenters"),
         };
         let local = match &self.configured_name {

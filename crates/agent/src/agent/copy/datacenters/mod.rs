@@ -1,4 +1,5 @@
-//! The agent's copies of other datacenters (ADR 45). It watches the mirrors of the local nodes, and never uses the WAN.
+//! The agent's copies of other datacenters (docs/design/other-registries.md). It watches the mirrors of the local
+//! nodes, and never uses the WAN.
 
 mod candidates;
 mod discovery;

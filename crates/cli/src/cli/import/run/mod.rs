@@ -264,9 +264,6 @@ impl<'a> Import<'a> {
     /// Ends the watches that would miss one of the source's changes up to `revision`.
     async fn record_gap(&self, revision: i64) -> Result<(), Failure> {
         let target = &self.copier.target;
-        if !target.knows_gaps {
-            return Ok(target.compact_through(revision).await?);
-        }
         let ranges = self.source.lost_history(revision).await?;
         Ok(target
             .record_gap(HistoryGap {

@@ -92,8 +92,8 @@ fn check_mounts(target: &Target, source: &dyn Source, options: &Options) -> Resu
     let is_configured = |mount| target.mounts.configured(Adapter::Etcd).any(|other| other == mount);
     if source.has_history() && !range.mounts(&target.mounts).any(|(mount, _)| is_configured(mount)) {
         return Err(Failure::Usage(
-            "--copy-back only copies instances, so it needs log format 3, and nodes with an etcd mount for the \
-             imported keys: see docs/use/mounts.md"
+            "--copy-back only copies instances, so it needs nodes with an etcd mount for the imported keys: \
+             see docs/use/mounts.md"
                 .into(),
         ));
     }

@@ -18,7 +18,8 @@ pub(in crate::agent::adapters::consul) struct Object(BTreeMap<String, (String, J
 
 impl Object {
     pub(super) fn parse(body: &[u8]) -> Result<Self> {
-        let json = serde_json::from_slice(&text_file::decode(body));
+        let text = text_file::decode(body).map_err(|error| format!("the body is not valid JSON: {error}"))?;
+        let json = serde_json::from_str(&text);
         Self::new(json.map_err(|error| format!("the body is not valid JSON: {error}"))?)
     }
 

@@ -1,4 +1,4 @@
-//! Runs Consul's operations as one of Roster's transactions (ADR 38).
+//! Runs Consul's operations as one of Roster's transactions (docs/design/keys.md).
 //!
 //! An attempt reads the keys, sessions and lock delays that the operations name, at one revision and with a quorum. If
 //! the operations fail or change nothing, that read is their result. Otherwise, it writes the difference, on the

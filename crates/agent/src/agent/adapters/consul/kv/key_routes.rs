@@ -199,7 +199,8 @@ fn validate(operation: &Operation) -> Result<()> {
 }
 
 pub(super) fn parse_transaction(body: &[u8]) -> Result<Vec<Operation>> {
-    let items: Option<Vec<Json>> = serde_json::from_slice(&text_file::decode(body)).map_err(|error| {
+    let text = text_file::decode(body).map_err(|error| Error::Invalid(format!("invalid body: {error}")))?;
+    let items: Option<Vec<Json>> = serde_json::from_str(&text).map_err(|error| {
         Error::Invalid(format!(
             "expected a JSON array of operations: {}",
             truncate(&error.to_string())

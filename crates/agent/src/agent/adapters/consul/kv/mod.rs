@@ -1,4 +1,4 @@
-//! Consul's KV store, transactions and sessions, on top of Roster's stored keys and leases (ADR 38).
+//! Consul's KV store, transactions and sessions, on top of Roster's stored keys and leases (docs/design/keys.md).
 
 mod authorize;
 mod call;
@@ -105,12 +105,6 @@ async fn route(call: &Call<'_>, head: &Parts, body: Bytes) -> Result<Reply> {
     let path = percent_decode_str(head.uri.path()).decode_utf8();
     let path = path.map_err(|_| Error::Invalid("invalid key: expected UTF-8".into()))?;
     let (area, rest) = first_segment(path.trim_start_matches("/v1/"));
-    if head.method != Method::GET {
-        call.context
-            .backend
-            .require_second_format("the KV store and sessions")
-            .await?;
-    }
     // A web page can't forge a PUT or a DELETE, because browsers send a CORS preflight first.
     match (head.method.as_str(), area, first_segment(rest)) {
         ("GET", "kv", _) => call.read_keys(rest).await,

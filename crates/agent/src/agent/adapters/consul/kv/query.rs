@@ -4,7 +4,7 @@
 //! their index is the cluster's revision. A blocking query asks a node whether the keys have changed since then.
 //!
 //! The holder of a lock keeps such a query open, and stops once it has failed a few times. So an agent that is cut off
-//! fails its reads early, including those that are waiting (ADR 47).
+//! fails its reads early, including those that are waiting (docs/design/agent.md).
 
 use std::time::Duration;
 

@@ -118,10 +118,10 @@ impl Session {
     }
 
     fn parse_fields(body: &[u8], node: &str) -> Result<Self, String> {
-        let body = text_file::decode(body);
+        let body = text_file::decode(body).map_err(|error| format!("expected a JSON object: {error}"))?;
         let fields: Option<serde_json::Map<_, _>> = match body.trim_ascii() {
-            b"" => None,
-            body => serde_json::from_slice(body).map_err(|error| format!("expected a JSON object: {error}"))?,
+            "" => None,
+            body => serde_json::from_str(body).map_err(|error| format!("expected a JSON object: {error}"))?,
         };
         let fields = fields.unwrap_or_default();
         // `Object` drops empty fields, but here they override defaults.

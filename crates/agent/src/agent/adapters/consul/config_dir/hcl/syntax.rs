@@ -1,4 +1,5 @@
-//! Parses version 1 of HCL, which Consul reads (ADR 61). It also takes `null`, colons, `$${` and `%%{` from version 2.
+//! Parses version 1 of HCL, which Consul reads (docs/design/other-registries.md). It also takes `null`, colons, `$${`
+//! and `%%{` from version 2.
 //!
 //! No error quotes the text, which may hold a secret.
 
