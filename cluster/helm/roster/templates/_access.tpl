@@ -1,5 +1,5 @@
 {{/*
-The defaults that differ between a new install and a release of an earlier chart (ADR 53). The config map records them,
+The defaults that differ between a new install and a release of an earlier chart (docs/design/access.md). The config map records them,
 because it outlives the StatefulSets in a restore. Each template returns an empty text for "no".
 */}}
 

@@ -30,7 +30,7 @@ metadata:
 spec:
   serviceName: {{ $.Release.Name }}-nodes
   replicas: {{ $nodes.count }}
-  podManagementPolicy: Parallel  # No voter becomes ready before the others run (ADR 65).
+  podManagementPolicy: Parallel  # No voter becomes ready before the others run (docs/design/members.md).
   selector: {{ $selector }}
   template: {{- $pod | nindent 4 }}
   volumeClaimTemplates:
