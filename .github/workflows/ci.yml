@@ -46,6 +46,18 @@ jobs:
       - run: sudo -E env "PATH=$PATH" scripts/test --behaviour --strict
       - run: sudo chown -R "$USER" ~/.cache ~/.cargo
 
+  seeds:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - run: scripts/simulate --first 1 --seeds 100
+      - run: scripts/simulate --first 1 --seeds 30 --members
+
   shipping:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
@@ -133,7 +145,7 @@ jobs:
 
   publish:
     if: github.event_name == 'push' && startsWith(github.ref, 'refs/tags/v')
-    needs: [test, behaviour, shipping, arm64, dependencies]
+    needs: [test, behaviour, seeds, shipping, arm64, dependencies]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:

@@ -18,21 +18,8 @@ pytest_all() {
   return "$result"
 }
 
-# Otherwise a test would build them, and take the cores from the tests beside it. If a build fails, so does that test.
-build_releases() {
-  local names
-  for names in tests/releases/interface/*.paths; do
-    scripts/build-release "$(basename "$names" .paths)" >/dev/null || true
-  done
-}
-
-# The scenarios whose time limits `--behaviour` leaves to `--shipping`. The sensitive ones must fill a disk or a Raft log
-# within a fixed time, so they should get the CPU when they need it.
-ROBUST_SCENARIOS=(power-cut-all sync-error rolled-back torn-and-flipped kill-all-quiet late-member stragglers grow shrink
-  move-all remove-leader)
-SENSITIVE_SCENARIOS=(snapshots full-disks)
-# This seed cuts the power right after it has filled the disks.
-RANDOM_FAULTS=(--seed 859958104 --minutes 3.5)
+# Otherwise a test would build it, and take the cores from the tests beside it. If the build fails, so does that test.
+build_last_release() { scripts/build-release 62c64fe1 >/dev/null || true; }
 
 # Side by side. Each stage of the lane `suites` needs both cores, so these stages take turns.
 
@@ -43,18 +30,11 @@ define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored
 stage_rust() { scripts/check --tests; }
 
 define_stage python-full behaviour suites 34 "all Python tests that aren't timed, except those of installation"
-stage_python_full() { build_releases; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
+stage_python_full() { build_last_release; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 # In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
 define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations, damaged logs and regression seeds"
 stage_rust_slow() { scripts/check --slow-tests; }
-
-# The lane `processes` has long ended by now, so these two only share the cores with the lane `idle`.
-define_stage sensitive-scenarios behaviour suites 3 "snapshots and full disks, without time limits"
-stage_sensitive_scenarios() { scripts/faults --seed 1 --untimed --only "${SENSITIVE_SCENARIOS[@]}"; }
-
-define_stage random-faults behaviour suites 4 "overlapping random faults, without time limits"
-stage_random_faults() { scripts/faults --untimed "${RANDOM_FAULTS[@]}"; }
 
 define_stage faults default,shipping processes 2 "a killed leader and a partition, with real processes"
 stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-leader; }
@@ -62,8 +42,8 @@ stage_faults() { scripts/faults --seed 1 --untimed --only kill-leader isolate-le
 define_stage readme default,behaviour processes 1 "the README's examples"
 stage_readme() { scripts/test-readme; }
 
-define_stage robust-scenarios behaviour processes 7 "11 fault scenarios, without time limits"
-stage_robust_scenarios() { scripts/faults --seed 1 --untimed --only "${ROBUST_SCENARIOS[@]}"; }
+define_stage power-cut behaviour processes 1 "all nodes lose their power, and no acknowledged write"
+stage_power_cut() { scripts/faults --seed 1 --untimed --only power-cut-all; }
 
 define_stage compose default,shipping processes 1 "the Compose cluster with a killed leader"
 stage_compose() { scripts/compose-test --quick; }
@@ -71,16 +51,16 @@ stage_compose() { scripts/compose-test --quick; }
 define_stage simulation default idle 2 "three simulated clusters, one of them with membership changes"
 stage_simulation() { scripts/simulate --first 1 --seeds 2 && scripts/simulate --first 1 --seeds 1 --members; }
 
-define_stage simulation-full behaviour idle 25 "130 simulated clusters, 30 of them with membership changes"
-stage_simulation_full() { scripts/simulate --first 1 --seeds 100 && scripts/simulate --first 1 --seeds 30 --members; }
+define_stage simulation-full behaviour idle 5 "20 simulated clusters, 5 of them with membership changes"
+stage_simulation_full() { scripts/simulate --first 1 --seeds 15 && scripts/simulate --first 1 --seeds 5 --members; }
 
 define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy and shellcheck"
 stage_lints() { scripts/check --lints; }
 
-define_stage other-builds behaviour idle 2 "rustdoc, the library without the server, the benchmarks and the fuzzers"
+define_stage other-builds shipping idle 2 "rustdoc, the library without the server, the benchmarks and the fuzzers"
 stage_other_builds() { scripts/check --other-builds; }
 
-define_stage crash-points behaviour idle 3 "crashes during snapshots and purges; the injected bugs compile"
+define_stage crash-points shipping idle 3 "crashes during snapshots and purges; the injected bugs compile"
 stage_crash_points() { scripts/faults --injected-bugs --harness crash; }
 
 define_stage workflow behaviour idle 1 "actionlint on the GitHub Actions workflow"
@@ -99,8 +79,8 @@ stage_protocols() { pytest_side_by_side -m 'not full' tests/prove tests/clients;
 define_stage hardening shipping suites 1 "the binary has no fault injection, and needs no root"
 stage_hardening() { pytest_alone tests/prove/security.py --only security-no-fault-injection security-read-only-root; }
 
-define_stage upgrade shipping suites 3 "the data of earlier releases, upgrades from them, and a rollback"
-stage_upgrade() { build_releases; pytest_side_by_side -m 'not timed' tests/releases; }
+define_stage upgrade shipping suites 3 "the data of all releases, the upgrade from the last one, and a rollback"
+stage_upgrade() { build_last_release; pytest_side_by_side -m 'not timed' tests/releases; }
 
 define_stage packages shipping processes 4 "the tarball, the Debian package and the wheel, each in an empty container"
 stage_packages() {
@@ -129,14 +109,11 @@ stage_image() {
 
 # Alone, because they assert times.
 
-define_stage timed-prove behaviour alone 6 "the checks in tests/prove that assert a time or flood a node"
-stage_timed_prove() { pytest_alone -m timed tests/prove --deselect prove/tools.py::compose-cluster-works; }
+define_stage python-timed behaviour alone 5 "the Python tests that assert a time but mostly wait, three files at a time"
+stage_python_timed() { ROSTER_TEST_WORKERS=3 pytest_side_by_side -m 'timed and not alone' tests; }
 
-define_stage timed-clients behaviour alone 4 "those in tests/clients"
-stage_timed_clients() { pytest_alone -m timed tests/clients; }
-
-define_stage timed-others behaviour alone 10 "the other Python tests that run alone"
-stage_timed_others() { pytest_alone -m timed tests --ignore=tests/{prove,clients}; }
+define_stage python-alone behaviour alone 9 "the Python tests that flood a node or start containers"
+stage_python_alone() { pytest_alone -m alone tests --deselect prove/tools.py::compose-cluster-works; }
 
 define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
 stage_rust_full() { scripts/check --timed-tests; }
@@ -150,11 +127,15 @@ stage_scenarios() {
   scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader replace-disk unread-log
 }
 
-define_stage timed-scenarios shipping alone 9 "the robust and the sensitive scenarios, with their time limits"
-stage_timed_scenarios() { scripts/faults --seed 1 --only "${ROBUST_SCENARIOS[@]}" "${SENSITIVE_SCENARIOS[@]}"; }
+define_stage more-scenarios shipping alone 9 "13 fault scenarios of disks, snapshots and members, with their time limits"
+stage_more_scenarios() {
+  scripts/faults --seed 1 --only power-cut-all sync-error rolled-back torn-and-flipped kill-all-quiet late-member \
+    stragglers grow shrink move-all remove-leader snapshots full-disks
+}
 
-define_stage timed-random-faults shipping alone 4 "overlapping random faults, with their time limits"
-stage_timed_random_faults() { scripts/faults "${RANDOM_FAULTS[@]}"; }
+define_stage random-faults shipping alone 4 "overlapping random faults, with their time limits"
+# This seed cuts the power right after it has filled the disks.
+stage_random_faults() { scripts/faults --seed 859958104 --minutes 3.5; }
 
 define_stage compose-full shipping alone 1 "the Compose cluster survives a killed leader and a restart"
 stage_compose_full() { pytest_alone tests/prove/tools.py --only compose-cluster-works; }
@@ -170,12 +151,9 @@ stage_mass_expiry() { scripts/faults --seed 1 --only expiry-storm; }
 
 # These stages only run Rust programs that read no page and no Python file. Every other path counts, so a new one does too.
 ignore_paths '^(docs|clients)/|[.]md$|^tests/.*[.]py$' rust-slow rust-full simulation simulation-full crash-points \
-  faults scenarios {robust,sensitive,timed}-scenarios {,timed-}random-faults mass-expiry
+  faults power-cut {,more-}scenarios random-faults mass-expiry
 
 # Other selections of the Python tests, which run only if they are named.
-
-define_stage python-timed - alone 21 "timed-prove, timed-clients, timed-others and compose-full"
-stage_python_timed() { pytest_alone -m timed tests; }
 
 define_stage prove - alone 12 "each guarantee from end to end, and the runbooks for Compose"
 stage_prove() { pytest_all tests/prove; }

@@ -169,7 +169,7 @@ def test_open_agent_notices_an_adoption_on_the_next_call(teams):
     assert agent.consul(secret, "GET", "kv/blue/a").status == 403
 
 
-@pytest.mark.timed
+@pytest.mark.alone
 def test_wrong_passwords_share_lookups_and_end_no_lease(harness):
     with Teams(harness, closed_cluster(harness, size=3)) as teams:
         agent, node = teams.agent(*CLOSED), teams.cluster.nodes[0]

@@ -29,7 +29,7 @@ def lose_instance(site, wait_until_seen):
     take_image(site.server)
     for number in range(5):
         site.add(f"other/{number}")
-    # A reader that has seen the last write gets no new position while it is paused (ADR 46).
+    # A reader that has seen the last write gets no new position while it is paused (docs/design/members.md).
     site.add("web/lost")
     wait_until_seen(["kept", "lost"])
 

@@ -18,7 +18,7 @@ from prove.stubs import pb
 
 from .sites import Site, Sites
 
-pytestmark = [pytest.mark.timed, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
+pytestmark = [pytest.mark.alone, pytest.mark.expected_logs(OUTAGE_LOGS | STALE_REMOTE_LOGS)]
 
 ROUND_TRIP_S = 0.08
 FAILOVER_MAX_S = 2

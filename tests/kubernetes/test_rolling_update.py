@@ -19,7 +19,7 @@ from libraries.support import Service, eventually
 from .control_plane import ControlPlane
 from .sync import API_OUTAGE_LOGS, Sync, create_service
 
-pytestmark = [pytest.mark.full, pytest.mark.timed]
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 PODS = 20
 NETWORK = "10.244.0.0/24"

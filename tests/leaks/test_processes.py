@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from clients.mounted import OUTAGE_LOGS
+from libraries.drivers import with_sync
 from prove.checks import poll
 from prove.client import grant_lease
 
@@ -32,6 +33,7 @@ def repeat(deployment, action, process=None):
     deployment.wait_for_return(baseline)
 
 
+@with_sync
 def test_library_ends_what_it_closes(deployment, start_driver):
     def register_and_discover():
         name = deployment.new_name()

@@ -74,7 +74,7 @@ def compose_cluster(directory):
         run("docker", "image", "rm", name)
 
 
-@pytest.mark.timed
+@pytest.mark.alone
 def test_example_runs_with_the_compose_cluster(harness):
     with compose_cluster(harness.new_dir("image")) as (endpoints, compose):
         run_example(Programs(harness, endpoints), lambda: compose("stop"))

@@ -11,7 +11,7 @@ from prove.cluster import child_env
 from .go_tools import go
 from .support import Service, eventually
 
-pytestmark = [pytest.mark.full, pytest.mark.timed]
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 # The fleet and the development build share the cores. 3,000 clients can saturate two slow ones.
 CLIENTS = int(os.environ.get("GO_FLEET_CLIENTS", "1500"))

@@ -1,4 +1,4 @@
-"""Decides in which tier each check runs, which checks run alone, and which files start first.
+"""Decides in which tier each check runs, which checks need idle cores, and which files start first.
 
 The tables map a file to names of its checks, or to their first words. Other tests carry their own marks.
 """
@@ -38,25 +38,34 @@ DEFAULT_TIER = {
     "clients/protocols/slow_link.py": ALL,
 }
 
-# These get the mark `timed`. They assert a time or flood a node, or share a cluster's watchers with checks that do.
+# These get the mark `timed`. They assert a time, but mostly wait, so a few of them can share idle cores.
 TIMED = {
-    "prove/alarms.py": "alarms-for-overload",
-    "prove/bad_input.py": "bad-client-never-reads-its-watches",
-    "prove/blocked_nodes.py": ALL,
-    "prove/bursts.py": ALL,
+    "prove/blocked_nodes.py": "leader-with-stuck",
     "prove/delayed_messages.py": "old-acknowledgements-confirm-no-read",
     "prove/disk.py": "writes-survive-delayed-sync-of-leader",
-    "prove/error_codes.py": "error-row-OVERLOADED",
-    "prove/expiry_and_shutdown.py": "unrenewed-lease many-leases sigterm-ends rolling-restart watchers-survive",
+    "prove/expiry_and_shutdown.py": "unrenewed-lease sigterm-ends rolling-restart watchers-survive",
     "prove/failures.py": "writes-survive leases-survive minority isolated slow-watchers watchers-survive",
-    "prove/full_disk.py": "full-disk-of-leader-filled-by-others",
     "prove/hung_disk.py": ALL,
+    "prove/tools.py": "run-instance-expires-when-run-is-killed run-registers-http-servers",
+    "clients/checks.py": ALL,
+    "clients/dns.py": "haproxy",
+    "clients/xds/failures.py": "node-and-server-killed",
+    "clients/xds/routing.py": "unknown-service invalid-target",
+}
+
+# These get the marks `timed` and `alone`. They need the cores, or start containers.
+ALONE = {
+    "prove/alarms.py": "alarms-for-overload",
+    "prove/bad_input.py": "bad-client-never-reads-its-watches",
+    "prove/blocked_nodes.py": "unread-log",
+    "prove/bursts.py": ALL,
+    "prove/error_codes.py": "error-row-OVERLOADED",
+    "prove/expiry_and_shutdown.py": "many-leases",
+    "prove/full_disk.py": "full-disk-of-leader-filled-by-others",
     "prove/overload.py": ALL,
     "prove/security.py": "security-unfinished-handshakes security-settings-flood",
-    "prove/tools.py": "run-instance-expires-when-run-is-killed run-registers-http-servers compose-cluster-works",
-    "clients/checks.py": ALL,
+    "prove/tools.py": "compose-cluster-works",
     "clients/consul/library_tests.py": ALL,
-    "clients/dns.py": "haproxy",
     "clients/http/keys.py": "keys-long-names",
     "clients/integrations.py": "docker",
     "clients/protocols/bad_connections.py": ALL,
@@ -64,8 +73,6 @@ TIMED = {
     "clients/tokens/agent.py": "agent-foreign-leases",
     "clients/ui.py": "new-leader no-quorum many",
     "clients/ui_keys.py": "keys-empty-and-many",
-    "clients/xds/failures.py": "node-and-server-killed",
-    "clients/xds/routing.py": "unknown-service invalid-target",
     "clients/zookeeper/watches.py": "watches-after-lag",
 }
 
@@ -90,7 +97,7 @@ LONGEST_FILES = (
     "resilience/test_host_names.py",
     "resilience/test_lost_disks.py",
     "releases/test_data.py",
-    "releases/test_second_format.py",
+    "releases/test_upgrade.py",
 )
 
 
@@ -103,7 +110,9 @@ def is_in(table, item):
 
 
 def pytest_itemcollected(item):
-    if is_in(TIMED, item):
+    if is_in(ALONE, item):
+        item.add_marker("alone")
+    if is_in(TIMED, item) or item.get_closest_marker("alone"):
         item.add_marker("timed")
     if item.get_closest_marker("timed") or isinstance(item, CheckItem) and not is_in(DEFAULT_TIER, item):
         item.add_marker("full")

@@ -1,4 +1,4 @@
-"""A holder stops in time if its agent is cut off, and keeps its lock if the cluster is merely slow (ADR 47)."""
+"""A holder stops in time if its agent is cut off, and keeps its lock if the cluster is merely slow."""
 
 import signal
 import subprocess

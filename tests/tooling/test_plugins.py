@@ -40,7 +40,7 @@ def test_lock(tmp_path_factory):
 
 
 def test_tables_name_existing_checks():
-    for file, names in [*schedule.DEFAULT_TIER.items(), *schedule.TIMED.items()]:
+    for file, names in [*schedule.DEFAULT_TIER.items(), *schedule.TIMED.items(), *schedule.ALONE.items()]:
         module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
         checks = [check for check in CHECKS if check.module == module.__name__]
         for name in names.split():
