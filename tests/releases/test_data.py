@@ -50,6 +50,12 @@ def wait_for_raise(cluster):
     return cluster
 
 
+def raised_contents(expected):
+    """Raising the format takes one revision. A fixture in today's format isn't raised."""
+    contents = expected["contents"]
+    return contents if "fourth_format" in expected else contents | {"revision": contents["revision"] + 1}
+
+
 def restore_backup(cluster):
     for server in cluster:
         shutil.rmtree(server.data_dir)
@@ -115,12 +121,12 @@ def test_offline_backup_has_the_exact_state(name, harness):
 def test_node_of_9021821_is_migrated_once(name, harness):
     with released_cluster(harness, f"9021821/{name}") as (cluster, expected):
         server = wait_for_raise(cluster.start())["n1"]
-        assert registry_contents(server.node) == expected["contents"]
+        assert registry_contents(server.node) == raised_contents(expected)
         assert_fences_and_leases_work(server.node, expected["contents"])
         grant = pb.GrantLeaseRequest(ttl={"seconds": 3600}, request_id="retried")
         lease = server.node.leases.GrantLease(grant).lease
         contents = registry_contents(server.node)
-        assert contents["revision"] == expected["contents"]["revision"] + 1
+        assert contents["revision"] == raised_contents(expected)["revision"] + 1
 
         server.kill()
         cluster.start()
@@ -152,7 +158,7 @@ def test_diverged_nodes_of_9021821_reach_the_same_state(leader, harness):
         cluster.heal()
         wait_for_raise(cluster)
         for node in cluster.nodes:
-            assert registry_contents(node) == expected["contents"]
+            assert registry_contents(node) == raised_contents(expected)
         assert_fences_and_leases_work(cluster.leader().node, expected["contents"])
         cluster.assert_same_state()
 
@@ -161,7 +167,7 @@ def test_diverged_nodes_of_9021821_reach_the_same_state(leader, harness):
 def test_cluster_and_agent_of_967fb615_open_without_migration(harness):
     with released_cluster(harness, "967fb615/three-nodes") as (cluster, expected):
         for server in wait_for_raise(cluster.start()):
-            assert registry_contents(server.node) == expected["contents"]
+            assert registry_contents(server.node) == raised_contents(expected)
             assert "migrating" not in server.output()
         node = cluster.leader().node
         assert_fences_and_leases_work(node, expected["contents"])
@@ -184,7 +190,7 @@ def test_backup_of_967fb615_is_restored(harness):
 def test_cluster_and_agent_with_keys_open_without_migration(harness, release):
     with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
         for server in wait_for_raise(cluster.start()):
-            assert registry_contents(server.node) == expected["contents"]
+            assert registry_contents(server.node) == raised_contents(expected)
             assert "migrating" not in server.output()
         code, _ = error_of(second_format.call_etcd, cluster, "Range", key=b"large", revision=expected["compacted"] - 1)
         assert code == "OUT_OF_RANGE"
@@ -278,7 +284,7 @@ def test_old_format_is_raised_while_a_member_is_down(harness):
             server.start()
         cluster.wait_ready(["n1", "n2"])
         node = wait_for_raise(cluster)["n1"].node
-        assert registry_contents(node) == expected["contents"]
+        assert registry_contents(node) == raised_contents(expected)
         register(node, new_instance("web", "new"), permanent=True)
         cluster.heal()
         assert active_format(cluster["n3"].node) == FORMAT
