@@ -72,7 +72,7 @@ list_inputs() {
   git ls-files --stage
   rustc --version
   [ -z "$RUN_BINARY" ] || sha256sum <"$RUN_BINARY"
-  printenv | grep -E '^(PYTEST_ADDOPTS|PROPTEST_\w+|\w+_SEED|ROSTER_ABUSE_S|ROSTER_OLD_BIN|RUSTFLAGS)=' | sort || true
+  printenv | grep -E '^(PYTEST_ADDOPTS|PROPTEST_\w+|\w+_SEED|ROSTER_ABUSE_S|RUSTFLAGS)=' | sort || true
   rm -rf "$GIT_DIR"
 }
 

@@ -797,7 +797,7 @@ mod tests {
     #[test]
     fn huge_heartbeat_is_rejected() {
         let mut settings = settings("n1", "n1=127.0.0.1:7500");
-        settings.heartbeat = Some("8000y".into());
+        settings.heartbeat = Some("9999999999y".into());
         assert_eq!(settings.validate().unwrap_err().setting, "election-min");
     }
 

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Node;
 use crate::{
@@ -26,6 +26,8 @@ pub const FORMAT_UPGRADE_DELAY: Duration = Duration::from_secs(60);
 const POLLS_PER_UPGRADE_DELAY: u32 = 12;
 /// The interval between attempts to leave a format in which the cluster refuses writes.
 const RAISE_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for which a member that hangs can delay such an attempt. It allows for round trips of 600 ms.
+const RAISE_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -62,7 +64,9 @@ async fn try_raise(node: &Node, warnings: &Throttle) {
         return;
     }
     let members = node.raft().members();
-    let formats = join_all(members.iter().map(|member| newest_format_of(node, member))).await;
+    let ask = |member| timeout(RAISE_POLL_TIMEOUT, newest_format_of(node, member));
+    let responses = join_all(members.iter().map(ask)).await;
+    let formats = responses.into_iter().map(Result::unwrap_or_default);
     let (mut voters, mut supporting_voters) = (0, 0);
     for (member, format) in members.iter().zip(formats) {
         if let Some(Err(reason)) = format.map(|format| check_member_format(member.name.as_str(), format)) {
@@ -147,6 +151,6 @@ async fn propose(node: &Node, number: u32, term: Term) {
         // The `format_max` setting was lowered concurrently.
         Ok(Err(rejection)) => tracing::info!(%rejection, "Raft log format upgrade rejected"),
         // A later check retries the upgrade, on this node or on the next leader.
-        Err(failure) => tracing::warn!(?failure, "Raft log format upgrade failed"),
+        Err(failure) => tracing::info!(?failure, "Raft log format upgrade postponed"),
     }
 }

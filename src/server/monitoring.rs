@@ -21,7 +21,8 @@ use crate::{
     blocking::SerialQueue,
     metrics::Page,
     node::Node,
-    service::{Api, ETCD_CLUSTER_VERSION, ETCD_VERSION, Readiness},
+    service::{Api, ETCD_CLUSTER_VERSION, ETCD_VERSION, Readiness, require_writable_format},
+    throttle::Throttle,
     wire::request::ReadOptions,
 };
 
@@ -30,6 +31,7 @@ const READYZ_TIMEOUT: Duration = Duration::from_secs(2);
 /// node isn't ready.
 const READY_MAX_AGE: Duration = Duration::from_secs(2);
 const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const NOT_JOINED_RESPONSE: (StatusCode, &str) = (
     StatusCode::SERVICE_UNAVAILABLE,
     "this node has not joined a cluster yet\n",
@@ -50,7 +52,8 @@ pub(super) fn router(node: Arc<OnceLock<Node>>, api: Api, sources: Sources) -> R
         .with_state((node, api, sources))
 }
 
-/// Handles `/readyz`. The node is ready if it can serve a linearizable read. With `?voter`, it must also vote.
+/// Handles `/readyz`. The node is ready if it can serve a linearizable read, and its log format allows writes. With
+/// `?voter`, it must also vote.
 async fn handle_readyz(State((node, ..)): HttpState, RawQuery(query): RawQuery) -> Result<&'static str> {
     let must_vote = has_voter_flag(&query.unwrap_or_default())?;
     let node = node.get().ok_or(NOT_JOINED_RESPONSE)?;
@@ -58,7 +61,10 @@ async fn handle_readyz(State((node, ..)): HttpState, RawQuery(query): RawQuery) 
         Ok(_) if must_vote && !node.raft().is_committed_voter() => {
             Err((StatusCode::SERVICE_UNAVAILABLE, "this node is not a voter\n").into())
         }
-        Ok(_) => Ok("ok\n"),
+        Ok((state, _)) => match require_writable_format(&state) {
+            Ok(()) => Ok("ok\n"),
+            Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", error.message)).into()),
+        },
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into()),
     }
 }
@@ -121,9 +127,23 @@ async fn handle_metrics(State((node, api, sources)): HttpState) -> Result<impl I
     Ok(([(http::header::CONTENT_TYPE, Page::CONTENT_TYPE)], page))
 }
 
-/// Returns true if a quorum has recently confirmed that the node is up to date.
+/// Returns true if the node is up to date, and its log format allows writes. The second condition stops a rolling upgrade
+/// of a pinned cluster at its first node.
 pub(super) fn is_ready(node: &Node) -> bool {
+    is_current(node) && require_writable_format(&node.hub().view().state).is_ok()
+}
+
+/// Returns true if a quorum has recently confirmed that the node is up to date.
+fn is_current(node: &Node) -> bool {
     node.is_loaded() && node.age().is_some_and(|age| age <= READY_MAX_AGE)
+}
+
+fn warn_if_pinned(node: &Node, warnings: &Throttle) {
+    if is_current(node) && node.hub().view().state.is_pinned_to_old_format() && warnings.allow() {
+        tracing::warn!(
+            "not ready: the pinned log format refuses writes; run `roster cluster settings format-max=auto`"
+        );
+    }
 }
 
 /// Updates the health service from the node's state until the node stops.
@@ -132,7 +152,9 @@ pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<
     // Contact the leader right away, so that a restarted node reports ready after one round trip instead of after a
     // full update interval.
     node.refresh_age(Instant::now() + HEALTH_UPDATE_INTERVAL).await;
+    let warnings = Throttle::new(WARNING_INTERVAL);
     while !stop.is_cancelled() {
+        warn_if_pinned(&node, &warnings);
         let is_ready = is_ready(&node);
         if is_ready != *ready_tx.borrow() {
             if is_ready {

@@ -174,13 +174,7 @@ impl RunningNode {
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
         node.start_mirrors(&config.datacenters);
         if has_log {
-            let check = check_peer_cluster_ids(&identity, raft.members(), &config.initial_cluster, &peers);
-            timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
-        }
-        // A release that is too old can't be a member of a cluster in a newer format.
-        if has_log && node.state().format().number < Format::OLDEST_WRITABLE {
-            let check = check_peer_releases(&identity, raft.members(), &peers);
-            timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
+            check_peers(config, &identity, &node).await?;
         }
         ports.peer_service.set_handlers(PeerHandlers {
             cluster_id: identity.cluster_id,
@@ -403,6 +397,18 @@ async fn obtain_identity(
         }
     }
     Ok((bootstrap.join_as_learner(&config.seeds(), own, peers).await?, None))
+}
+
+/// Fails if the members that respond in time show that this node has the wrong data directory, or a too new release.
+async fn check_peers(config: &Config, identity: &Identity, node: &Node) -> Result<(), ServerError> {
+    let check = check_peer_cluster_ids(identity, node.raft().members(), &config.initial_cluster, node.peers());
+    timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))?;
+    // A release that is too old can't be a member of a cluster in a newer format.
+    if node.state().format().number >= Format::OLDEST_WRITABLE {
+        return Ok(());
+    }
+    let check = check_peer_releases(identity, node.raft().members(), node.peers());
+    timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))
 }
 
 /// Stores the first snapshot of a new cluster. The snapshot contains the state from `backup` if given, and otherwise an

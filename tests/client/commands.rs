@@ -210,8 +210,8 @@ fn wait_succeeds_only_with_enough_instances() {
     let child = RunningCommand::start(&address, &["wait", "web", "--count", "2"]);
     registry.put("web", "2");
     assert_eq!(child.wait().assert_success().out, "2 serving instances of web\n");
-    // A huge timeout must still work.
-    let output = run_roster(&address, &["wait", "web", "--count", "2", "--timeout", "8000y"]).assert_success();
+    // The largest timeout must still work.
+    let output = run_roster(&address, &["wait", "web", "--count", "2", "--timeout", "9999999999y"]).assert_success();
     assert_eq!(output.out, "2 serving instances of web\n");
 }
 

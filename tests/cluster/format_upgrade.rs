@@ -69,6 +69,25 @@ async fn start_node_and_wait_for_error(cluster: &mut Cluster, node_index: usize)
     reason.expect("the node stops").unwrap().clone().unwrap()
 }
 
+/// Runs `roster server` on the data directory of a node that was killed, and returns what it prints before it fails.
+async fn run_failing_server(cluster: &Cluster, node_index: usize) -> String {
+    let mut server = tokio::process::Command::new(env!("CARGO_BIN_EXE_roster"));
+    server.args(["server", "--client-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"]);
+    server.args(["--name", cluster.members()[node_index].name.as_str()]);
+    server
+        .arg("--data-dir")
+        .arg(cluster.data_dir_path(node_index))
+        .kill_on_drop(true);
+    eventually("the data directory is released", async || {
+        let result = tokio::time::timeout(TIMEOUT, server.output()).await;
+        let result = result.expect("the server exits").unwrap();
+        assert_eq!(result.status.code(), Some(1));
+        let stderr = String::from_utf8(result.stderr).unwrap();
+        (!stderr.contains("in use by")).then_some(stderr)
+    })
+    .await
+}
+
 async fn snapshot_and_purge(cluster: &Cluster, node_index: usize, index: LogIndex) {
     cluster.trigger_snapshot(node_index).await;
     cluster.node(node_index).wait_until_purged(index).await;
@@ -123,21 +142,7 @@ async fn older_node_stops_on_newer_format_in_local_snapshot() {
     );
 
     // `roster server` must exit with the same error.
-    let mut server = tokio::process::Command::new(env!("CARGO_BIN_EXE_roster"));
-    server.args(["server", "--client-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"]);
-    server.args(["--name", cluster.members()[follower].name.as_str()]);
-    server
-        .arg("--data-dir")
-        .arg(cluster.data_dir_path(follower))
-        .kill_on_drop(true);
-    let stderr = eventually("the data directory is released", async || {
-        let result = tokio::time::timeout(TIMEOUT, server.output()).await;
-        let result = result.expect("the server exits").unwrap();
-        assert_eq!(result.status.code(), Some(1));
-        let stderr = String::from_utf8(result.stderr).unwrap();
-        (!stderr.contains("in use by")).then_some(stderr)
-    })
-    .await;
+    let stderr = run_failing_server(&cluster, follower).await;
     assert!(stderr.contains(&expected_format_error()), "{stderr}");
 }
 
@@ -208,7 +213,7 @@ async fn old_format_is_raised_although_a_member_is_down() {
 
     cluster.settings.format = Format::THIRD;
     let error = start_node_and_wait_for_error(&mut cluster, follower).await;
-    assert!(error.starts_with("log format 4 requires Roster"), "{error}");
+    assert!(error.ends_with("the data is intact"), "{error}");
     for node in nodes {
         node.shut_down().await;
     }
@@ -233,6 +238,21 @@ async fn old_format_stays_while_a_member_is_too_old() {
     for node in nodes {
         node.shut_down().await;
     }
+}
+
+#[tokio::test]
+async fn server_exits_beside_members_that_are_too_old() {
+    let settings = Settings {
+        format: Format::THIRD,
+        ..Settings::default()
+    };
+    let mut cluster = Cluster::with_settings(3, settings).await;
+    let last = cluster.register(0..5).await;
+    cluster.assert_equal_states_at(last).await;
+    let follower = cluster.follower().await;
+    cluster.kill(follower);
+    let stderr = run_failing_server(&cluster, follower).await;
+    assert!(stderr.contains("stop all nodes and upgrade them together"), "{stderr}");
 }
 
 #[tokio::test]

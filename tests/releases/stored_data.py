@@ -30,6 +30,9 @@ PORT_LOCK_TIMEOUT_S = 900
 SNAPSHOT_FOOTER_BYTES = 24
 # `StateItem.max_remembered_requests = 250000`, the only part of the state that release 9021821 doesn't have.
 DEDUP_LIMIT_FIELD = bytes.fromhex("5090a10f")
+FORMAT = 4
+# Less than the minute for which a leader waits before it raises a format in which it can write.
+RAISE_TIMEOUT_S = 30
 UPGRADE_LOGS = {"alarm raised kind=UPGRADE_INCOMPLETE": "the cluster has an old node or an old log format"}
 
 
@@ -137,3 +140,18 @@ def without_dedup_limit(items: bytes) -> bytes:
 def data_files(data_dir: Path) -> dict[Path, bytes]:
     """Returns the contents of all files but the lock, which holds a process id."""
     return {path: path.read_bytes() for path in data_dir.rglob("*") if path.is_file() and path.name != "lock"}
+
+
+def active_format(node):
+    return node.cluster.GetSettings(pb.GetSettingsRequest()).format
+
+
+def wait_for_raise(cluster):
+    poll(f"format {FORMAT}", lambda: all(active_format(node) == FORMAT for node in cluster.nodes), RAISE_TIMEOUT_S)
+    return cluster
+
+
+def raised_contents(expected):
+    """Raising the format takes one revision. A fixture in today's format isn't raised."""
+    contents = expected["contents"]
+    return contents if "fourth_format" in expected else contents | {"revision": contents["revision"] + 1}

@@ -23,37 +23,25 @@ from prove.logs import REJECTED_CALL_LOGS
 from prove.stubs import pb
 from stored_data import (
     DATA,
+    FORMAT,
+    RAISE_TIMEOUT_S,
     UPGRADE_LOGS,
+    active_format,
     agent_services,
     data_files,
+    raised_contents,
     registry_contents,
     released_cluster,
     running_agent,
     stored_state,
+    wait_for_raise,
 )
 
 FIXTURES = sorted(str(path.relative_to(DATA)).removesuffix(".tar.xz") for path in DATA.glob("*/*.tar.xz"))
 
-FORMAT = 4
-# Less than the minute for which a leader waits before it raises a format in which it can write.
-RAISE_TIMEOUT_S = 30
+PINNED_WARNING = "not ready: the pinned log format refuses writes"
 
 pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(OUTAGE_LOGS)]
-
-
-def active_format(node):
-    return node.cluster.GetSettings(pb.GetSettingsRequest()).format
-
-
-def wait_for_raise(cluster):
-    poll(f"format {FORMAT}", lambda: all(active_format(node) == FORMAT for node in cluster.nodes), RAISE_TIMEOUT_S)
-    return cluster
-
-
-def raised_contents(expected):
-    """Raising the format takes one revision. A fixture in today's format isn't raised."""
-    contents = expected["contents"]
-    return contents if "fourth_format" in expected else contents | {"revision": contents["revision"] + 1}
 
 
 def restore_backup(cluster):
@@ -240,6 +228,11 @@ def test_backup_with_histories_is_restored(harness, release):
         assert_second_format_works(harness, cluster, expected)
 
 
+def is_ready(server):
+    result = run_cli(server.cluster.binary, server.client_address, "health", "--ready", token=server.cluster.token)
+    return result.returncode == 0
+
+
 def assert_only_reads_and_renewals_work(cluster, expected):
     assert second_format.read_keys(cluster) == expected["keys"]
     renewal = pb.RenewRequest(lease_ids=[int(lease["leaseId"]) for lease in expected["contents"]["leases"]])
@@ -254,9 +247,12 @@ def assert_only_reads_and_renewals_work(cluster, expected):
         assert contents["instances"] == expected["contents"]["instances"]
         assert contents["leases"] == expected["contents"]["leases"]
         assert active_format(node) == 3
+        # That stops a rolling upgrade at its first node.
+        assert not is_ready(server)
+        poll("the node names the step", lambda server=server: PINNED_WARNING in server.output(), RAISE_TIMEOUT_S)
 
 
-@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {PINNED_WARNING: "the format is pinned"})
 @pytest.mark.parametrize("source", ["directories", "backup"])
 def test_pinned_cluster_refuses_writes_until_it_is_unpinned(harness, source):
     with released_cluster(harness, "62c64fe1/pinned") as (cluster, expected):
@@ -269,6 +265,7 @@ def test_pinned_cluster_refuses_writes_until_it_is_unpinned(harness, source):
 
         cluster.cli("cluster", "settings", "format-max=auto")
         node = wait_for_raise(cluster).leader().node
+        poll("all nodes are ready", lambda: all(map(is_ready, cluster)), RAISE_TIMEOUT_S)
         assert_fences_and_leases_work(node, expected["contents"])
         assert_keys_tokens_and_drains_work(cluster, expected)
         assert_second_format_works(harness, cluster, expected)

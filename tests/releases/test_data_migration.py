@@ -9,7 +9,15 @@ import pytest
 from prove.checks import poll
 from prove.cluster import START_TIMEOUT_S
 from prove.stubs import pb
-from stored_data import UPGRADE_LOGS, data_files, registry_contents, released_cluster, stored_state
+from stored_data import (
+    UPGRADE_LOGS,
+    data_files,
+    raised_contents,
+    registry_contents,
+    released_cluster,
+    stored_state,
+    wait_for_raise,
+)
 
 FIXTURE = "9021821/snapshot-and-log"
 STAGING = "log-migration"
@@ -59,8 +67,8 @@ def kill_before(server, call):
 def assert_opens_whole(cluster, expected):
     server = cluster["n1"]
     assert stored_state(server, "9021821") == expected["states"]["n1"]
-    cluster.start()
-    assert registry_contents(server.node) == expected["contents"]
+    wait_for_raise(cluster.start())
+    assert registry_contents(server.node) == raised_contents(expected)
     assert server.node.cluster.GetSettings(pb.GetSettingsRequest()).settings.max_remembered_requests == 250_000
     assert not (server.data_dir / STAGING).exists()
 

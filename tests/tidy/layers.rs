@@ -132,12 +132,12 @@ pub(crate) const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "transport",
-        imports: &["blocking", "budget", "files", "listen", "model", "quota", "throttle", "tls"],
+        imports: &["blocking", "budget", "files", "listen", "model", "throttle", "tls"],
         banned: &["openraft", "rocksdb"],
     },
     Layer {
         name: "peer",
-        imports: &["model", "quota", "throttle", "transport", "wire"],
+        imports: &["budget", "model", "throttle", "transport", "wire"],
         banned: &["openraft", "rocksdb"],
     },
     Layer {

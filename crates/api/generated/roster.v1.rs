@@ -3080,7 +3080,7 @@ pub struct ServiceSummary {
     #[prost(int32, tag = "8")]
     pub kept: i32,
     /// The number of instances that callers can reach: those that are UP and have a weight above 0. The service is
-    /// unavailable if it is 0. Nodes before release 0.4.0 leave it unset.
+    /// unavailable if it is 0.
     #[prost(int32, optional, tag = "9")]
     pub serving: ::core::option::Option<i32>,
     /// The number of instances that failed or expired in the hour before this message, up to 100.
@@ -3556,7 +3556,7 @@ impl ::prost::Name for CreateWatch {
         "/roster.v1.CreateWatch".into()
     }
 }
-/// A request to start a watch after a position that the client has received earlier. Needs version 0.4.
+/// A request to start a watch after a position that the client has received earlier.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResumeWatch {
     /// The watch to start. Required.

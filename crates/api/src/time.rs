@@ -3,17 +3,22 @@
 use std::time::Duration;
 
 /// Parses a duration such as `1m30s`. A number without a unit means seconds.
+///
+/// This uses humantime, because jiff refuses durations that Go accepts, such as `1.5h30m`. Consul's clients send those,
+/// and stored sessions hold them as text.
 #[cfg(feature = "parse")]
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    // Months and years only have a length from a certain date on.
-    const START: jiff::civil::Date = jiff::civil::date(1970, 1, 1);
+    const DURATION_MAX_BYTES: usize = 64;
+    const DURATION_DIGITS_MAX: usize = 10;
+    // humantime panics if the components of a duration add up to exactly 2^64 s. The length limits above keep the sum
+    // far below that. Don't split the text at spaces when counting digits, because humantime ignores spaces within a
+    // number.
+    let mut numbers = text.split(char::is_alphabetic).flat_map(|part| part.split('.'));
+    let is_short = |number: &str| number.bytes().filter(u8::is_ascii_digit).count() <= DURATION_DIGITS_MAX;
+    let is_safe = text.len() <= DURATION_MAX_BYTES && numbers.all(is_short);
     let unit = if is_bare_number(text) { "s" } else { "" };
-    let span = jiff::fmt::friendly::SpanParser::new().parse_span(format!("{}{unit}", text.trim()));
-    let duration = span
-        .and_then(|span| span.to_duration(START))
-        .and_then(Duration::try_from);
-    // jiff takes a comma for a decimal point, so `1,500ms` would be a thousand times too short.
-    let duration = duration.ok().filter(|_| !text.contains(','));
+    let with_unit = format!("{}{unit}", text.trim());
+    let duration = is_safe.then(|| humantime::parse_duration(&with_unit).ok()).flatten();
     duration.ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
 }
 

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The longest time for which a write waits for the leader to raise the format.
-const RAISE_WAIT_MAX: Duration = Duration::from_secs(2);
+const RAISE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 impl Caller {
     /// Fails unless the cluster's format allows `command`. The format never decreases, so only a refusal needs a quorum.
@@ -31,7 +31,7 @@ impl Caller {
             let raised = hub.wait_for_format(Format::OLDEST_WRITABLE);
             let _ = timeout_at(Instant::now() + patience, raised).await;
         }
-        require_writable_format(&hub.view().state).map_err(|error| self.deny_without_audit(error).into())
+        require_writable_format(&hub.view().state).map_err(|error| self.deny_without_audit(*error).into())
     }
 }
 
@@ -51,16 +51,16 @@ fn only_sets_format_max(command: &Command) -> bool {
 }
 
 /// Fails with the step that lets the leader raise an old format.
-pub(in crate::service) fn require_writable_format(state: &State) -> Result<(), ApiError> {
+pub(crate) fn require_writable_format(state: &State) -> Result<(), Box<ApiError>> {
     if is_writable(state) {
         return Ok(());
     }
     let step = if state.is_pinned_to_old_format() {
         "run `roster cluster settings format-max=auto`"
     } else {
-        "the leader raises it once no member runs a release before 0.4.0"
+        "the leader raises it, which takes a minute if it runs 0.4.0; if that doesn't happen, start and upgrade all members"
     };
     let (active, needed) = (state.format().number, Format::OLDEST_WRITABLE);
     let message = format!("the cluster's data is in log format {active}, but this call needs {needed}: {step}");
-    Err(ApiError::new(Reason::FormatNotActive, message))
+    Err(Box::new(ApiError::new(Reason::FormatNotActive, message)))
 }

@@ -37,7 +37,8 @@ use crate::{
     wire::{ApiError, Reason, WriteOutcome},
 };
 
-pub(super) use self::{authorize::CallError, format_gate::require_writable_format};
+pub(super) use self::authorize::CallError;
+pub(crate) use self::format_gate::require_writable_format;
 
 /// The identity and connection of the client that made an RPC. Each RPC has its own `Caller`, whose clones share the
 /// same state.

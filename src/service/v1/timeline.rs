@@ -17,7 +17,7 @@ use crate::{
         status::read_error,
     },
     wire::{
-        ApiError, FieldErrors, Path,
+        FieldErrors, Path,
         history::version_to_proto,
         request::{self, ListTimeline},
         text::truncate,
@@ -42,7 +42,7 @@ pub(super) async fn list_timeline(
     };
     let (header, state) = read(node, list.read, deadline).await?;
     // An older format has no timeline, and an empty one would pass for good news.
-    require_writable_format(&state).map_err(ApiError::into_status)?;
+    require_writable_format(&state).map_err(|error| error.into_status())?;
     let queues = &caller.limits().queues;
     let respond = move || {
         let mut tables = selected_tables(&list);
@@ -107,7 +107,7 @@ pub(super) async fn list_keys_at(
     let (point, options) = request::list_keys_at(&request).map_err(read_error)?;
     let node = caller.authorize_stored_keys(Role::Read, &KeyRange::with_prefix(&request.prefix))?;
     let (header, state) = read(node, options, deadline).await?;
-    require_writable_format(&state).map_err(ApiError::into_status)?;
+    require_writable_format(&state).map_err(|error| error.into_status())?;
     let respond = move || {
         let response = read_keys_at(&state, &request, point)?;
         let header = Some(header);

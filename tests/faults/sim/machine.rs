@@ -479,6 +479,7 @@ impl BootstrapHandler for HelloHandler {
             cluster_id: id.map(|_| machine.cluster_id.to_string()).unwrap_or_default(),
             node_id: id.unwrap_or(0),
             nonce: self.nonce,
+            format: self.machine.settings.format,
             ..HelloResponse::default()
         }
     }

@@ -244,6 +244,8 @@ impl Cluster {
             }
         };
         let hello = HelloResponse {
+            name: member.name.to_string(),
+            cluster_id: inner.identity.cluster_id.to_string(),
             node_id: member.node_id.0,
             format: self.settings.format,
             ..HelloResponse::default()

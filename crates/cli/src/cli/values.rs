@@ -161,7 +161,9 @@ mod tests {
         assert_eq!(parse_duration("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse_duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
-        assert_eq!(parse_duration("1y"), parse_duration("365d"));
+        // Go accepts these too, so Consul's clients may send them.
+        assert_eq!(parse_duration("1.5h30m"), parse_duration("2h"));
+        assert_eq!(parse_duration("30s1m"), parse_duration("90s"));
         assert_eq!(parse_duration("15"), Ok(Duration::from_secs(15)));
         assert_eq!(parse_duration(" 1.5\r"), Ok(Duration::from_millis(1_500)));
         for text in ["", ".", "-1s", "-1", "1m30", "1 5", "1,5", "1,500ms", "5m ago", "1.2.3"] {

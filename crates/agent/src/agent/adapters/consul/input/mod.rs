@@ -59,7 +59,7 @@ mod tests {
             (r#""Check":{"HTTP":"exec:true","Interval":"1s"}"#, "HTTP"),
             (r#""Check":{"TCP":"a:1","GRPCUseTLS":true}"#, "needs GRPC"),
             (r#""Check":{"TCP":"a:1"}"#, "Interval"),
-            (r#""Check":{"TTL":"8000y"}"#, "ttl"),
+            (r#""Check":{"TTL":"999999999y"}"#, "ttl"),
         ] {
             let actual = parse_service(format!(r#"{{"Name":"web",{members}}}"#).as_bytes(), "a").unwrap_err();
             assert!(actual.contains(error), "{actual}");
