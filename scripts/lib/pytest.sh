@@ -3,6 +3,8 @@
 
 # run_pytest ARGUMENT…: runs tests one after the other.
 run_pytest() {
+  # The tests write no bytecode, so each of their programs would compile the library again.
+  "$ROSTER_PYTHON" -m compileall -q "$ROSTER_ROOT/clients/python/src"
   # grpcio would print each handshake that a test expects to fail.
   GRPC_VERBOSITY=${GRPC_VERBOSITY:-ERROR} PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1 PYTHONPATH=$ROSTER_ROOT/tests \
     "$ROSTER_PYTHON" -m pytest -c "$ROSTER_ROOT/tests/pytest.ini" "$@"

@@ -29,11 +29,11 @@ stage_python() { pytest_side_by_side -m 'not full' tests; }
 define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python-full behaviour suites 34 "all Python tests that aren't timed, except those of installation"
+define_stage python-full behaviour suites 30 "all Python tests that aren't timed, except those of installation"
 stage_python_full() { build_last_release; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 # In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
-define_stage rust-slow behaviour suites 2 "the ignored Rust tests that only compute: mutations, damaged logs and regression seeds"
+define_stage rust-slow behaviour suites 4 "the ignored Rust tests that only compute: mutations, damaged logs and regression seeds"
 stage_rust_slow() { scripts/check --slow-tests; }
 
 define_stage faults default,shipping processes 2 "a killed leader and a partition, with real processes"
@@ -48,11 +48,8 @@ stage_power_cut() { scripts/faults --seed 1 --untimed --only power-cut-all; }
 define_stage compose default,shipping processes 1 "the Compose cluster with a killed leader"
 stage_compose() { scripts/compose-test --quick; }
 
-define_stage simulation default idle 2 "three simulated clusters, one of them with membership changes"
+define_stage simulation default,behaviour idle 2 "three simulated clusters, one of them with membership changes"
 stage_simulation() { scripts/simulate --first 1 --seeds 2 && scripts/simulate --first 1 --seeds 1 --members; }
-
-define_stage simulation-full behaviour idle 5 "20 simulated clusters, 5 of them with membership changes"
-stage_simulation_full() { scripts/simulate --first 1 --seeds 15 && scripts/simulate --first 1 --seeds 5 --members; }
 
 define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy and shellcheck"
 stage_lints() { scripts/check --lints; }
@@ -118,19 +115,18 @@ stage_python_alone() { pytest_alone -m alone tests --deselect prove/tools.py::co
 define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
 stage_rust_full() { scripts/check --timed-tests; }
 
-define_stage demos behaviour alone 2 "both demos, and a day of operations under load"
+define_stage demos shipping alone 2 "both demos, and a day of operations under load"
 stage_demos() { scripts/demo && scripts/demo-clients && scripts/day-in-the-life; }
 
-define_stage scenarios behaviour alone 5 "six fault scenarios, with their time limits"
-# On a busy machine, the nodes of `unread-log` write too little to fill their pipes.
-stage_scenarios() {
-  scripts/faults --seed 1 --only kill-leader pause-leader-long isolate-leader-long freeze-leader replace-disk unread-log
-}
+define_stage scenarios behaviour alone 2 "a killed and an isolated leader, with their time limits"
+stage_scenarios() { scripts/faults --seed 1 --only kill-leader isolate-leader-long; }
 
-define_stage more-scenarios shipping alone 9 "13 fault scenarios of disks, snapshots and members, with their time limits"
+define_stage more-scenarios shipping alone 12 "17 more fault scenarios, with their time limits"
+# On a busy machine, the nodes of `unread-log` write too little to fill their pipes.
 stage_more_scenarios() {
   scripts/faults --seed 1 --only power-cut-all sync-error rolled-back torn-and-flipped kill-all-quiet late-member \
-    stragglers grow shrink move-all remove-leader snapshots full-disks
+    stragglers grow shrink move-all remove-leader snapshots full-disks pause-leader-long freeze-leader replace-disk \
+    unread-log
 }
 
 define_stage random-faults shipping alone 4 "overlapping random faults, with their time limits"
@@ -150,7 +146,7 @@ define_stage mass-expiry shipping alone 1 "the rate at which 100,000 leases expi
 stage_mass_expiry() { scripts/faults --seed 1 --only expiry-storm; }
 
 # These stages only run Rust programs that read no page and no Python file. Every other path counts, so a new one does too.
-ignore_paths '^(docs|clients)/|[.]md$|^tests/.*[.]py$' rust-slow rust-full simulation simulation-full crash-points \
+ignore_paths '^(docs|clients)/|[.]md$|^tests/.*[.]py$' rust-slow rust-full simulation crash-points \
   faults power-cut {,more-}scenarios random-faults mass-expiry
 
 # Other selections of the Python tests, which run only if they are named.

@@ -63,7 +63,7 @@ ALONE = {
     "prove/expiry_and_shutdown.py": "many-leases",
     "prove/full_disk.py": "full-disk-of-leader-filled-by-others",
     "prove/overload.py": ALL,
-    "prove/security.py": "security-unfinished-handshakes security-settings-flood",
+    "prove/security.py": "security-unfinished-handshakes security-settings-flood security-log-growth",
     "prove/tools.py": "compose-cluster-works",
     "clients/consul/library_tests.py": ALL,
     "clients/http/keys.py": "keys-long-names",
@@ -98,6 +98,10 @@ LONGEST_FILES = (
     "resilience/test_lost_disks.py",
     "releases/test_data.py",
     "releases/test_upgrade.py",
+    "libraries/test_python_docs.py",
+    "programs/switch/test_copy_back.py",
+    "programs/test_import_etcd.py",
+    "programs/test_import_consul.py",
 )
 
 

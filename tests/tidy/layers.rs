@@ -164,7 +164,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer {
         name: "service",
         imports: &[
-            "blocking", "fair_queue", "metrics", "model", "quota", "registry", "throttle", "wire", "mount", "watch",
+            "blocking", "fair_queue", "metrics", "model", "registry", "throttle", "wire", "mount", "watch",
             "budget", "transport", "peer", "node",
         ],
         banned: &["openraft", "rocksdb"],
@@ -173,7 +173,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer {
         name: "http",
         imports: &[
-            "allowed_hosts", "blocking", "fair_queue", "metrics", "model", "query", "quota", "wire", "mount", "service",
+            "allowed_hosts", "blocking", "budget", "fair_queue", "metrics", "model", "query", "wire", "mount", "service",
         ],
         banned: &["openraft", "rocksdb"],
     },
@@ -193,7 +193,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "blocking", "files", "metrics",
+            "blocking", "budget", "files", "metrics",
             "quota", "throttle", "transport", "service", "http", "config", "telemetry", "file_limit", "listen", "agent",
         ],
         banned: &["openraft", "rocksdb"],

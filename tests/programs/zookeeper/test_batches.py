@@ -108,6 +108,7 @@ def test_writes_with_own_zxids_share_log_entries(deployment, connect, write):
     assert stats(reader.pipeline([("exists", path, False) for path in paths])) == stats(replies)
 
 
+@pytest.mark.alone
 def test_watchers_keep_up_with_a_fast_pipeline(connect):
     writer, watchers = connect(DEFAULT), [connect(DEFAULT) for _ in range(20)]
     writer.ok(*create("/watched"))
