@@ -218,6 +218,7 @@ def test_refused_write_fails_alone(connect, agent):
     assert replies[-1].fields == [["a", "b"]]
 
 
+@pytest.mark.alone
 def test_pipeline_over_busy_nodes_completes(connect):
     def keep_writing(session, path):
         while not is_done.is_set():
