@@ -29,7 +29,7 @@ stage_python() { pytest_side_by_side -m 'not full' tests; }
 define_stage rust default,behaviour suites 3 "the Rust tests that aren't ignored"
 stage_rust() { scripts/check --tests; }
 
-define_stage python-full behaviour suites 30 "all Python tests that aren't timed, except those of installation"
+define_stage python-full behaviour suites 36 "all Python tests that aren't timed, except those of installation"
 stage_python_full() { build_last_release; pytest_side_by_side -m 'not timed' tests --ignore=tests/install; }
 
 # In the lane `idle`, a slow machine would starve these tests until nextest's timeout.
@@ -109,7 +109,7 @@ stage_image() {
 define_stage python-timed behaviour alone 5 "the Python tests that assert a time but mostly wait, three files at a time"
 stage_python_timed() { ROSTER_TEST_WORKERS=3 pytest_side_by_side -m 'timed and not alone' tests; }
 
-define_stage python-alone behaviour alone 9 "the Python tests that flood a node or start containers"
+define_stage python-alone behaviour alone 11 "the Python tests that flood a node or start containers"
 stage_python_alone() { pytest_alone -m alone tests --deselect prove/tools.py::compose-cluster-works; }
 
 define_stage rust-full behaviour alone 5 "the other ignored Rust tests: floods and latencies"
