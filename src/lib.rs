@@ -18,9 +18,9 @@ pub mod service;
 pub mod telemetry;
 
 use roster_agent::agent;
+use roster_core::model;
 #[cfg(feature = "server")]
-use roster_core::{lease_clock, mount, registry, watch};
-use roster_core::{model, wire};
+use roster_core::{lease_clock, mount, registry, watch, wire};
 #[cfg(feature = "server")]
 use roster_raft::{peer, raft, storage, transport};
 #[cfg(feature = "server")]
