@@ -23,7 +23,7 @@ type Config struct {
 	Namespace string
 	// CAFile turns TLS on (ROSTER_CA). It is read for each new connection.
 	CAFile string
-	// Token is sent with each call (ROSTER_TOKEN).
+	// Token is sent with each call (ROSTER_TOKEN). Beyond loopback, it needs TLS, or endpoints that say http://.
 	Token string
 	// TokenFile holds the token, and is reloaded when it changes (ROSTER_TOKEN_FILE, which wins over ROSTER_TOKEN).
 	TokenFile string
@@ -71,6 +71,11 @@ func NewClient(config Config) (*Client, error) {
 	credentials, err := loadCredentials(config)
 	if err != nil {
 		return nil, err
+	}
+	for _, at := range endpoints {
+		if err := credentials.checkFor(at); err != nil {
+			return nil, err
+		}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	nodes := newNodes(ctx, endpoints, credentials, logf)

@@ -79,6 +79,15 @@ func (c *credentials) token(maxAge time.Duration) string {
 	return c.secret
 }
 
+// checkFor fails if the token would leave this host unencrypted, although the endpoint doesn't say http://.
+func (c *credentials) checkFor(at endpoint) error {
+	if c.caFile != "" || !at.exposesToken() || c.token(tokenReloadInterval) == "" {
+		return nil
+	}
+	return fmt.Errorf("refusing to send a token in plain text to %[1]s: for TLS, set ROSTER_CA or write "+
+		"https://%[1]s; on a trusted network without TLS, write http://%[1]s", at)
+}
+
 func (c *credentials) tlsConfig(host string) *tls.Config {
 	c.mu.Lock()
 	defer c.mu.Unlock()

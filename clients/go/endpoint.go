@@ -21,7 +21,10 @@ var (
 )
 
 // endpoint is the client address of a node. The scheme is http, https or unix, for which the host is a path.
-type endpoint struct{ scheme, host, port string }
+type endpoint struct {
+	scheme, host, port string
+	saysHTTP           bool // The configuration has asked for plain text with http://.
+}
 
 func (e endpoint) String() string {
 	if e.scheme == "unix" {
@@ -37,11 +40,11 @@ func (e endpoint) url() string {
 	return e.scheme + "://" + net.JoinHostPort(e.host, e.port)
 }
 
-// isRemotePlainText reports whether calls may leave this host unencrypted.
-func (e endpoint) isRemotePlainText() bool {
+// exposesToken reports whether a token must not be sent. Every name but localhost counts as another host.
+func (e endpoint) exposesToken() bool {
 	ip := net.ParseIP(e.host)
-	isLocal := ip.IsLoopback() || ip.IsUnspecified() || strings.EqualFold(strings.TrimSuffix(e.host, "."), "localhost")
-	return e.scheme == "http" && !isLocal
+	isLocal := ip.IsLoopback() || ip.IsUnspecified() || strings.EqualFold(e.host, "localhost")
+	return e.scheme == "http" && !e.saysHTTP && !isLocal
 }
 
 func parseEndpoints(text string) ([]endpoint, error) {
@@ -73,8 +76,10 @@ func parseEndpoint(text string, previous endpoint) (endpoint, error) {
 		previous = endpoint{}
 	}
 	scheme, authority := orDefault(previous.scheme, "http"), strings.TrimSuffix(text, "/")
+	saysHTTP := previous.saysHTTP
 	if before, after, found := strings.Cut(authority, "://"); found {
 		scheme, authority = strings.ToLower(before), after
+		saysHTTP = scheme == "http"
 	}
 	if scheme != "http" && scheme != "https" {
 		return endpoint{}, errors.New("expected host:port, https://host:port or unix:PATH")
@@ -95,5 +100,5 @@ func parseEndpoint(text string, previous endpoint) (endpoint, error) {
 	if err != nil || number == 0 {
 		return endpoint{}, errors.New("expected host:port with a port from 1 to 65535")
 	}
-	return endpoint{scheme, host, strconv.Itoa(int(number))}, nil
+	return endpoint{scheme, host, strconv.Itoa(int(number)), saysHTTP}, nil
 }

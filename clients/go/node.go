@@ -178,9 +178,6 @@ func (n *node) newRequest(ctx context.Context, req request, token string, byAddr
 	}
 	if token != "" {
 		message.Header.Set("Authorization", "Bearer "+token)
-		if n.endpoint.isRemotePlainText() && !n.all.hasExposedToken.Swap(true) {
-			n.all.logf("roster: sending a token in plain text to %s: use TLS", n.endpoint)
-		}
 	}
 	return message, nil
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"roster.invalid/roster/internal/choose"
@@ -20,14 +19,13 @@ var listMembers = rpc("Cluster/ListMembers", object{"local": true})
 
 // nodes chooses a node, fails over to the next one, and learns the cluster's members.
 type nodes struct {
-	ctx             context.Context // Ends with the client.
-	credentials     *credentials
-	logf            func(format string, args ...any)
-	configured      []*node
-	known           knownCluster
-	hasExposedToken atomic.Bool
-	failedOver      chan struct{}
-	learning        sync.Once
+	ctx         context.Context // Ends with the client.
+	credentials *credentials
+	logf        func(format string, args ...any)
+	configured  []*node
+	known       knownCluster
+	failedOver  chan struct{}
+	learning    sync.Once
 
 	mu       sync.Mutex
 	members  []*node // The configured nodes, followed by the learned ones. It is replaced, never changed.
@@ -38,7 +36,7 @@ func newNodes(ctx context.Context, endpoints []endpoint, credentials *credential
 	all := &nodes{ctx: ctx, credentials: credentials, logf: logf, failedOver: make(chan struct{}, 1)}
 	for _, at := range endpoints {
 		if credentials.caFile != "" && at.scheme == "http" {
-			at.scheme = "https"
+			at.scheme, at.saysHTTP = "https", false
 		}
 		if findNode(all.configured, at) == nil {
 			all.configured = append(all.configured, newNode(all, at, ""))
@@ -164,8 +162,9 @@ func (all *nodes) updateMembers(source *node) {
 	members := append([]*node(nil), all.configured...)
 	for _, member := range result.Members[:lesser(len(result.Members), endpointsMax)] {
 		at, err := parseEndpoint(member.ClientAddress, source.endpoint)
-		// An advertised address must not turn TLS off, or point to a local socket.
-		if err != nil || at.scheme != source.endpoint.scheme || findNode(members, at) != nil {
+		// An advertised address must not turn TLS off, expose the token, or point to a local socket.
+		at.saysHTTP = source.endpoint.saysHTTP
+		if err != nil || at.scheme != source.endpoint.scheme || all.credentials.checkFor(at) != nil || findNode(members, at) != nil {
 			continue
 		}
 		if n := all.reachableMember(at, result.Header.ClusterID); n != nil {

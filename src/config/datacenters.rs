@@ -91,6 +91,15 @@ impl RemoteSettings {
                 "traffic to {endpoint} would be neither encrypted nor authenticated: set `ca`, or allow this with --insecure"
             ));
         }
+        if self.token_file.is_some()
+            && let Err(error) = endpoints.check_for_token()
+        {
+            let endpoint = error.endpoint;
+            return Err(format!(
+                "refusing to send a token in plain text to {endpoint}: for TLS, set `ca` or write https://{endpoint}; \
+                 on a trusted network without TLS, write http://{endpoint}"
+            ));
+        }
         let max_age = parse_duration(self.max_age.as_deref().unwrap_or(MAX_AGE_DEFAULT))
             .map_err(|error| format!("`max-age`: {error}"))?;
         if max_age < MAX_AGE_MIN {

@@ -9,12 +9,10 @@ from clients.agent import Agent
 from libraries.drivers import Driver
 from libraries.support import Service, eventually
 from prove.checks import http_get
-from prove.cluster import child_env, run_cli
+from prove.cluster import child_env
 from prove.operations import replace_file
 
 from .certificates import root_ca
-
-WARNING = "sending a token in plain text"
 
 
 @pytest.fixture
@@ -26,7 +24,7 @@ def cleanup():
 @pytest.fixture
 def secure(harness, tmp_path):
     cluster = harness.new_cluster("secure", size=1)
-    cluster["n1"].flags["tls"] = root_ca(tmp_path).issue("node").mount(tmp_path / "tls")
+    cluster["n1"].flags.update(tls=root_ca(tmp_path).issue("node").mount(tmp_path / "tls"), peer_name="localhost")
     cluster.client_ca = tmp_path / "tls/ca.crt"
     return cluster.start()
 
@@ -73,26 +71,3 @@ def test_ca_may_be_a_pipe(secure):
     command = [secure.binary, "health", "--endpoints", secure.endpoints, "--ca", "/dev/stdin"]
     output = subprocess.check_output(command, input=secure.client_ca.read_bytes(), env=child_env(), timeout=30)
     assert output == b"SERVING\n"
-
-
-@pytest.mark.full
-@pytest.mark.expected_logs({WARNING: "the node has no TLS"})
-@pytest.mark.parametrize(("host", "warnings"), [("registry.test", 1), ("localhost", 0), ("127.0.0.1", 0)])
-def test_token_in_plain_text_gets_one_warning(harness, resolver, cleanup, tmp_path, host, warnings):
-    resolver.publish({"registry.test": "127.0.0.1"})
-    cluster = harness.new_cluster("plain", size=1).start()
-    endpoints, secret = f"{host}:{cluster['n1'].client_port}", cluster.create_token("app", "--write", "*")
-    for token, expected in (secret, warnings), (None, 0):
-        result = run_cli(harness.binary, endpoints, "services", token=token)
-        assert (result.returncode, result.stderr.count(WARNING)) == (0, expected)
-
-    # The agent shows the log of the Rust library.
-    (tmp_path / "token").write_text(secret)
-    agent = Agent(harness, endpoints, "--token-file", tmp_path / "token", "--anonymous", "read").start()
-    assert agent.process.output().count(WARNING) == warnings
-
-    driver = Driver("asyncio", tmp_path / "python.log", ROSTER_ENDPOINTS=endpoints, ROSTER_TOKEN=secret)
-    cleanup.callback(driver.kill)
-    driver.register("r", service="web", port=1)
-    driver.discover("d", service="web")
-    assert driver.log.read_text().count(WARNING) == warnings

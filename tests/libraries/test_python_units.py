@@ -134,7 +134,7 @@ def test_arguments_win_and_errors_name_the_variable(environment):
     environment.setenv("ROSTER_TOKEN_FILE", "/missing")
     with pytest.raises(ValueError, match="^ROSTER_ENDPOINTS: "):
         load_config({})
-    config = load_config({"endpoints": "n1", "token": "secret"})
+    config = load_config({"endpoints": "http://n1", "token": "secret"})
     assert (config.token, config.token_file) == ("secret", None)
     assert "secret" not in repr(config)
 

@@ -41,7 +41,8 @@ pub struct Options {
     pub discover_members: bool,
     /// The connector used to dial nodes.
     pub connector: Connector,
-    /// The token that is sent with each call. Without TLS, anybody on the network can read it.
+    /// The token that is sent with each call. Beyond loopback, calls fail unless their endpoint uses TLS or says
+    /// `http://`.
     pub token: Option<Token>,
     /// The clock for lease deadlines.
     pub clock: Clock,
@@ -306,12 +307,15 @@ impl Client {
             let mut request = node.request(message.clone());
             request.set_timeout(timeout);
             if let Some(token) = &self.call_token {
-                node.add_token(token, &mut request);
+                token.add_to(request.metadata_mut());
             }
             if let Some(name) = self.on_behalf_of.as_deref() {
                 request.metadata_mut().insert(ON_BEHALF_OF_KEY, name.clone());
             }
             let attempt = async {
+                if self.call_token.is_some() {
+                    node.endpoint.check_for_token()?;
+                }
                 let call = send(node.channel(&self.options)?, request);
                 node.await_response(timeout + DEADLINE_GRACE_PERIOD, call).await
             };

@@ -5,6 +5,8 @@
 //!
 //! `https://` selects TLS. An endpoint without a scheme reuses the preceding scheme, so `https://a,b` uses TLS for
 //! both. `unix:PATH` is a node's admin socket.
+//!
+//! Without any scheme, calls are in plain text, and carry a token only to loopback. `http://` lifts that restriction.
 
 use std::{fmt, path::Path, str::FromStr, time::Duration};
 
@@ -13,6 +15,8 @@ use roster_api::{
     transport::Connector,
 };
 use tonic::transport;
+
+use crate::{Error, ErrorKind};
 
 /// The default endpoints: a three-node cluster on localhost.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,7401,7402";
@@ -67,6 +71,8 @@ fn host_error(text: &str) -> AddressError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Scheme {
+    /// Plain text that nobody has asked for.
+    Unstated,
     Http,
     Https,
     Unix,
@@ -104,9 +110,17 @@ impl Endpoint {
     pub fn is_remote_plain_text(&self) -> bool {
         let is_local = match self.host.parse::<std::net::IpAddr>() {
             Ok(address) => address.to_canonical().is_loopback() || address.is_unspecified(),
-            Err(_) => self.host.trim_end_matches('.').eq_ignore_ascii_case("localhost"),
+            Err(_) => self.host.eq_ignore_ascii_case("localhost"),
         };
-        self.scheme == Scheme::Http && !is_local
+        matches!(self.scheme, Scheme::Unstated | Scheme::Http) && !is_local
+    }
+
+    /// Fails if a token would leave this host unencrypted, although the endpoint doesn't say `http://`.
+    pub(crate) fn check_for_token(&self) -> Result<(), Error> {
+        if self.scheme == Scheme::Unstated && self.is_remote_plain_text() {
+            return Err(Error::new(self, ErrorKind::TokenWithoutTls));
+        }
+        Ok(())
     }
 
     pub(crate) fn has_same_scheme(&self, other: &Self) -> bool {
@@ -115,7 +129,12 @@ impl Endpoint {
 
     /// Parses the address of another node of the same cluster. The result uses TLS if this endpoint does.
     pub fn parse_member_address(&self, address: &str) -> Result<Self, EndpointError> {
-        Self::parse(address, Some(self))
+        let mut member = Self::parse(address, Some(self))?;
+        // Only the client's own configuration can allow a token in plain text.
+        if member.scheme == Scheme::Http && self.scheme != Scheme::Http {
+            member.scheme = Scheme::Unstated;
+        }
+        Ok(member)
     }
 
     /// Returns the host name or IP address, without brackets.
@@ -133,7 +152,7 @@ impl Endpoint {
     /// Returns the transport settings for connecting to this endpoint. Fails if the host can't be used in a URI.
     pub fn transport(&self, connect_timeout: Duration) -> Result<transport::Endpoint, transport::Error> {
         let uri = match self.scheme {
-            Scheme::Http => format!("http://{self}"),
+            Scheme::Unstated | Scheme::Http => format!("http://{}", host_port(&self.host, self.port.into())),
             Scheme::Https => self.to_string(),
             Scheme::Unix => "http://localhost".into(),
         };
@@ -149,7 +168,7 @@ impl Endpoint {
     pub fn connector(&self, configured: &Connector) -> Connector {
         match self.scheme {
             Scheme::Unix => Connector::unix(self.host.clone().into()),
-            Scheme::Http | Scheme::Https => configured.clone(),
+            Scheme::Unstated | Scheme::Http | Scheme::Https => configured.clone(),
         }
     }
 
@@ -166,7 +185,7 @@ impl Endpoint {
         }
         let Address { scheme, host, port } = Address::parse(text).map_err(|error| EndpointError::new(error, text))?;
         let scheme = match scheme {
-            None => previous.map_or(Scheme::Http, |previous| previous.scheme),
+            None => previous.map_or(Scheme::Unstated, |previous| previous.scheme),
             Some(address::Scheme::Http) => Scheme::Http,
             Some(address::Scheme::Https) => Scheme::Https,
         };
@@ -201,7 +220,8 @@ impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = host_port(&self.host, self.port.into());
         match self.scheme {
-            Scheme::Http => f.write_str(&address),
+            Scheme::Http if self.is_remote_plain_text() => write!(f, "http://{address}"),
+            Scheme::Unstated | Scheme::Http => f.write_str(&address),
             Scheme::Https => write!(f, "https://{address}"),
             Scheme::Unix => write!(f, "unix:{}", self.host),
         }
@@ -223,6 +243,11 @@ impl Endpoints {
     #[must_use]
     pub fn first(&self) -> &Endpoint {
         self.0.first().expect("parsing rejects an empty list")
+    }
+
+    /// Fails if a client with a token would refuse to call one of the endpoints.
+    pub fn check_for_token(&self) -> Result<(), Error> {
+        self.0.iter().try_for_each(Endpoint::check_for_token)
     }
 
     /// Makes all TCP endpoints use TLS.
@@ -277,12 +302,34 @@ mod tests {
     fn scheme_carries_over_to_later_endpoints() {
         let parse = |text: &str| text.parse::<Endpoints>().expect("valid endpoints").to_string();
         assert_eq!(parse("https://a,7401,b:1"), "https://a:7400,https://a:7401,https://b:1");
-        assert_eq!(parse("https://a,http://b,c"), "https://a:7400,b:7400,c:7400");
+        assert_eq!(
+            parse("https://a,http://b,c"),
+            "https://a:7400,http://b:7400,http://c:7400"
+        );
         assert_eq!(
             parse("https://a,http://b,https://a,c"),
-            "https://a:7400,b:7400,https://c:7400"
+            "https://a:7400,http://b:7400,https://c:7400"
         );
         assert_eq!(parse("unix:///d/admin.sock,unix:7400"), "unix:/d/admin.sock,unix:7400");
+    }
+
+    #[test]
+    fn members_cannot_allow_tokens_in_plain_text() {
+        for (configured, advertised, is_allowed) in [
+            ("127.0.0.1", "n2:7400", false),
+            ("127.0.0.1", "http://n2:7400", false),
+            ("https://n1", "http://n2:7400", false),
+            ("https://n1", "n2:7400", true),
+            ("http://127.0.0.1", "n2:7400", true),
+        ] {
+            let endpoint: Endpoint = configured.parse().unwrap();
+            let member = endpoint.parse_member_address(advertised).unwrap();
+            assert_eq!(
+                member.check_for_token().is_ok(),
+                is_allowed,
+                "{configured} {advertised}"
+            );
+        }
     }
 
     fn normalize(text: &str) -> Result<String, EndpointError> {
@@ -298,8 +345,8 @@ mod tests {
             ("n1:1,:2,n3:3", "n1:1,n1:2,n3:3"),
             ("[::1]:7400,7401", "[::1]:7400,[::1]:7401"),
             ("[fe80::1]", "[fe80::1]:7400"),
-            ("http://n1:7400/", "n1:7400"),
-            ("n1:7400/,HTTP://n2.", "n1:7400,n2.:7400"),
+            ("http://n1:7400/", "http://n1:7400"),
+            ("n1:7400/,HTTP://n2.", "n1:7400,http://n2.:7400"),
             ("n1:7400,n1:7400", "n1:7400"),
         ] {
             assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");

@@ -55,6 +55,12 @@ impl Client {
             Some(token) => Some(token),
             None => variable("ROSTER_TOKEN", Token::new)?,
         };
+        if options.token.is_some() {
+            endpoints.check_for_token().map_err(|error| EnvironmentError {
+                variable: "ROSTER_ENDPOINTS",
+                cause: error.to_string(),
+            })?;
+        }
         let namespace = variable("ROSTER_NAMESPACE", str::parse::<String>)?;
         let mut client = Self::new(endpoints, options).with_namespace(namespace.unwrap_or_default());
         client.registers = variable("ROSTER_REGISTER", parse_bool)?.unwrap_or(true);

@@ -42,6 +42,9 @@ pub enum ErrorKind {
     Incomplete(&'static str),
     /// A paginated list was abandoned after its page token expired this many times.
     PagesExpired(u32),
+    /// Nothing was sent, because the token would have left this host unencrypted, and the endpoint doesn't say
+    /// `http://`.
+    TokenWithoutTls,
 }
 
 impl StdError for Error {}
@@ -57,6 +60,11 @@ impl fmt::Display for Error {
             ErrorKind::Timeout(limit) => write!(f, "no response from {endpoint} within {}", format_duration(*limit)),
             ErrorKind::Incomplete(part) => write!(f, "incomplete response from {endpoint}: {part} is missing"),
             ErrorKind::PagesExpired(count) => write!(f, "cannot read the whole list: page token expired {count} times"),
+            ErrorKind::TokenWithoutTls => write!(
+                f,
+                "refusing to send a token in plain text to {endpoint}: for TLS, set ROSTER_CA or write \
+                 https://{endpoint}; on a trusted network without TLS, write http://{endpoint}"
+            ),
         }
     }
 }
@@ -114,6 +122,7 @@ impl Error {
             ErrorKind::Timeout(_) => Code::DeadlineExceeded,
             ErrorKind::Incomplete(_) => Code::Internal,
             ErrorKind::PagesExpired(_) => Code::Aborted,
+            ErrorKind::TokenWithoutTls => Code::Unauthenticated,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Per-node connections and round-robin failover.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -37,7 +37,6 @@ pub(crate) struct Node {
     /// For a discovered node, the id of the cluster that it was discovered in.
     cluster_id: Option<AsciiMetadataValue>,
     token: Option<Token>,
-    exposes_tokens: bool,
     /// Set if the node's address comes from DNS.
     address_check: Option<AddressCheck>,
     first_lookup: names::FirstLookup,
@@ -62,8 +61,6 @@ impl Node {
             address_check: uses_dns.then(AddressCheck::default),
             first_lookup: names::FirstLookup::default(),
             known_cluster,
-            // A custom connector may encrypt on its own.
-            exposes_tokens: endpoint.is_remote_plain_text() && options.connector.uses_dns(),
             endpoint,
             cluster_id,
             token: options.token.clone(),
@@ -73,8 +70,12 @@ impl Node {
         })
     }
 
-    /// Returns the channel to the node. The channel connects on first use, and reconnects after a failure.
+    /// Returns the channel to the node. The channel connects on first use, and reconnects after a failure. There is
+    /// none if it would expose the client's token.
     pub(crate) fn channel(&self, options: &Options) -> Result<Channel, Error> {
+        if self.token.is_some() {
+            self.endpoint.check_for_token()?;
+        }
         let runtime_id = options.runtime.as_ref().map(Handle::id);
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, channel)) = channels.iter().find(|(id, _)| *id == runtime_id) {
@@ -163,17 +164,9 @@ impl Node {
             request.metadata_mut().insert(CLUSTER_ID_KEY, cluster_id);
         }
         if let Some(token) = &self.token {
-            self.add_token(token, &mut request);
+            token.add_to(request.metadata_mut());
         }
         request
-    }
-
-    pub(crate) fn add_token<T>(&self, token: &Token, request: &mut Request<T>) {
-        static WARNING: Once = Once::new();
-        if self.exposes_tokens {
-            WARNING.call_once(|| tracing::warn!(endpoint = %self.endpoint, "sending a token in plain text: use TLS"));
-        }
-        token.add_to(request.metadata_mut());
     }
 
     fn expected_cluster(&self) -> Option<AsciiMetadataValue> {

@@ -32,15 +32,22 @@ def load_config(options: ClusterOptions) -> Config:
     endpoints = _setting(options, "endpoints", _endpoints) or parse_endpoints(DEFAULT_ENDPOINTS)
     ca = _setting(options, "ca", _ca)
     if ca is not None:
-        endpoints = [it if it.scheme == "unix" else replace(it, scheme="https") for it in endpoints]
+        endpoints = [it if it.scheme == "unix" else replace(it, scheme="https", says_http=False) for it in endpoints]
     has_token = options.get("token") is not None
     if has_token and options.get("token_file") is not None:
         raise ValueError("pass either token or token_file, not both")
     token_file = None if has_token else _setting(options, "token_file", _token_file)
+    token = None if token_file else _setting(options, "token", _token)
+    for endpoint in endpoints:
+        if (token or token_file) and endpoint.exposes_token():
+            raise ValueError(
+                f"refusing to send a token in plain text to {endpoint}: for TLS, set ROSTER_CA or write "
+                f"https://{endpoint}; on a trusted network without TLS, write http://{endpoint}"
+            )
     return Config(
         endpoints=tuple(dict.fromkeys(endpoints)),
         ca=ca,
-        token=None if token_file else _setting(options, "token", _token),
+        token=token,
         token_file=token_file,
         namespace=_setting(options, "namespace", lambda value: _options.name("namespace", value)) or "default",
         timeout_s=_options.seconds("timeout", options.get("timeout", _DEFAULT_TIMEOUT_S), low=0.001),

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ._clock import now
-from ._endpoints import Endpoint
 from ._tasks import log
 
 _FILE_MAX_BYTES = 1 << 20
@@ -97,19 +96,10 @@ def read_token(path: Path) -> str:
 class Token:
     """The token that is sent with each call. It follows the changes of its file."""
 
-    _has_warned = False
-
     def __init__(self, secret: str | None, file: Path | None) -> None:
         self.file = file
         self._secret = secret
         self._reload_at = now()
-
-    @classmethod
-    def warn_of_exposure(cls, endpoint: Endpoint) -> None:
-        """Warns once per process."""
-        if not cls._has_warned:
-            cls._has_warned = True
-            log.warning("sending a token in plain text to %s: use TLS", endpoint)
 
     def secret(self, reload: bool = False) -> str | None:
         if self.file is not None and (reload or now() >= self._reload_at):

@@ -17,15 +17,17 @@ class Endpoint:
     scheme: Literal["http", "https", "unix"]
     host: str
     port: int
+    # True if the configuration has asked for plain text with `http://`.
+    says_http: bool = False
 
-    def is_remote_plain_text(self) -> bool:
-        """Returns True if calls may leave this host unencrypted. Every name but `localhost` counts as another host."""
+    def exposes_token(self) -> bool:
+        """Returns True if a token must not be sent. Every name but `localhost` counts as another host."""
         try:
             address = ipaddress.ip_address(self.host.removeprefix("::ffff:"))
             is_local = address.is_loopback or address.is_unspecified
         except ValueError:
-            is_local = self.host.rstrip(".").lower() == "localhost"
-        return self.scheme == "http" and not is_local
+            is_local = self.host.lower() == "localhost"
+        return self.scheme == "http" and not self.says_http and not is_local
 
     def __str__(self) -> str:
         if self.scheme == "unix":
@@ -65,6 +67,7 @@ def _parse_tcp(text: str, previous: Endpoint | None) -> Endpoint:
     if re.search(r"\s", text):
         raise ValueError("separate endpoints with commas")
     scheme, _, authority = text.removesuffix("/").rpartition("://")
+    says_http = scheme.lower() == "http" if scheme else previous is not None and previous.says_http
     scheme = scheme.lower() or (previous.scheme if previous else "http")
     if scheme not in ("http", "https"):
         raise ValueError("expected host:port, https://host:port or unix:PATH")
@@ -76,7 +79,7 @@ def _parse_tcp(text: str, previous: Endpoint | None) -> Endpoint:
         host, port = _split_authority(authority)
     if not re.fullmatch("[0-9]{1,5}", port) or not 1 <= int(port) <= 65535:
         raise ValueError("expected host:port with a port from 1 to 65535")
-    return Endpoint("https" if scheme == "https" else "http", host, int(port))
+    return Endpoint("https" if scheme == "https" else "http", host, int(port), says_http)
 
 
 def _split_authority(authority: str) -> tuple[str, str]:

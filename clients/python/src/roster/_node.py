@@ -117,7 +117,6 @@ class Node:
         self.cluster_id = cluster_id
         self._tls = tls if endpoint.scheme == "https" else None
         self._token = token
-        self._exposes_token = endpoint.is_remote_plain_text()
         self._channel: Channel | None = None
         self._calls: Counter[Channel] = Counter()
         # Increases whenever the client gives up a connection.
@@ -196,8 +195,6 @@ class Node:
         generation = self.generation
         secret = self._token.secret()
         if secret:
-            if self._exposes_token:
-                Token.warn_of_exposure(self.endpoint)
             metadata["authorization"] = f"Bearer {secret}"
         if cluster_id := self.cluster_id or self._known_cluster.expected_at(self.name):
             metadata["roster-cluster-id"] = cluster_id

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 
 from . import _api as pb
 from ._clock import backoff, jitter, patience
@@ -127,7 +128,11 @@ class Nodes:
         members: list[Endpoint] = []
         for member in response.members[:ENDPOINTS_MAX]:
             with suppress(ValueError):
-                members.append(parse_endpoint(member.client_address, source.endpoint))
+                endpoint = parse_endpoint(member.client_address, source.endpoint)
+                # Only the client's own configuration can allow a token in plain text.
+                endpoint = replace(endpoint, says_http=source.endpoint.says_http)
+                if not (self._token.secret() and endpoint.exposes_token()):
+                    members.append(endpoint)
         for node in [node for node in self._nodes if node.cluster_id]:
             if node.cluster_id != cluster_id or node.endpoint not in members:
                 self._nodes.remove(node)

@@ -26,6 +26,12 @@ app.kubernetes.io/component: {{ last . }}
 {{- end }}
 {{- end }}
 
+{{/* The value of ROSTER_ENDPOINTS. Takes the root and a role. Without TLS, only http:// lets a client send a token. */}}
+{{- define "roster.endpoints" -}}
+{{- if not (first .).Values.tls.secret }}http://{{ end }}
+{{- include "roster.addresses" (append . 7400) }}
+{{- end }}
+
 {{/* The names under which pods reach a service, separated by commas. Takes the root and the service's name. */}}
 {{- define "roster.hosts" -}}
 {{- $host := printf "%s.%s" (last .) (first .).Release.Namespace -}}

@@ -61,7 +61,7 @@ spec:
           {{- include "roster.container" (list . $sync) | nindent 10 }}
           env:
             - name: ROSTER_ENDPOINTS
-              value: {{ join "," $sync.endpoints | default (include "roster.addresses" (list . "voter" 7400)) | quote }}
+              value: {{ join "," $sync.endpoints | default (include "roster.endpoints" (list . "voter")) | quote }}
             {{- include "roster.clientEnv" (list . $sync) | indent 12 }}
           args:
             - sync

@@ -18,7 +18,9 @@ impl From<Status> for CallError {
             ErrorKind::Unreachable(_) => "UNREACHABLE",
             ErrorKind::ConnectionLost(_) => "BROKEN",
             ErrorKind::Timeout(_) => return Self::new("NO_ANSWER", "the call timed out"),
-            ErrorKind::Incomplete(_) | ErrorKind::PagesExpired(_) => code_name(error.code()),
+            ErrorKind::Incomplete(_) | ErrorKind::PagesExpired(_) | ErrorKind::TokenWithoutTls => {
+                code_name(error.code())
+            }
         };
         Self::new(reason, error.to_string())
     }

@@ -1,0 +1,1 @@
+"""Tests that Roster is safe with its default settings."""
