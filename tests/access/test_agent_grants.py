@@ -4,19 +4,15 @@ import json
 
 import pytest
 from kazoo.exceptions import NoAuthError
-from kazoo.security import make_digest_acl
-from redis.exceptions import ConnectionError, NoPermissionError
+from redis.exceptions import NoPermissionError
 
 from clients.agent import Agent
-from clients.redis.support import connect
 from programs.consul_support import Api
-from prove.logs import AGENT_OUTAGE_LOGS, REJECTED_CALL_LOGS
-from prove.operations import replace_file
+from prove.logs import REJECTED_CALL_LOGS
 from releases.agent_clients import TIMEOUT_S, redis_client, zookeeper_client
 
 GRANTS = ["--read", "*", "--write", "payments-*"]
 KEY_GRANTS = ["--write-keys", "/zookeeper/*", "--write-keys", "/redis/message"]
-LOCAL_MESSAGE_LOGS = REJECTED_CALL_LOGS | {"messages stay within this agent": "the token has no grant for messages"}
 
 
 @pytest.fixture
@@ -30,7 +26,8 @@ def cluster(harness):
 def agent_with_token(harness, cluster, grants, *flags, name="host-7"):
     token_file = harness.new_dir("token") / "roster-agent.token"
     token_file.write_text(cluster.create_token(name, *grants))
-    return Agent(harness, cluster.endpoints, "--all", "--token-file", token_file, *flags, name=name).start()
+    flags = ("--all", "--anonymous", "write", "--token-file", token_file, *flags)
+    return Agent(harness, cluster.endpoints, *flags, name=name).start()
 
 
 def record(host):
@@ -70,52 +67,11 @@ def test_all_protocols_write_only_the_granted_services(harness, cluster, grants,
             zookeeper.create("/services/web/10.0.0.3:8080", record("10.0.0.3"), ephemeral=True, makepath=True)
 
 
-@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
-def test_token_without_key_grants_may_publish(harness, cluster):
+def test_token_without_key_grants_gets_the_messages_of_mounts(harness, cluster):
     with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
-        assert redis.publish("registry-events", "hello") == 0
-
-
-@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS | AGENT_OUTAGE_LOGS)
-def test_messages_within_an_agent_need_no_cluster(harness, cluster):
-    with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis, subscribe(redis, "events") as subscriber:
-        redis.publish("events", "before")
-        cluster["n1"].kill()
-        redis.publish("events", "after")
-        assert [subscriber.get_message(timeout=TIMEOUT_S)["data"] for _ in range(2)] == ["before", "after"]
-
-
-@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
-def test_subscribers_learn_that_the_token_has_gained_the_grant(harness, cluster):
-    grants = GRANTS + KEY_GRANTS
-    first, second = agent_with_token(harness, cluster, GRANTS), agent_with_token(harness, cluster, grants, name="other")
-    with connect(first) as receiver, connect(second) as sender:
-        with subscribe(receiver, "events") as subscriber:
-            receiver.publish("unheard", "denied")
-            replace_file(harness.root / "token/roster-agent.token", cluster.create_token("wider", *grants).encode())
-            with pytest.raises(ConnectionError):
-                subscriber.get_message(timeout=TIMEOUT_S)
-        for source, target, channel in [(sender, receiver, "there"), (receiver, sender, "back")]:
-            with subscribe(target, channel) as subscriber:
-                source.publish(channel, "hello")
-                assert subscriber.get_message(timeout=TIMEOUT_S)["data"] == "hello"
-
-
-@pytest.mark.expected_logs(LOCAL_MESSAGE_LOGS)
-def test_token_without_key_grants_may_subscribe(harness, cluster):
-    with redis_client(agent_with_token(harness, cluster, GRANTS)) as redis:
-        subscribe(redis, "registry-events").close()
         with subscribe(redis, "service:register:payments-a") as subscriber:
             redis.hset("service:payments-a", "10.0.0.2:8080", record("10.0.0.2"))
             assert json.loads(subscriber.get_message(timeout=TIMEOUT_S)["data"])["host"] == "10.0.0.2"
-
-
-@pytest.mark.expected_logs({"ACL isn't enforced": "the client sets an ACL"})
-def test_agent_without_keys_accepts_an_acl(harness, cluster):
-    acl = [make_digest_acl("user", "password", all=True)]
-    with zookeeper_client(agent_with_token(harness, cluster, GRANTS)) as zookeeper:
-        zookeeper.create("/services/payments-b/10.0.0.3:8080", record("10.0.0.3"), acl, ephemeral=True)
-        assert cluster.cli("resolve", "payments-b") == "10.0.0.3:8080"
 
 
 @pytest.mark.expected_logs({"/consul/sessions/": "the agent looks for Consul's sessions, which these grants omit"})

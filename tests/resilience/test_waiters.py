@@ -89,7 +89,8 @@ def zookeeper_watch(request, agent_name, is_late, site):
     agent = getattr(site, agent_name)
     session = site.sessions[agent].pop()
     operation, path, _ = request
-    assert session.call(*request).error == ("NoNode" if operation == "exists" else "OK")
+    # Without `--keys`, the node of every service exists.
+    assert session.call(*request).error == ("NoNode" if operation == "exists" and agent is site.agent else "OK")
     if is_late:
         session.close()
     yield

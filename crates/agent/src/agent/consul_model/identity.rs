@@ -18,12 +18,14 @@ use crate::{
 
 /// The service under which clients look for Consul itself.
 pub(in crate::agent) const CONSUL_SERVICE: &str = "consul";
+/// The port of Consul's servers, on which Roster serves nothing. Gateways publish every listed service, so the entry
+/// must not lead to the agent's API. Without a port, they would try port 80.
+const CONSUL_SERVICE_PORT: u16 = 8300;
 
 /// The agent's node, and its instance of [`CONSUL_SERVICE`], which isn't in the registry.
 #[derive(Debug)]
 pub(in crate::agent) struct Identity {
     namespace: Namespace,
-    port: Option<u16>,
     record: Latest<Record>,
 }
 
@@ -59,12 +61,12 @@ impl Node {
 }
 
 impl Record {
-    fn new(namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
+    fn new(namespace: &Namespace, node: &Node) -> Self {
         let definition = ServiceDefinition {
             id: CONSUL_SERVICE.into(),
             name: CONSUL_SERVICE.into(),
             address: node.address.clone(),
-            port: port.filter(|port| *port > 0),
+            port: Some(CONSUL_SERVICE_PORT),
             ..ServiceDefinition::default()
         };
         let (mut record, annotation) = definition.to_record(namespace, node);
@@ -76,11 +78,10 @@ impl Record {
 }
 
 impl Identity {
-    pub(in crate::agent) fn new(namespace: &Namespace, node: &Node, port: Option<u16>) -> Self {
+    pub(in crate::agent) fn new(namespace: &Namespace, node: &Node) -> Self {
         Self {
             namespace: namespace.clone(),
-            port,
-            record: Latest::new(Record::new(namespace, node, port)),
+            record: Latest::new(Record::new(namespace, node)),
         }
     }
 
@@ -89,8 +90,8 @@ impl Identity {
             address,
             ..self.node().clone()
         };
-        let node = if node.id.is_empty() { node } else { node.with_details() };
-        self.record.set(Record::new(&self.namespace, &node, self.port));
+        let node = node.with_details();
+        self.record.set(Record::new(&self.namespace, &node));
     }
 
     pub(in crate::agent) fn node(&self) -> &Node {

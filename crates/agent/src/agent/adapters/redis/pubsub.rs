@@ -81,9 +81,7 @@ impl Subscriptions {
                     .await
                 {
                     // A pattern may be meant for generated messages, which need no relay.
-                    Err(error) if is_pattern => {
-                        tracing::info!(target: "roster::agent::redis", %error, "a pattern only receives generated messages");
-                    }
+                    Err(Error::Outdated) if is_pattern => relay.admit_early_subscriber(),
                     result => result?,
                 }
             }

@@ -1,8 +1,16 @@
 //! Carries the messages of PUBLISH to the subscribers of all agents. Each message is a write to one stored key, which
-//! an agent watches once it has had a subscriber. If the agent's token has no grant on that key, messages only reach
-//! the subscribers of this agent.
+//! an agent watches once it has had a subscriber. If the agent's token has no grant on that key, publishing and
+//! subscribing fail.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -18,13 +26,11 @@ use crate::{
     agent::{
         backend::{
             Backend, Feed, Reader, Topic,
-            denial::Denial,
             keys::{Update, put_operation},
         },
         error::{Error, Result},
     },
     model::KeyRange,
-    throttle::Throttle,
     wire::etcd::TxnRequest,
 };
 
@@ -32,7 +38,6 @@ const KEY: &str = "/redis/message";
 /// A subscriber that falls behind by more messages is disconnected.
 const BACKLOG: usize = 1_024;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Message {
@@ -58,8 +63,8 @@ pub(in crate::agent) struct Relay {
     wanted: Notify,
     /// The number of this agent's subscribers to each channel, and to each pattern.
     counts: Mutex<BTreeMap<(Topic, String), usize>>,
-    write_denial: Mutex<Option<Denial>>,
-    warnings: Throttle,
+    /// True if a subscription has begun before the watch.
+    has_early_subscribers: AtomicBool,
 }
 
 impl Default for Relay {
@@ -69,8 +74,7 @@ impl Default for Relay {
             status: watch::Sender::new(Status::Starting),
             wanted: Notify::new(),
             counts: Mutex::default(),
-            write_denial: Mutex::default(),
-            warnings: Throttle::new(WARNING_INTERVAL),
+            has_early_subscribers: AtomicBool::new(false),
         }
     }
 }
@@ -83,10 +87,13 @@ impl Relay {
             text: text.into(),
             revision: backend.snapshot()?.changed_at.as_i64(),
         };
-        let is_stored = self.store(backend, &message).await?;
-        // Without a watch, a stored message wouldn't come back.
-        if !is_stored || *self.status.borrow() == Status::NotAllowed {
-            self.deliver(message);
+        let request = TxnRequest {
+            success: vec![put_operation(KEY, json!(message).to_string(), 0)],
+            ..Default::default()
+        };
+        match backend.keys().run_once(request).await {
+            Err(error) if error.is_not_allowed() => return Err(missing_grant()),
+            result => drop(result?),
         }
         let (counts, exact) = (self.counts.lock(), Topic::channel(channel));
         let of_topic = |topic| {
@@ -97,33 +104,6 @@ impl Relay {
         let candidates = Topic::of_message(channel).flat_map(of_topic);
         let matching = candidates.filter(|((topic, name), _)| *topic == exact || matches_glob(name, channel));
         Ok(matching.map(|(_, count)| count).sum())
-    }
-
-    /// Writes the message to the key. Returns false if the token may not.
-    async fn store(&self, backend: &Backend, message: &Message) -> Result<bool> {
-        let was_denied = match &*self.write_denial.lock() {
-            Some(denial) if denial.holds(backend) => return Ok(false),
-            Some(denial) => denial.is_for_current_token(backend),
-            None => false,
-        };
-        let request = TxnRequest {
-            success: vec![put_operation(KEY, json!(message).to_string(), 0)],
-            ..Default::default()
-        };
-        let denial = Denial::of_next_call(backend);
-        match backend.keys().run_once(request).await {
-            Ok(_) => {
-                *self.write_denial.lock() = None;
-                Ok(true)
-            }
-            // Messages within the agent don't need the cluster.
-            Err(error) if error.is_not_allowed() || was_denied => {
-                *self.write_denial.lock() = Some(denial);
-                self.log_missing_grant();
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
     }
 
     pub(super) fn count_subscriber(&self, is_pattern: bool, name: &str, change: isize) {
@@ -143,45 +123,56 @@ impl Relay {
 
     /// Waits until inboxes get all later messages.
     pub(super) async fn start(&self, limit: Duration) -> Result<()> {
+        // The token may have gained the grant.
+        self.status.send_modify(|status| {
+            if *status == Status::NotAllowed {
+                *status = Status::Starting;
+            }
+        });
         self.wanted.notify_one();
         let mut status = self.status.subscribe();
-        drop(timeout(limit, status.wait_for(|status| *status != Status::Starting)).await);
-        match *self.status.borrow() {
-            Status::Starting => Err(Error::Outdated),
-            Status::Watching => Ok(()),
-            Status::NotAllowed => {
-                self.log_missing_grant();
-                Ok(())
-            }
+        let settled = timeout(limit, status.wait_for(|status| *status != Status::Starting)).await;
+        match settled {
+            Ok(Ok(status)) if *status == Status::Watching => Ok(()),
+            Ok(Ok(_)) => Err(missing_grant()),
+            _ => Err(Error::Outdated),
         }
+    }
+
+    /// Notes a subscription that goes ahead although [`Self::start`] has timed out. It may miss messages, so the
+    /// subscribers are disconnected once the cluster responds.
+    pub(super) fn admit_early_subscriber(&self) {
+        self.has_early_subscribers.store(true, Ordering::Relaxed);
     }
 
     pub(in crate::agent) async fn run(&self, backend: &Backend) -> Infallible {
         self.wanted.notified().await;
         loop {
-            let denial = Denial::of_next_call(backend);
             let Err(error) = self.follow(backend).await;
-            let status = if error.is_not_allowed() || *self.status.borrow() == Status::NotAllowed {
-                Status::NotAllowed
+            if error.is_not_allowed() {
+                self.set_status(Status::NotAllowed);
+                // Each rejected call adds a line to a node's audit log, so only a new subscriber causes another.
+                self.wanted.notified().await;
             } else {
-                Status::Starting
-            };
-            if self.status.send_replace(status) == Status::Watching {
-                self.messages.publish(&None, None);
-            }
-            sleep(RETRY_DELAY).await;
-            while error.is_not_allowed() && denial.holds(backend) {
+                self.set_status(Status::Starting);
                 sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    async fn follow(&self, backend: &Backend) -> Result<Infallible> {
-        let mut watch = backend.keys().watch(&KeyRange::new(KEY.as_bytes(), &[]), 0).await?;
-        if self.status.send_replace(Status::Watching) == Status::NotAllowed {
-            // The subscribers have missed the messages of other agents.
+    /// Changes the status, and disconnects the subscribers if they may have missed messages.
+    fn set_status(&self, status: Status) {
+        if status != Status::Starting && self.has_early_subscribers.swap(false, Ordering::Relaxed) {
             self.messages.publish(&None, None);
         }
+        if self.status.send_replace(status) == Status::Watching {
+            self.messages.publish(&None, None);
+        }
+    }
+
+    async fn follow(&self, backend: &Backend) -> Result<Infallible> {
+        let mut watch = backend.keys().watch(&KeyRange::new(KEY.as_bytes(), &[]), 0).await?;
+        self.set_status(Status::Watching);
         loop {
             let events = match watch.next().await? {
                 Update::Events(events) => events,
@@ -206,13 +197,11 @@ impl Relay {
         let topics = Topic::of_message(&message.channel).collect();
         self.messages.publish(&Some(Arc::new(message)), Some(&topics));
     }
+}
 
-    fn log_missing_grant(&self) {
-        if self.warnings.allow() {
-            tracing::warn!(
-                target: "roster::agent::redis",
-                "Redis messages stay within this agent: its token lacks a write grant on the key {KEY}"
-            );
-        }
-    }
+fn missing_grant() -> Error {
+    Error::Forbidden(format!(
+        "messages travel through the key {KEY}, on which the agent's token has no grant: give the agent a token from \
+         `roster auth token create NAME … --write-keys {KEY}`"
+    ))
 }

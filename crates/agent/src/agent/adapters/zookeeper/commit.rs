@@ -65,6 +65,7 @@ impl Committer<'_> {
                 mounts: &self.context.config.mounts,
                 snapshot,
                 stored,
+                stores_nodes: true,
                 session: self.fence.map(|fence| fence.lease_id),
             };
             let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease), SystemTime::now());

@@ -221,6 +221,7 @@ pub(super) mod tests {
             mounts: &Mounts::new(Vec::new()).unwrap(),
             snapshot: &Snapshot::default(),
             stored,
+            stores_nodes: true,
             session: None,
         };
         test(&mut Draft::new(base, 7, UNIX_EPOCH))

@@ -261,8 +261,8 @@ impl<'a> Handler<'a> {
     }
 
     async fn write(&mut self, operation: &Operation) -> RequestResult<Writer> {
-        let result = if self.position.is_for_own_parent(operation) {
-            self.position.write_own_parent(operation)
+        let result = if let Some(code) = self.position.tree_and_watches().0.refuse_parent_write(operation) {
+            Err(code)
         } else if let Some(result) = Box::pin(self.write_in_batch(operation)).await? {
             result
         } else {
@@ -389,11 +389,12 @@ fn log_rejection(result: &RequestResult<Writer>) {
     let Err(reason) = result else {
         let cause = match result {
             Ok(Err(ErrorCode::InvalidAcl)) => {
-                "the only supported ACL gives all permissions to world:anyone, or on a closed agent to the creator"
+                "Roster enforces no ACLs, so give all permissions to world:anyone; to let the grants of tokens replace the \
+                 creator's own ACL, start the agent with --zookeeper-acls-as-grants"
             }
             _ => {
-                "sequential nodes, containers and multi need --keys; TTL nodes, SASL, children of instances and a multi \
-                  on an existing instance are not supported"
+                "sequential nodes, containers, multi and deleting a parent of instances need --keys; TTL nodes, SASL, \
+                 children of instances and a multi on an existing instance are not supported"
             }
         };
         return tracing::warn!(target: "roster::agent::zookeeper", "rejecting a ZooKeeper request: {cause}");

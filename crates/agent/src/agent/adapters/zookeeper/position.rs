@@ -5,19 +5,15 @@
 use std::sync::Arc;
 
 use super::{
-    path,
-    reply::{ErrorCode, Event, Written},
     store::{NodeStore, StoredChange},
     stored::StoredNodes,
-    tree::{Tree, mounts_below},
-    watches::{Changes, Watches, out_of_memory},
-    wire::{Action, Operation},
+    tree::Tree,
+    watches::{Changes, Watches},
 };
 use crate::{
     agent::{
         backend::{Reader, Received, Snapshot, Topic, Transition},
         error::{Error, Result},
-        limits::memory::{Reservation, reserve_watch},
         shared::context::Context,
     },
     model::LeaseId,
@@ -28,9 +24,8 @@ pub(super) struct Position<'a> {
     nodes: Option<&'a NodeStore>,
     session: LeaseId,
     pub(super) snapshot: Arc<Snapshot>,
-    /// Without `--keys`, these are the parents of instances that this connection has created.
+    /// Empty without `--keys`.
     pub(super) stored: Arc<StoredNodes>,
-    own_parents: Vec<Reservation>,
     pub(super) watches: Watches,
 }
 
@@ -42,7 +37,6 @@ impl<'a> Position<'a> {
             session,
             snapshot: context.backend.snapshot()?,
             stored: Arc::default(),
-            own_parents: Vec::new(),
             watches: Watches::new(Changes {
                 instances: context.backend.feeds().zookeeper.reader(),
                 stored: nodes.map(NodeStore::reader),
@@ -55,6 +49,7 @@ impl<'a> Position<'a> {
             mounts: &self.context.config.mounts,
             snapshot: &self.snapshot,
             stored: &self.stored,
+            stores_nodes: self.nodes.is_some(),
             session: Some(self.session),
         };
         (tree, &mut self.watches)
@@ -126,55 +121,5 @@ impl<'a> Position<'a> {
             watches.fire_for_stored(tree);
         }
         Ok(())
-    }
-
-    /// Returns true if the operation creates or deletes a parent of instances, which the agent can't store.
-    pub(super) fn is_for_own_parent(&self, operation: &Operation) -> bool {
-        let has_action = match operation.action {
-            Action::Create { mode, .. } => !mode.is_sequential,
-            Action::Delete { .. } => true,
-            _ => false,
-        };
-        let mut mounts = mounts_below(&self.context.config.mounts, &operation.path);
-        self.nodes.is_none() && has_action && mounts.next().is_some()
-    }
-
-    /// Creates or deletes such a parent for this connection alone.
-    pub(super) fn write_own_parent(&mut self, Operation { path, action }: &Operation) -> Result<Written, ErrorCode> {
-        let (tree, _) = self.tree_and_watches();
-        let (existed, is_empty) = (tree.exists(path), tree.unsorted_children(path).next().is_none());
-        let (revision, stored) = (self.zxid().max(1), Arc::make_mut(&mut self.stored));
-        let event = if matches!(action, Action::Delete { .. }) {
-            is_empty.then_some(()).ok_or(ErrorCode::NotEmpty)?;
-            stored.remove(path);
-            Event::Deleted
-        } else if existed {
-            return Err(ErrorCode::NodeExists);
-        } else {
-            self.own_parents
-                .push(reserve_watch(path, self.own_parents.len()).ok_or_else(out_of_memory)?);
-            for path in path::self_and_ancestors(path) {
-                if stored.get(path).is_none() {
-                    stored.insert(path, revision);
-                }
-            }
-            Event::Created
-        };
-        let (tree, watches) = self.tree_and_watches();
-        if tree.exists(path) != existed {
-            watches.fire(event, path);
-        }
-        match action {
-            // The client must not believe that it owns the node, or that its data is stored.
-            Action::Create { data, mode, .. }
-                if mode.is_ephemeral || data.as_ref().is_some_and(|it| !it.is_empty()) =>
-            {
-                Err(ErrorCode::NodeExists)
-            }
-            _ => Ok(Written {
-                path: path.clone(),
-                stat: tree.node(path).unwrap_or_default().stat,
-            }),
-        }
     }
 }

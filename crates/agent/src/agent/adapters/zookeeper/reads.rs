@@ -98,7 +98,7 @@ impl Position<'_> {
                 mounts: tree.mounts,
                 access: &access,
             };
-            tree.exists(&path).then_some(()).ok_or(ErrorCode::NoNode)?;
+            tree.node(&path).ok_or(ErrorCode::NoNode)?;
             let visible = tree.descendants(&path).filter(|path| permissions.shows(path));
             Ok(Writer::default().length(visible.count()))
         })
@@ -126,12 +126,14 @@ impl Position<'_> {
     ) -> RequestResult<Writer> {
         let (tree, _) = self.tree_and_watches();
         let (mounts, session) = (tree.mounts.clone(), tree.session);
+        let stores_nodes = tree.stores_nodes;
         let (snapshot, stored) = (Arc::clone(&self.snapshot), Arc::clone(&self.stored));
         scan(move || {
             work(Tree {
                 mounts: &mounts,
                 snapshot: &snapshot,
                 stored: &stored,
+                stores_nodes,
                 session,
             })
         })

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use super::{
     other_data,
     path::{self, ROOT},
-    reply::{Stat, to_version},
+    reply::{ErrorCode, Stat, to_version},
     stored::StoredNodes,
     version,
+    wire::{Action, Operation},
 };
 use crate::{
     agent::backend::Snapshot,
@@ -28,6 +29,8 @@ pub(super) struct Tree<'a> {
     pub(super) mounts: &'a Mounts,
     pub(super) snapshot: &'a Snapshot,
     pub(super) stored: &'a StoredNodes,
+    /// False without `--keys`.
+    pub(super) stores_nodes: bool,
     /// The reader, which also sees its own drained nodes.
     pub(super) session: Option<LeaseId>,
 }
@@ -76,12 +79,29 @@ impl<'a> Tree<'a> {
         path == ROOT || mounts_below(self.mounts, path).any(is_in_use) || self.instance(path).is_some()
     }
 
+    /// Returns true if the node is among the children of its parent.
     pub(super) fn exists(self, path: &str) -> bool {
         self.stored.get(path).is_some() || self.is_implied(path)
     }
 
+    /// Clients create the parents of an instance first. An agent that can't store them shows all that are possible.
+    fn is_fixed_parent(self, path: &str) -> bool {
+        !self.stores_nodes && mounts_below(self.mounts, path).next().is_some()
+    }
+
+    /// Returns the error for an operation that would create or delete a parent that always exists.
+    pub(super) fn refuse_parent_write(self, Operation { path, action }: &Operation) -> Option<ErrorCode> {
+        match action {
+            _ if !self.is_fixed_parent(path) => None,
+            Action::Create { mode, .. } if !mode.is_sequential => Some(ErrorCode::NodeExists),
+            Action::Delete { .. } if self.unsorted_children(path).next().is_some() => Some(ErrorCode::NotEmpty),
+            Action::Delete { .. } => Some(ErrorCode::Unimplemented),
+            _ => None,
+        }
+    }
+
     pub(super) fn node(self, path: &str) -> Option<Node> {
-        self.exists(path).then(|| self.describe(path))
+        (self.is_fixed_parent(path) || self.exists(path)).then(|| self.describe(path))
     }
 
     /// Like [`Self::node`], but includes a service without instances, so that a watch of its children outlasts them.

@@ -135,7 +135,7 @@ impl Watches {
     }
 
     /// Fires the watches of a node, and then those of its parent.
-    pub(super) fn fire(&mut self, event: Event, path: &str) {
+    fn fire(&mut self, event: Event, path: &str) {
         let once: &[_] = match event {
             Event::Created | Event::DataChanged => &[WatchKind::Data],
             Event::Deleted => &[WatchKind::Data, WatchKind::Children],
