@@ -25,7 +25,6 @@ services:
     volumes: ["n1-tls:/etc/roster-tls:ro"]
   # Creates the CA on its first run, renews the certificates on every run, and exits. The certificates are valid
   # for a year. Only this service mounts the CA's key. It also creates the agent's token file, with an invalid token.
-  # It records the agent's access, which is closed for new volumes, and open for those that have been used without it.
   certs:
     image: ${ROSTER_IMAGE:-roster:local}
     pull_policy: never
@@ -37,25 +36,15 @@ services:
       - sh
       - -ec
       - |
-        access=closed
-        if [ -e /certs/ca.crt ] || [ -e /var/lib/roster/services.json ]; then access=open; fi
-        if [ -e /agent/access ]; then access=$$(cat /agent/access); fi
-        access=$${ROSTER_AGENT_ACCESS:-$$access}
-        case $$access in
-          open | migrating | closed) echo "$$access" >/agent/access ;;
-          *) echo "invalid ROSTER_AGENT_ACCESS: expected open, migrating or closed" >&2; exit 2 ;;
-        esac
         roster cert /certs n1=n1 n2=n2 n3=n3
         chown -R roster /certs/n1 /certs/n2 /certs/n3
         install -m 644 /certs/ca.crt /agent
-        if [ "$$access" != open ]; then
-          roster cert /certs --agent agent=agent
-          install -m 600 -o roster /certs/agents/agent/tls.crt /certs/agents/agent/tls.key /agent
-        fi
+        roster cert /certs --agent agent=agent
+        install -m 600 -o roster /certs/agents/agent/tls.crt /certs/agents/agent/tls.key /agent
+        [ -z "$$ROSTER_AGENT_ACCESS" ] || rm -f /agent/access
         [ -e /token/token ] || echo missing | install -m 600 -o roster /dev/stdin /token/token
     volumes:
       - ca:/certs
-      - agent:/var/lib/roster:ro
       - agent-tls:/agent
       - agent-token:/token
       - n1-tls:/certs/n1
@@ -69,7 +58,8 @@ services:
     <<: *node
     extends: {file: docker-compose.yml, service: n3}
     volumes: ["n3-tls:/etc/roster-tls:ro"]
-  # A closed agent's callers need TLS and tokens. DNS has neither, and only shows the services in ROSTER_DNS_ALLOW.
+  # The agent's callers need TLS and tokens. DNS has neither, and only shows the services in ROSTER_DNS_ALLOW.
+  # Roster 0.4.0 has left the file `access`, which says whether the agent was open.
   agent:
     extends: {file: docker-compose.yml, service: agent}
     depends_on:
@@ -78,16 +68,13 @@ services:
       - sh
       - -ec
       - |
-        access=$$(cat /etc/roster-tls/access)
-        tls=--client-tls=/etc/roster-tls
-        if [ "$$1" = agent ]; then
-          case $$access in
-            open) dns=$$ROSTER_DNS_ALLOW ;;
-            migrating) dns=$$ROSTER_DNS_ALLOW; set -- "$$@" $$tls --tls-optional --anonymous=write ;;
-            *) dns=$${ROSTER_DNS_ALLOW:-consul}; set -- "$$@" $$tls ;;
-          esac
-        fi
-        exec roster "$$@" $${dns:+"--dns-allow=$$dns"}
+        [ "$$1" = agent ] || exec roster "$$@"
+        case $${ROSTER_AGENT_ACCESS:-$$(cat /etc/roster-tls/access 2>/dev/null || echo closed)} in
+          closed) dns=$${ROSTER_DNS_ALLOW:-consul} ;;
+          migrating) dns=$$ROSTER_DNS_ALLOW; set -- "$$@" --tls-optional --anonymous=write ;;
+          *) echo "set ROSTER_AGENT_ACCESS to closed, or to migrating while callers lack TLS or tokens" >&2; exit 2 ;;
+        esac
+        exec roster "$$@" --client-tls=/etc/roster-tls $${dns:+"--dns-allow=$$dns"}
       - sh
     environment:
       # Makes Compose restart the agent when the access changes.

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use tonic::Code;
 
 use crate::{
-    agent::{Agent, Settings},
+    agent::{Agent, Config, Settings, StartError},
     file_limit,
     model::Namespace,
     telemetry,
@@ -22,6 +22,8 @@ use crate::{
 };
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Is short, because a restart must leave time to renew the leases.
+const START_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -56,6 +58,7 @@ impl AgentArgs {
             Some(path) => self.settings.with_file(path).map_err(Failure::Usage)?,
             None => self.settings,
         };
+        let settings = settings.with_default_data_dir().map_err(Failure::Usage)?;
         let filter = telemetry::parse_filter(settings.log.as_deref().unwrap_or_default());
         let filter = filter.map_err(|error| Failure::Usage(format!("--log: {error}")))?;
         let namespace = session.namespace.as_deref().map(Namespace::parse).transpose();
@@ -72,9 +75,7 @@ impl AgentArgs {
         result.map_err(|error| Failure::Other(format!("cannot start logging: {error}")))?;
         telemetry::abort_on_panic();
         if self.dry_run {
-            let result = read_grants(&session.client)
-                .await
-                .and_then(|grants| Agent::dry_run(&config, &session.client, grants.as_deref()).map_err(Failure::Other));
+            let result = dry_run(&config, &session.client).await;
             telemetry::flush();
             return result;
         }
@@ -82,6 +83,12 @@ impl AgentArgs {
             let address = wait_for_address(session.client.endpoints()).await;
             config = validate(address.to_string())?.with_detected_address(address);
         }
+        Agent::check_upgrade(&config, &session.client)
+            .await
+            .map_err(|error| to_failure(&error))?;
+        // An agent outwaits a cluster that is down, and a token that hasn't been installed yet.
+        let caller = session.client.with_timeout(START_CHECK_TIMEOUT).caller().await;
+        let grants = caller.ok().map(|caller| caller.grants);
         file_limit::raise_limit();
         let mut signals = Signals::interrupts()?;
         // Many agents are configured with the same endpoints, so start with a random node to spread the load.
@@ -89,8 +96,10 @@ impl AgentArgs {
             random_start: true,
             ..session.client.options().clone()
         };
-        let agent = Agent::start(config, Client::new(session.client.endpoints().clone(), options)).await;
-        let agent = agent.map_err(|error| Failure::Other(error.to_string()))?;
+        let client = Client::new(session.client.endpoints().clone(), options);
+        let agent = Agent::start(config, client, grants.as_deref())
+            .await
+            .map_err(|error| to_failure(&error))?;
         let reload = agent.reloader();
         let stop = async {
             while signals.next().await == Signal::HUP {
@@ -104,6 +113,17 @@ impl AgentArgs {
         telemetry::flush();
         Ok(())
     }
+}
+
+fn to_failure(error: &StartError) -> Failure {
+    Failure::Other(error.to_string())
+}
+
+async fn dry_run(config: &Config, client: &Client) -> Result<(), Failure> {
+    let grants = read_grants(client).await?;
+    Agent::dry_run(config, client, grants.as_deref())
+        .await
+        .map_err(|error| to_failure(&error))
 }
 
 /// Fails if the cluster refuses the agent, which would then never become ready. An agent outwaits a cluster that is down.

@@ -32,7 +32,7 @@ const SERVICE_ORDER: Order = &[
 ];
 
 const AGENT_ORDER: Order = &[
-    &["consul_model", "protocol"],
+    &["anonymous", "consul_model", "protocol"],
     &["error"],
     &["import"],
     &["policy", "service_settings"],

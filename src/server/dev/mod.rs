@@ -249,7 +249,7 @@ async fn start_agent(
         .join(",")
         .parse()
         .expect("the nodes have valid addresses");
-    let agent = Agent::start(config, Client::new(endpoints, options)).await?;
+    let agent = Agent::start(config, Client::new(endpoints, options), None).await?;
     let addresses = agent.addresses().into_iter();
     cluster
         .protocols

@@ -16,7 +16,18 @@ impl Caller {
 
 // Caller-supplied values are logged with `Debug`, so that line breaks and terminal control sequences are escaped.
 impl Inner {
+    /// Returns true if an agent asks what its callers without a token may do, as each agent does once a second.
+    pub(super) fn is_question_of_agent(&self) -> bool {
+        matches!(self.identity, Identity::Anonymous(_))
+            && self.on_behalf_of.is_some()
+            && !self.has_credential
+            && self.method.path() == "/roster.v1.Auth/GetCaller"
+    }
+
     pub(super) fn audit_rejection(&self, error: &ApiError) {
+        if self.is_question_of_agent() {
+            return;
+        }
         let Some(omitted) = self.connection.limits.logs.audit_rejections.admit() else {
             return;
         };

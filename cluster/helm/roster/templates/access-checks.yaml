@@ -20,14 +20,22 @@
 
 {{- $agents := .Values.agents }}
 {{- if $agents.enabled }}
-  {{- $mustChoose := and $tls.secret (include "roster.isClosedByDefault" .) }}
-  {{- if or (and $agents.tlsSecret $agents.insecure) (and $mustChoose (not $agents.tlsSecret) (not $agents.insecure)) }}
-    {{- fail "set either agents.tlsSecret, or agents.insecure=true to let every pod do all that the agents' token allows" }}
+  {{- if or (and $agents.tlsSecret $agents.insecure) (and $tls.secret (not $agents.tlsSecret) (not $agents.insecure)) }}
+    {{- fail "set either agents.tlsSecret, or agents.insecure=true to let the agents' callers send their tokens in plain text" }}
+  {{- end }}
+  {{- /* Only the open agents of an earlier chart have an emptyDir. With a hostPath, the agent checks this itself. */}}
+  {{- if and $agents.tokenSecret (not $agents.tlsSecret) (not $agents.anonymous) }}
+    {{- $running := lookup "apps/v1" "DaemonSet" .Release.Namespace (print .Release.Name "-agent") }}
+    {{- range dig "spec" "template" "spec" "volumes" list $running }}
+      {{- if and (eq .name "data") (hasKey . "emptyDir") }}
+        {{- fail "the agents would now give callers without a token only what the cluster gives them: set agents.anonymous to write until all callers have tokens, or else to none" }}
+      {{- end }}
+    {{- end }}
   {{- end }}
   {{- if and $agents.tlsOptional (not $agents.tlsSecret) }}
     {{- fail "agents.tlsOptional needs agents.tlsSecret" }}
   {{- end }}
-  {{- $anonymous := $agents.anonymous | default (ternary "write" "none" (empty $agents.tlsSecret)) }}
+  {{- $anonymous := $agents.anonymous | default (ternary "" "none" (empty $agents.tlsSecret)) }}
   {{- if and (has "dns" $agents.protocols) (eq $anonymous "none") (not $agents.dnsAllow) }}
     {{- fail "agents.dnsAllow is missing: DNS has no tokens, so list the services that it may show, or turn it off" }}
   {{- end }}

@@ -3,6 +3,8 @@
 {{- $name := print .Release.Name "-agent" }}
 {{- $labels := include "roster.labels" (list . "agent") }}
 {{- $ports := dict "consul" 8500 "dns" 8600 "eureka" 8761 "redis" 6379 "zookeeper" 2181 }}
+{{- /* Consul's registrations must outlast the pod. The other protocols keep their state in the cluster. */}}
+{{- $hasData := or $agents.hostPath (has "consul" $agents.protocols) }}
 {{- $source := ternary "voter" "replica" (empty .Values.replicas.count) }}
 apiVersion: v1
 kind: Service
@@ -34,17 +36,31 @@ spec:
       annotations: {{ merge (dict "checksum/config" (sha256sum $agents.extraConfig)) .Values.podAnnotations | toJson }}
     spec:
       {{- include "roster.pod" (list . $agents) | nindent 6 }}
+      {{- if and $hasData (not $agents.hostPath) }}
+      initContainers:
+        # The kubelet creates a host's directory for root, and doesn't apply fsGroup to it.
+        - name: own-data
+          {{- $container := include "roster.container" (list . $agents) | fromYaml }}
+          {{- $asRoot := dict "runAsUser" 0 "runAsNonRoot" false "capabilities" (dict "drop" (list "ALL") "add" (list "CHOWN")) }}
+          {{- range $key, $value := $asRoot }}{{ $_ := set $container.securityContext $key $value }}{{ end }}
+          {{- toYaml $container | nindent 10 }}
+          command: [chown, {{ .Values.podSecurityContext.runAsUser | default 7400 | int | quote }}, /var/lib/roster]
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/roster}
+      {{- end }}
       containers:
         - name: agent
           {{- include "roster.container" (list . $agents) | nindent 10 }}
           env:
             - {name: HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: ROSTER_ENDPOINTS, value: {{ include "roster.addresses" (list . $source 7400) | quote }}}
+            - {name: ROSTER_ENDPOINTS, value: {{ include "roster.endpoints" (list . $source) | quote }}}
             {{- include "roster.clientEnv" (list . $agents) | indent 12 }}
           args:
             - agent
             - --name=$(HOST)
+            {{- if $hasData }}
             - --data-dir=/var/lib/roster/agent
+            {{- end }}
             - --config=/etc/roster/agent.toml
             - --datacenter={{ .Values.datacenter }}
             - --allowed-host={{ include "roster.hosts" (list . $name) }}
@@ -84,7 +100,9 @@ spec:
             periodSeconds: 2
             failureThreshold: 300
           volumeMounts:
+            {{- if $hasData }}
             - {name: data, mountPath: /var/lib/roster}
+            {{- end }}
             - {name: config, mountPath: /etc/roster, readOnly: true}
             - {name: client, mountPath: /etc/roster-client, readOnly: true}
             {{- if $agents.tlsSecret }}
@@ -99,12 +117,11 @@ spec:
         - {name: {{ $volume }}, projected: {defaultMode: 0440, sources: [{secret: {name: {{ quote . }}}}]}}
         {{- end }}
         {{- end }}
-        - name: data
-          {{- with $agents.hostPath }}
-          hostPath: {path: {{ quote . }}, type: Directory}
-          {{- else }}
-          emptyDir: {}
-          {{- end }}
+        {{- if $agents.hostPath }}
+        - {name: data, hostPath: {path: {{ quote $agents.hostPath }}, type: Directory}}
+        {{- else if $hasData }}
+        - {name: data, hostPath: {path: /var/lib/roster-agents/{{ .Release.Namespace }}/{{ .Release.Name }}, type: DirectoryOrCreate}}
+        {{- end }}
         - name: config
           configMap: {name: {{ quote .Release.Name }}, items: [{key: agent.toml, path: agent.toml}]}
         {{- include "roster.clientVolume" (list . $agents) | nindent 8 }}

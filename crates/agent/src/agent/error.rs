@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::PathBuf};
 
 use tonic::Code;
 
-use super::protocol::Protocol;
+use super::{anonymous::Level, protocol::Protocol};
 use crate::wire::{Reason, WriteOutcome, etcd_errors};
 
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -58,6 +58,18 @@ impl From<roster_client::Error> for Error {
 }
 
 impl Error {
+    /// Returns the error for a caller that lacks a token. It is temporary while the level isn't known.
+    pub(super) fn without_token(level: Level) -> Self {
+        match level {
+            Level::Known(_) => Self::NoToken,
+            Level::Unknown => Self::NotLoaded,
+            Level::Undecided => Self::Failed(
+                "nobody has chosen what callers without a token may do: send a token, or run `roster auth anonymous`"
+                    .into(),
+            ),
+        }
+    }
+
     pub(super) fn reason(&self) -> Option<Reason> {
         match self {
             Self::Call(error) => error.reason(),
@@ -139,6 +151,9 @@ pub enum StartError {
     },
     #[error("{0}")]
     InvalidService(String),
+    /// The agent would give its callers more than Consul did, or less than they need.
+    #[error("{0}")]
+    Access(String),
     #[error("cannot start the agent's threads: {0}")]
     Threads(#[source] io::Error),
     #[error("--client-tls: {0}")]

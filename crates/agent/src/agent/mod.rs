@@ -11,7 +11,7 @@
 //! backend           the only way for the rows above to read and write; writes wait for the copy to catch up
 //! copy              a watched view of the registry, and of each remote datacenter that the nodes mirror
 //! limits            connections, memory and budgets
-//! config, service_settings, policy, import, error, protocol, consul_model
+//! config, service_settings, policy, anonymous, import, error, protocol, consul_model
 //! ```
 //!
 //! Adapters only translate between protocols. They store no instances, and don't depend on each other or on server
@@ -22,6 +22,7 @@
 //! writes for local services run on the caller's runtime.
 
 mod adapters;
+mod anonymous;
 mod backend;
 mod config;
 mod consul_model;

@@ -27,7 +27,6 @@ pub(crate) use self::{
     probe::{Probe, ProbeTls},
     reach::Reach,
     tls::validate_server_name,
-    tracker::FLAPPING_REASON,
 };
 use self::{connection::NO_FILE_DESCRIPTORS, tracker::Tracker};
 pub use self::{

@@ -15,7 +15,7 @@ const HOLD_DOWN_MIN: Duration = Duration::from_secs(60);
 /// The maximum duration of a hold-down period for a flapping instance. The duration resets to [`HOLD_DOWN_MIN`] once
 /// this much time has passed since the last period ended.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(600);
-pub(crate) const FLAPPING_REASON: &str = "flapping";
+const FLAPPING_REASON: &str = "flapping";
 
 #[derive(Debug)]
 pub(super) struct Tracker {

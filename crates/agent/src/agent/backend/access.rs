@@ -3,9 +3,12 @@
 
 use std::{fmt::Display, future::pending, sync::Arc};
 
+use tokio_util::sync::CancellationToken;
+
 use super::token_cache::KnownToken;
 use crate::{
     agent::{
+        anonymous::Level,
         error::{Error, Result},
         import::overlaps,
         policy::Policy,
@@ -19,16 +22,18 @@ pub(in crate::agent) struct Access(Identity);
 
 #[derive(Clone)]
 enum Identity {
-    Anonymous(Option<Role>),
+    /// The level when the caller arrived, and the token that tells when it has been lowered.
+    Anonymous(Level, Option<CancellationToken>),
     Token(Arc<KnownToken>),
 }
 
 impl Access {
     /// For the writes that the agent decides on itself.
-    pub(in crate::agent) const OF_AGENT: Self = Self(Identity::Anonymous(Some(Role::Write)));
+    pub(in crate::agent) const OF_AGENT: Self = Self(Identity::Anonymous(Level::OPEN, None));
 
     pub(in crate::agent) fn anonymous(policy: &Policy) -> Self {
-        Self(Identity::Anonymous(policy.anonymous))
+        let (level, end) = policy.anonymous.level_with_end();
+        Self(Identity::Anonymous(level, Some(end)))
     }
 
     pub(super) fn of_token(token: Arc<KnownToken>) -> Self {
@@ -38,14 +43,14 @@ impl Access {
     pub(in crate::agent) fn token_name(&self) -> Option<&str> {
         match &self.0 {
             Identity::Token(token) => Some(&token.name),
-            Identity::Anonymous(_) => None,
+            Identity::Anonymous(..) => None,
         }
     }
 
     pub(super) fn secret_hash(&self) -> Option<SecretHash> {
         match &self.0 {
             Identity::Token(token) => Some(token.hash),
-            Identity::Anonymous(_) => None,
+            Identity::Anonymous(..) => None,
         }
     }
 
@@ -56,24 +61,27 @@ impl Access {
     /// Fails if the caller may do nothing at all, because its token is missing or has ended.
     pub(in crate::agent) fn require_login(&self) -> Result<()> {
         match &self.0 {
-            Identity::Anonymous(None) => Err(Error::NoToken),
+            Identity::Anonymous(level, _) if level.role().is_none() => Err(Error::without_token(*level)),
+            Identity::Anonymous(_, Some(end)) if end.is_cancelled() => Err(Error::NoToken),
             Identity::Token(token) if token.end.is_cancelled() => Err(Error::UnknownToken),
             _ => Ok(()),
         }
     }
 
-    /// Waits until the caller's token has been revoked, or has expired.
+    /// Waits until the caller's token has been revoked or has expired, or until callers without one may do less.
     pub(in crate::agent) async fn ended(&self) -> Error {
-        match &self.0 {
-            Identity::Token(token) => token.end.cancelled().await,
-            Identity::Anonymous(_) => pending().await,
-        }
-        Error::UnknownToken
+        let (end, error) = match &self.0 {
+            Identity::Token(token) => (&token.end, Error::UnknownToken),
+            Identity::Anonymous(_, Some(end)) => (end, Error::NoToken),
+            Identity::Anonymous(_, None) => return pending().await,
+        };
+        end.cancelled().await;
+        error
     }
 
     fn has_grant(&self, role: Role, covers: impl Fn(&Grant) -> bool) -> bool {
         match &self.0 {
-            Identity::Anonymous(own) => *own >= Some(role),
+            Identity::Anonymous(level, _) => level.role() >= Some(role),
             Identity::Token(token) => {
                 let mut grants = token.grants.iter().filter(|grant| grant.role() >= role);
                 grants.any(|grant| matches!(grant, Grant::Admin) || covers(grant))
@@ -120,7 +128,7 @@ impl Access {
     pub(in crate::agent) fn readable_parts(&self, ranges: &[KeyRange]) -> Vec<KeyRange> {
         let patterns = match &self.0 {
             _ if self.has_key_grant(Role::Read, |it| *it == Pattern::ALL) => return ranges.into(),
-            Identity::Anonymous(_) => return Vec::new(),
+            Identity::Anonymous(..) => return Vec::new(),
             Identity::Token(token) => token.grants.iter().filter_map(|grant| match grant {
                 Grant::Keys(_, pattern) => Some(pattern),
                 _ => None,

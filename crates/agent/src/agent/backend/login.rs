@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     agent::{
+        anonymous::Level,
         error::{Error, Result},
         policy::Policy,
     },
@@ -47,10 +48,18 @@ impl Backend {
     /// Returns the access of a caller with this password. On an open agent, one that is no token counts as none.
     pub(in crate::agent) async fn log_in(&self, policy: &Policy, password: &str) -> Result<Access> {
         let password = trim_secret(password);
-        if policy.is_closed() {
-            return self.log_in_with_token(policy, password).await;
+        let level = policy.anonymous.level();
+        if level == Level::Unknown {
+            return Err(Error::without_token(level));
         }
-        if policy.checks_passwords
+        if level.is_closed() {
+            return match self.log_in_with_token(policy, password).await {
+                // The cluster may turn out to be open, and some clients never repeat a password that was refused.
+                Err(Error::UnknownToken) if !level.is_known() => Err(Error::without_token(level)),
+                result => result,
+            };
+        }
+        if !policy.follows_cluster
             && let Some(token) = self.find_optional_token(password).await
         {
             return Ok(Access::of_token(token));
@@ -66,7 +75,7 @@ impl Backend {
             return Ok(access);
         }
         let token = Token::new(secret).map_err(|_| Error::UnknownToken)?;
-        if policy.checks_passwords {
+        if policy.checks_passwords() {
             Box::pin(self.unless_cut_off(self.tokens.look_up(hash, token))).await??;
         } else {
             // Here a token only narrows what its caller may do, so the word of a node without a quorum is enough.

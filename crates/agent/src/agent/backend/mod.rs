@@ -5,6 +5,7 @@
 //! Those that write a client's records take its [`Access`].
 
 mod access;
+mod anonymous_access;
 mod cutoffs;
 pub(super) mod denial;
 mod key_watches;
@@ -23,6 +24,7 @@ use roster_client::Client;
 
 pub(super) use self::{
     access::Access,
+    anonymous_access::read_level,
     writes::{WRITE_CONCURRENCY, lease_id_for, write_concurrently},
 };
 use self::{key_watches::KeyWatches, keys::KeyStore, login::OldPasswords, space::Space, token_cache::TokenCache};
@@ -37,6 +39,7 @@ pub(super) use super::copy::{
     view::CATCH_UP_TIMEOUT,
 };
 use super::{
+    anonymous::Anonymous,
     config::Config,
     copy::{datacenters::Datacenters, node_index::NodeIndex, path_index::PathIndex, view::View},
     protocol::Protocol,
@@ -51,6 +54,8 @@ pub(super) struct Backend {
     key_watches: Arc<KeyWatches>,
     tokens: TokenCache,
     old_passwords: OldPasswords,
+    /// Set if the role of callers without a token follows the cluster's.
+    followed: Option<Anonymous>,
 }
 
 impl Backend {
@@ -63,6 +68,7 @@ impl Backend {
             key_watches: Arc::default(),
             tokens: TokenCache::default(),
             old_passwords: OldPasswords::default(),
+            followed: config.policy.follows_cluster.then(|| config.policy.anonymous.clone()),
         }
     }
 
@@ -74,6 +80,14 @@ impl Backend {
             never = self.datacenters.announce_changes(&self.view) => never,
             never = self.tokens.run(&self.client) => never,
             never = self.space.run(&self.client) => never,
+            never = self.follow_anonymous_access() => never,
+        }
+    }
+
+    async fn follow_anonymous_access(&self) -> Infallible {
+        match &self.followed {
+            Some(anonymous) => anonymous_access::follow(&self.client, anonymous).await,
+            None => std::future::pending().await,
         }
     }
 
@@ -90,14 +104,7 @@ fn empty_snapshot(config: &Config) -> Snapshot {
         config.serves(Protocol::Redis).then_some(Adapter::RedisHash),
     ];
     let paths = PathIndex::new(config.mounts.clone(), adapters.into_iter().flatten());
-    // Both directories may have alias checks, which look up nodes.
-    Snapshot::new(
-        paths,
-        NodeIndex::new(
-            config.serves_consul_or_dns()
-                || config.consul_defaults
-                || config.data_dir.is_some()
-                || config.consul_config_dir.is_some(),
-        ),
-    )
+    // The data directory may have alias checks, which look up nodes.
+    let has_nodes = config.serves_consul_or_dns() || config.has_own_node || config.data_dir.is_some();
+    Snapshot::new(paths, NodeIndex::new(has_nodes))
 }

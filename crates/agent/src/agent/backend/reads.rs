@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use roster_client::Endpoint;
 use tokio::{sync::watch, time::Instant};
 
 use super::{Backend, Feeds, Snapshot, Topology};
@@ -85,6 +86,16 @@ impl Backend {
 
     pub(in crate::agent) async fn lease(&self, request: v1::GetLeaseRequest) -> Result<v1::GetLeaseResponse> {
         Ok(self.client.lease(request).await?)
+    }
+
+    /// Returns true unless the calls to the cluster leave this host in plain text.
+    pub(in crate::agent) fn uses_tls(&self) -> bool {
+        !self
+            .client
+            .endpoints()
+            .as_slice()
+            .iter()
+            .any(Endpoint::is_remote_plain_text)
     }
 
     /// Returns true if the agent has a token of its own.

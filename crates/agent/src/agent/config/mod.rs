@@ -46,15 +46,15 @@ pub struct Config {
     pub(super) detected_address: Option<IpAddr>,
     /// The ids of the configured services that have no address of their own.
     pub(super) services_at_node: Vec<String>,
-    /// The settings that have no effect, each with its reason.
-    pub(super) ineffective: Vec<String>,
     /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
     pub(super) consul_config_dir: Option<PathBuf>,
     pub(super) consul_data_dir: Option<PathBuf>,
-    pub(super) consul_defaults: bool,
+    /// True if the agent can have services of its own, and so is a node in Consul's catalog.
+    pub(super) has_own_node: bool,
     pub(super) zookeeper_shared_zxids: bool,
+    pub(super) zookeeper_acls_as_grants: bool,
     pub(super) client_tls: Option<PathBuf>,
     pub(super) tls_optional: bool,
     /// The index of the listener that serves Consul's API in plain text, beside one with TLS.
@@ -120,7 +120,8 @@ impl Settings {
         let first_consul = listeners.iter().position(|(protocol, _)| *protocol == Protocol::Consul);
         let plain_consul = self.consul_https.and(first_consul);
         let policy = self.policy()?;
-        let ineffective = self.ineffective();
+        self.reject_ineffective()?;
+        let has_own_node = first_consul.is_some() || self.has_services();
         let without_address = self.services.iter().filter(|service| service.address.is_none());
         let services_at_node = without_address.map(ServiceSettings::id).collect();
         if self.keys && !self.all && self.consul.is_none() && self.zookeeper.is_none() {
@@ -145,15 +146,10 @@ impl Settings {
             metadata: parse_node_meta(&self.node_meta)?,
             ..Node::default()
         };
-        let node = if self.consul_defaults {
-            node.with_details()
-        } else {
-            node
-        };
+        let node = node.with_details();
         let import = ServicePattern::parse(self.import.as_deref().unwrap_or("*"));
-        let consul_port = first_consul.map(|index| listeners[index].1.port());
         Ok(Config {
-            identity: Arc::new(Identity::new(&namespace, &node, consul_port)),
+            identity: Arc::new(Identity::new(&namespace, &node)),
             datacenter: self.datacenter.as_deref().map(parse_datacenter).transpose()?,
             import: Import(import.map_err(|error| format!("--import: the pattern {error}"))?),
             no_remotes: self.no_remotes,
@@ -167,12 +163,11 @@ impl Settings {
             name,
             detected_address: None,
             services_at_node,
-            ineffective,
             namespace,
             data_dir: self.data_dir,
             consul_config_dir: self.consul_config_dir,
             consul_data_dir: self.consul_data_dir,
-            consul_defaults: self.consul_defaults,
+            has_own_node,
             client_tls: self.client_tls,
             tls_optional: self.tls_optional,
             plain_consul,
@@ -180,6 +175,7 @@ impl Settings {
             policy,
             keys: self.keys,
             zookeeper_shared_zxids: self.zookeeper_shared_zxids,
+            zookeeper_acls_as_grants: self.zookeeper_acls_as_grants,
             dns_ttl: duration("dns-ttl", self.dns_ttl)?.unwrap_or_default(),
             dns_max_age: duration("dns-max-age", self.dns_max_age)?,
             mounts: Mounts::new(self.mounts.unwrap_or_else(MountConfig::agent_defaults))?,
@@ -196,8 +192,7 @@ impl Settings {
         !self.services.is_empty() || self.consul_config_dir.is_some() || self.consul_data_dir.is_some()
     }
 
-    /// Releases accept these combinations, so they only get a warning.
-    fn ineffective(&self) -> Vec<String> {
+    fn reject_ineffective(&self) -> Result<(), String> {
         let flags = [
             (self.dns_ttl.is_some(), self.dns, "--dns-ttl needs --dns"),
             (self.dns_max_age.is_some(), self.dns, "--dns-max-age needs --dns"),
@@ -211,7 +206,12 @@ impl Settings {
             .iter()
             .filter(|it| it.check_interval.is_some() && it.check.is_none());
         let services = services.map(|it| format!("service {}: check-interval needs a check", it.name));
-        flags.map(|(_, _, reason)| reason.into()).chain(services).collect()
+        let reasons = Vec::from_iter(flags.map(|(_, _, reason)| String::from(reason)).chain(services));
+        if reasons.is_empty() {
+            Ok(())
+        } else {
+            Err(reasons.join("; "))
+        }
     }
 
     fn policy(&self) -> Result<Policy, String> {
@@ -221,7 +221,7 @@ impl Settings {
         let serves_dns = self.all || self.dns.is_some();
         let conflict = if self.tls_optional && self.client_tls.is_none() {
             "--tls-optional: needs --client-tls"
-        } else if serves_dns && policy.anonymous.is_none() && self.dns_allow.is_empty() {
+        } else if serves_dns && policy.always_requires_token() && self.dns_allow.is_empty() {
             "--dns: DNS has no tokens, and callers without one may read nothing: name the services that it may show \
              with --dns-allow PATTERN"
         } else if !serves_dns && !self.dns_allow.is_empty() {
@@ -230,10 +230,10 @@ impl Settings {
             "--eureka-vip: needs --eureka"
         } else if self.consul_data_dir.is_some() && self.data_dir.is_none() {
             "--consul-data-dir: needs --data-dir, or each start would bring back the services that have left"
-        } else if self.consul_defaults && !(serves_dns || self.consul.is_some() || self.has_services()) {
-            "--consul-defaults: needs --consul, --dns or --all"
         } else if self.zookeeper_shared_zxids && !(self.keys && (self.all || self.zookeeper.is_some())) {
             "--zookeeper-shared-zxids: needs --keys, and --zookeeper or --all"
+        } else if self.zookeeper_acls_as_grants && !self.all && self.zookeeper.is_none() {
+            "--zookeeper-acls-as-grants: needs --zookeeper or --all"
         } else {
             return Ok(policy);
         };

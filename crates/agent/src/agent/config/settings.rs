@@ -1,6 +1,7 @@
 //! The settings of the agent: flags, environment variables and a TOML file, in order of precedence.
 
 use std::{
+    env,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     num::NonZeroUsize,
     path::{Path, PathBuf},
@@ -12,7 +13,11 @@ use roster_api::input::{
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use crate::{agent::service_settings::ServiceSettings, mount::MountConfig, wire::config_file};
+use crate::{
+    agent::{protocol::Protocol, service_settings::ServiceSettings},
+    mount::MountConfig,
+    wire::config_file,
+};
 
 /// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -54,13 +59,18 @@ pub struct Settings {
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub zookeeper_shared_zxids: bool,
+    /// Accept ZooKeeper ACLs that only admit a node's creator, as Dubbo sends them, although every caller with a grant
+    /// on the path keeps its access
+    #[arg(long)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub zookeeper_acls_as_grants: bool,
     /// This agent's name, which must be unique among the agents [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
     /// Address for local services that don't specify an address [default: the local address used to reach the cluster]
     #[arg(long, value_name = "HOST")]
     pub address: Option<String>,
-    /// Directory for persisting Consul registrations across restarts; created if missing
+    /// Directory for Consul's registrations [default: agent-PORT in $STATE_DIRECTORY, or in ~/.local/state/roster]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Register the services and checks in Consul's JSON and HCL files in this directory; SIGHUP reloads them
@@ -69,10 +79,6 @@ pub struct Settings {
     /// Take over the services and checks that clients have registered with the Consul agent that had this data_dir
     #[arg(long, value_name = "DIR")]
     pub consul_data_dir: Option<PathBuf>,
-    /// Behave like Consul: list this node, keep its services as critical if it dies, don't damp checks or truncate DNS
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub consul_defaults: bool,
     /// Serve TLS on all TCP ports, with tls.crt and tls.key from this directory; they are reloaded when they change
     #[arg(long, value_name = "DIR")]
     pub client_tls: Option<PathBuf>,
@@ -80,7 +86,7 @@ pub struct Settings {
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub tls_optional: bool,
-    /// Access for callers without a token: write, read or none [default: write, or none with --client-tls]
+    /// Access for callers without a token: write, read or none [default: the cluster's, or none with --client-tls]
     #[arg(long, value_name = "ROLE")]
     pub anonymous: Option<String>,
     /// Only show these services in DNS, which has no tokens: NAME or PREFIX*, optionally after NAMESPACE/; can be repeated
@@ -153,6 +159,20 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Gives an agent that accepts Consul's registrations a directory for them. Clients know an agent by its port, which
+    /// also tells the agents of one host apart.
+    pub fn with_default_data_dir(mut self) -> Result<Self, String> {
+        let usual = self.all.then(|| Protocol::Consul.default_port());
+        let port_of = |address: Option<SocketAddr>| address.map(|it| it.port());
+        let port = port_of(self.consul).or(usual).or(port_of(self.consul_https));
+        if let Some(port) = port.filter(|_| self.data_dir.is_none()) {
+            let parent =
+                state_directory().ok_or("there is no home directory for Consul's registrations: pass --data-dir")?;
+            self.data_dir = Some(parent.join(format!("agent-{port}")));
+        }
+        Ok(self)
+    }
+
     /// Fills in the missing settings from a TOML file.
     pub fn with_file(self, path: &Path) -> Result<Self, String> {
         let text = text_file::read(path).map_err(|error| error.to_string());
@@ -168,12 +188,12 @@ impl Settings {
             all: self.all || file.all,
             keys: self.keys || file.keys,
             zookeeper_shared_zxids: self.zookeeper_shared_zxids || file.zookeeper_shared_zxids,
+            zookeeper_acls_as_grants: self.zookeeper_acls_as_grants || file.zookeeper_acls_as_grants,
             name: self.name.or(file.name),
             address: self.address.or(file.address),
             data_dir: self.data_dir.or(file.data_dir),
             consul_config_dir: self.consul_config_dir.or(file.consul_config_dir),
             consul_data_dir: self.consul_data_dir.or(file.consul_data_dir),
-            consul_defaults: self.consul_defaults || file.consul_defaults,
             client_tls: self.client_tls.or(file.client_tls),
             tls_optional: self.tls_optional || file.tls_optional,
             anonymous: self.anonymous.or(file.anonymous),
@@ -198,6 +218,16 @@ impl Settings {
             services: file.services,
         })
     }
+}
+
+fn state_directory() -> Option<PathBuf> {
+    let variable = |name| {
+        env::split_paths(&env::var_os(name)?)
+            .next()
+            .filter(|it| it.is_absolute())
+    };
+    let of_user = || variable("XDG_STATE_HOME").or_else(|| Some(env::home_dir()?.join(".local/state")));
+    variable("STATE_DIRECTORY").or_else(|| Some(of_user()?.join("roster")))
 }
 
 /// Parses the address of a listener. Without a host, it stands for all interfaces.

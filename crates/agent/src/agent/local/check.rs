@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::dialers::Prober;
 use crate::{
     agent::consul_model::{CheckKind, CheckSpec, CheckState, CheckStatus, OUTPUT_MAX_BYTES},
-    health_check::{Dialer, FLAPPING_REASON, Health, HealthCheck},
+    health_check::{Health, HealthCheck},
 };
 
 #[derive(Debug)]
@@ -36,11 +37,6 @@ impl State {
             Health::Warning(reason) => self.set(CheckStatus::Warning, reason.clone()),
             Health::Down(reason) | Health::Starting(Some(reason)) => self.set(CheckStatus::Critical, reason.clone()),
             Health::Starting(None) => {}
-        }
-        // A flapping instance is held DOWN even if its probes succeed, so don't count that time towards
-        // `deregister_after`.
-        if self.output == FLAPPING_REASON {
-            self.critical_since = None;
         }
     }
 }
@@ -70,12 +66,9 @@ impl From<Check> for CheckSpec {
     }
 }
 
-async fn run_probes(check: HealthCheck, dialer: Arc<Dialer>, is_damped: bool, state: watch::Sender<State>) {
-    match check
-        .run_with(&dialer, is_damped, |health| {
-            state.send_modify(|state| state.set_health(health));
-        })
-        .await {}
+async fn run_probes(check: HealthCheck, prober: Arc<Prober>, state: watch::Sender<State>) {
+    let report = |health: &Health| state.send_modify(|state| state.set_health(health));
+    match prober.run(&check, report).await {}
 }
 
 impl Check {
@@ -113,17 +106,12 @@ impl Check {
     }
 
     /// Starts the probes, unless the check has none, or they are already running.
-    pub(super) fn start_probes(&self, dialer: &Arc<Dialer>, is_damped: bool) {
+    pub(super) fn start_probes(&self, prober: &Arc<Prober>) {
         if let CheckKind::Probe(check) = &self.spec.kind {
-            let fall = if self.spec.has_default_fall && !is_damped {
-                1
-            } else {
-                check.fall
-            };
+            let fall = if self.spec.has_default_fall { 1 } else { check.fall };
             let probes = run_probes(
                 HealthCheck { fall, ..check.clone() },
-                Arc::clone(dialer),
-                is_damped,
+                Arc::clone(prober),
                 self.state.clone(),
             );
             self.probes.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(probes)));
@@ -290,20 +278,5 @@ mod tests {
             (saved.status().0, updated.status().0),
             (CheckStatus::Critical, CheckStatus::Passing)
         );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn flapping_does_not_deregister() {
-        let check = Check::from(CheckSpec {
-            deregister_after: Some(Duration::from_secs(60)),
-            ..CheckSpec::new("a".into(), CheckKind::Ttl(Duration::MAX))
-        });
-        for (reason, is_due) in [(FLAPPING_REASON, false), ("timeout", true)] {
-            check
-                .state
-                .send_modify(|state| state.set_health(&Health::Down(reason.into())));
-            tokio::time::advance(Duration::from_secs(61)).await;
-            assert_eq!(check.is_due_for_deregistration(), is_due);
-        }
     }
 }

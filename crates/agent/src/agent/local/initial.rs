@@ -20,6 +20,9 @@ use crate::agent::{
 pub(super) struct SavedState<Hosts> {
     /// The agent's name. The agent's own host is stored in `hosts` under this name.
     pub(super) name: String,
+    /// False in the files of 0.4.0 and earlier.
+    #[serde(default)]
+    pub(super) follows_cluster_by_default: bool,
     pub(super) hosts: Hosts,
 }
 
@@ -35,7 +38,7 @@ pub(super) fn initial_hosts(
     files: ServiceFiles,
     inheritance: Inheritance,
 ) -> Result<BTreeMap<String, Host>, StartError> {
-    let SavedState { name, mut hosts } = saved.unwrap_or_default();
+    let SavedState { name, mut hosts, .. } = saved.unwrap_or_default();
     // The agent's name is part of each instance id. After a rename, existing drains and fencing would no longer
     // apply to its instances.
     if name != config.name && hosts.remove(&name).is_some_and(|own| !own.is_empty()) {

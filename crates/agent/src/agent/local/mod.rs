@@ -28,10 +28,12 @@ use std::{
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use roster_client::new_incarnation;
+use serde::de::IgnoredAny;
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
 use self::{
     capacity::{Capacity, Reservation},
@@ -84,8 +86,11 @@ pub(super) struct LocalState {
     backend: Arc<Backend>,
     identity: Arc<Identity>,
     namespace: Namespace,
-    /// True if the agent's node has a record, and it and its services stay listed when the agent dies.
+    has_own_node: bool,
+    /// True if the agent keeps a record of its node, provided that its token allows it.
     lists_node: bool,
+    /// Is cancelled once the agent has tried to write that record, or has no need to.
+    first_listing: CancellationToken,
     hosts: Mutex<BTreeMap<String, Host>>,
     capacity: Capacity,
     dialers: Dialers,
@@ -106,19 +111,21 @@ impl LocalState {
     ) -> Result<Vec<InstanceKey>, StartError> {
         let saved = config.data_dir.as_deref().map(Store::inspect).transpose();
         let saved = saved.map_err(|error| data_dir_error(config, error))?;
-        let mut keys = Vec::new();
-        for (name, host) in initial_hosts(config, saved, files, inheritance)? {
-            keys.extend(
-                host.services
-                    .values()
-                    .map(|it| it.definition.key(&config.namespace, &name)),
-            );
-        }
-        Ok(keys)
+        let hosts = initial_hosts(config, saved, files, inheritance)?;
+        Ok(instance_keys(&config.namespace, &hosts))
     }
 
-    /// Loads the saved services, and starts their probes.
-    pub(super) async fn open(
+    /// Returns true if the data directory was last used by a release whose agents were open by default.
+    pub(super) fn was_open_by_default(config: &Config) -> bool {
+        let saved = config
+            .data_dir
+            .as_deref()
+            .map(store::read::<Option<SavedState<IgnoredAny>>>);
+        matches!(saved, Some(Ok(Some(state))) if !state.follows_cluster_by_default)
+    }
+
+    /// Loads the saved services.
+    pub(super) fn open(
         config: &Config,
         files: ServiceFiles,
         inheritance: Inheritance,
@@ -128,13 +135,16 @@ impl LocalState {
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
         let (store, saved) = opened.map_err(|error| data_dir_error(config, error))?.unzip();
         let hosts = initial_hosts(config, saved, files, inheritance)?;
-        for (name, host) in &hosts {
-            dialers.start_probes(name, host.all_checks().map(|(_, check)| check));
-        }
-        let services = Self {
+        Ok(Self {
             backend,
             identity: Arc::clone(&config.identity),
-            lists_node: config.consul_defaults,
+            has_own_node: config.has_own_node,
+            lists_node: config.has_own_node
+                && config
+                    .import
+                    .0
+                    .covers_service(Some(&config.namespace), &node::nodes_service()),
+            first_listing: CancellationToken::new(),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
             capacity: Capacity::default(),
@@ -142,11 +152,22 @@ impl LocalState {
             store,
             locks: std::array::from_fn(|_| AsyncMutex::default()),
             hasher: RandomState::new(),
-        };
+        })
+    }
+
+    pub(super) fn instance_keys(&self) -> Vec<InstanceKey> {
+        instance_keys(&self.namespace, &self.hosts.lock())
+    }
+
+    /// Starts the probes of the loaded services, and saves them.
+    pub(super) async fn start(&self) {
+        for (name, host) in self.hosts.lock().iter() {
+            self.dialers
+                .start_probes(name, host.all_checks().map(|(_, check)| check));
+        }
         // Ignore a failure, which `save` has already logged. Reads and renewals don't use the disk, so the agent can
         // still run.
-        let _ = services.save().await;
-        Ok(services)
+        let _ = self.save().await;
     }
 
     /// Reads or changes the registrations of a host.
@@ -397,6 +418,7 @@ impl LocalState {
         let encode = || {
             serde_json::to_vec(&SavedState {
                 name: self.identity.node().name.clone(),
+                follows_cluster_by_default: true,
                 hosts: &*self.hosts.lock(),
             })
         };
@@ -411,6 +433,14 @@ impl LocalState {
         }
         result
     }
+}
+
+fn instance_keys(namespace: &Namespace, hosts: &BTreeMap<String, Host>) -> Vec<InstanceKey> {
+    let mut keys = Vec::new();
+    for (name, host) in hosts {
+        keys.extend(host.services.values().map(|it| it.definition.key(namespace, name)));
+    }
+    keys
 }
 
 /// Returns the incarnation for a registration. Reuses the current incarnation if the agent already owns the record.

@@ -1,4 +1,4 @@
-//! Keeps the record of the agent's own node, for `--consul-defaults` (docs/design/leases.md).
+//! Keeps the record of the agent's own node (docs/design/leases.md).
 
 use std::{convert::Infallible, time::Duration};
 
@@ -7,12 +7,12 @@ use tokio::time::sleep;
 use super::{Check, CheckStatus, Host, LocalState, host::TTL};
 use crate::{
     agent::{
-        backend::{Access, Snapshot},
+        backend::{Access, Snapshot, denial::Denial},
         consul_model::{AGENT_NODE_ID, CheckState, Entry, NODES_SERVICE, ServiceDefinition},
         error::{Error, Result},
     },
     health_check::{Health, apply_health},
-    model::{LeaseId, LeaseMode, annotations::LINGER},
+    model::{Grant, LeaseId, LeaseMode, Role, ServiceName, annotations::LINGER},
     throttle::Throttle,
     wire::{instance::spec_from_proto, v1},
 };
@@ -20,22 +20,52 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+pub(super) fn nodes_service() -> ServiceName {
+    NODES_SERVICE.parse().expect("the name is valid")
+}
+
 impl LocalState {
     pub(super) async fn keep_node_listed(&self) -> Infallible {
         let warnings = Throttle::new(Duration::from_secs(30));
+        let mut denial = None;
         loop {
             let snapshot = self.backend.wait_until_loaded().await;
-            let result = self
-                .write_node(&snapshot)
-                .await
-                .and(self.remove_leftovers(&snapshot).await);
+            let written = self.write_node(&snapshot, &mut denial).await;
+            self.first_listing.cancel();
+            let result = written.and(self.remove_leftovers(&snapshot).await);
             drop(snapshot);
+            // The view reports an outage, and the nodes report full disks.
             let error = result.err().filter(|error| !error.is_conflict());
-            if let Some(error) = error.as_ref().filter(|_| warnings.allow()) {
+            if let Some(error) = error.as_ref().filter(|it| !it.is_temporary() && warnings.allow()) {
                 tracing::warn!(target: "roster::agent::local", %error, "cannot list this node in {NODES_SERVICE}");
             }
             sleep(if error.is_some() { RETRY_DELAY } else { INTERVAL }).await;
         }
+    }
+
+    /// Waits until the agent has tried to list its node, so that a ready agent is usually in the catalog.
+    pub(in crate::agent) async fn wait_for_first_listing(&self) {
+        self.first_listing.cancelled().await;
+    }
+
+    /// Asks for the agent's grants, because a rejected write would add a line to a node's audit log.
+    async fn may_list_node(&self, denial: &mut Option<Denial>) -> Result<bool> {
+        if denial.as_ref().is_some_and(|it| it.holds(&self.backend)) {
+            return Ok(false);
+        }
+        let next = Denial::of_next_call(&self.backend);
+        let is_allowed = self.backend.own_grants().await?.iter().any(|grant| match grant {
+            Grant::Services(Role::Write, pattern) => pattern.covers_service(Some(&self.namespace), &nodes_service()),
+            other => *other == Grant::Admin,
+        });
+        if !is_allowed && denial.is_none() {
+            tracing::info!(
+                target: "roster::agent::local",
+                "this node is only listed while it has services: the agent's token lacks --write {NODES_SERVICE}"
+            );
+        }
+        *denial = (!is_allowed).then_some(next);
+        Ok(is_allowed)
     }
 
     pub(super) fn node_lease(&self) -> Option<LeaseId> {
@@ -59,13 +89,18 @@ impl LocalState {
             .filter(|entry| entry.instance.lease.is_some_and(|(_, ttl)| ttl == TTL))
     }
 
-    async fn write_node(&self, snapshot: &Snapshot) -> Result<()> {
+    async fn write_node(&self, snapshot: &Snapshot, denial: &mut Option<Denial>) -> Result<()> {
+        if !self.lists_node {
+            return Ok(());
+        }
         let current = self.live_node(snapshot);
         let Some(record) = self.with_host(&self.identity.node().name, |host| self.plan_node(host, current)) else {
             return Ok(());
         };
         let spec = spec_from_proto(record).map_err(|errors| Error::Invalid(errors.to_string()))?;
-        if current.is_some_and(|it| it.instance.spec.annotations == spec.annotations) {
+        if current.is_some_and(|it| it.instance.spec.annotations == spec.annotations)
+            || !self.may_list_node(denial).await?
+        {
             return Ok(());
         }
         self.backend
@@ -100,6 +135,9 @@ impl LocalState {
 
     /// Removes the expired records of services that this node no longer has.
     async fn remove_leftovers(&self, snapshot: &Snapshot) -> Result<()> {
+        if !self.has_own_node {
+            return Ok(());
+        }
         let name = &self.identity.node().name;
         let is_known = |entry: &Entry<'_>| {
             self.with_host(name, |host| {

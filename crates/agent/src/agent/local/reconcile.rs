@@ -67,7 +67,7 @@ impl LocalState {
         }
         self.continue_from_copies();
         tokio::select! {
-            never = self.keep_node_listed(), if self.lists_node => never,
+            never = self.keep_node_listed() => never,
             never = self.reconcile_periodically() => never,
             never = self.apply_cutoffs_periodically() => never,
         }
@@ -214,7 +214,7 @@ impl LocalState {
         let destination = Destination {
             namespace: &self.namespace,
             node: &self.identity.node_of(name),
-            lingers: self.lists_node && name == self.identity.node().name,
+            lingers: name == self.identity.node().name,
         };
         host.plan(service, &destination, entry)
     }

@@ -39,7 +39,9 @@ impl Store {
         fs::create_dir_all(path)?;
         let directory = File::open(path)?;
         directory.try_lock().map_err(|error| match error {
-            fs::TryLockError::WouldBlock => io::Error::other("the directory is in use by another agent"),
+            fs::TryLockError::WouldBlock => {
+                io::Error::other("the directory is in use by another agent: stop it, or pass another --data-dir")
+            }
             fs::TryLockError::Error(error) => error,
         })?;
         let value = read(path)?;
@@ -84,7 +86,7 @@ impl Store {
     }
 }
 
-fn read<T: DeserializeOwned + Default>(directory: &Path) -> io::Result<T> {
+pub(super) fn read<T: DeserializeOwned + Default>(directory: &Path) -> io::Result<T> {
     let damaged = |error| {
         io::Error::other(format!(
             "cannot read {FILE}: {error}; remove it to start without services"

@@ -7,6 +7,7 @@ use tokio::{runtime::Handle, sync::watch};
 use super::counts::Counts;
 use crate::{
     agent::{
+        anonymous::Level,
         backend::{Access, Backend, Snapshot},
         config::Config,
         error,
@@ -33,6 +34,9 @@ pub(in crate::agent) struct Context {
 impl Context {
     pub(in crate::agent) fn ensure_ready(&self) -> error::Result<()> {
         self.backend.ensure_ready()?;
+        if self.config.policy.anonymous.level() == Level::Unknown {
+            return Err(error::Error::NotLoaded);
+        }
         let is_loaded = *self.are_nodes_loaded.borrow();
         is_loaded
             .then_some(())
@@ -42,6 +46,8 @@ impl Context {
     pub(in crate::agent) async fn wait_until_ready(&self) -> Arc<Snapshot> {
         // The channel can't close, because `self` owns the sender.
         let _ = self.are_nodes_loaded.subscribe().wait_for(|it| *it).await;
+        self.config.policy.anonymous.wait_for_answer().await;
+        self.local.wait_for_first_listing().await;
         self.backend.wait_until_ready().await
     }
 

@@ -4,6 +4,7 @@ mod grants;
 mod inputs;
 mod listener;
 mod threads;
+mod upgrade;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc};
 
@@ -15,7 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 use self::{inputs::Inputs, listener::Listener, threads::BackgroundRuntime};
 use super::{
     adapters::{Adapters, consul::config_dir},
-    backend::Backend,
+    anonymous::Level,
+    backend::{Backend, read_level},
     config::Config,
     error::StartError,
     limits::{client_tls::ClientTls, connection},
@@ -36,12 +38,10 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Binds the ports, and loads the registrations of the previous run.
-    pub async fn start(config: Config, mut client: Client) -> Result<Self, StartError> {
+    /// Binds the ports, and loads the registrations of the previous run. `grants` are those of the agent's token, if
+    /// they are known.
+    pub async fn start(config: Config, mut client: Client, grants: Option<&[v1::Grant]>) -> Result<Self, StartError> {
         let inputs = Inputs::load(&config, &client)?;
-        for reason in inputs.security_gaps {
-            tracing::warn!(target: "roster::agent", reason, "the agent is more open than Consul was");
-        }
         let mut listeners = Vec::new();
         for &(protocol, address) in &config.listeners {
             let threads =
@@ -65,7 +65,9 @@ impl Agent {
         let backend = Arc::new(Backend::new(&config, client.clone()));
         let addresses = listeners.iter().map(|listener| listener.address).collect();
         let dialers = Dialers::new(&config, addresses, inputs.check_credentials);
-        let local = LocalState::open(&config, inputs.files, inputs.inheritance, Arc::clone(&backend), dialers).await?;
+        let local = LocalState::open(&config, inputs.files, inputs.inheritance, Arc::clone(&backend), dialers)?;
+        grants::check(&config, grants, &local.instance_keys())?;
+        local.start().await;
         let threads = listeners
             .iter()
             .map(|listener| &listener.threads)
@@ -91,17 +93,23 @@ impl Agent {
         })
     }
 
-    /// Checks all that a start does, except for the ports, and writes nothing. Unlike a start, it also fails if the agent
-    /// would be more open than Consul. `grants` are those of the agent's token, if they are known.
-    pub fn dry_run(config: &Config, client: &Client, grants: Option<&[v1::Grant]>) -> Result<(), String> {
-        let inputs = Inputs::load(config, client).map_err(|error| error.to_string())?;
-        let (from_files, from_data_dir) = (inputs.files.services.len(), inputs.inheritance.services.len());
-        let instances =
-            LocalState::check(config, inputs.files, inputs.inheritance).map_err(|error| error.to_string())?;
-        if !inputs.security_gaps.is_empty() {
-            return Err(inputs.security_gaps.join("; "));
+    /// Fails if an upgrade has changed what the agent's callers may do, and nobody has confirmed that. Changes nothing.
+    pub async fn check_upgrade(config: &Config, client: &Client) -> Result<(), StartError> {
+        if !upgrade::was_open(config, client) {
+            return Ok(());
         }
-        grants.map_or(Ok(()), |grants| grants::check(config, grants, &instances))?;
+        upgrade::check(upgrade::wait_for_level(client).await)
+    }
+
+    /// Checks all that a start does, except for the ports, and writes nothing.
+    pub async fn dry_run(config: &Config, client: &Client, grants: Option<&[v1::Grant]>) -> Result<(), StartError> {
+        if upgrade::was_open(config, client) {
+            upgrade::check(read_level(client, Level::Unknown).await)?;
+        }
+        let inputs = Inputs::load(config, client)?;
+        let (from_files, from_data_dir) = (inputs.files.services.len(), inputs.inheritance.services.len());
+        let instances = LocalState::check(config, inputs.files, inputs.inheritance)?;
+        grants::check(config, grants, &instances)?;
         tracing::info!(target: "roster::agent", from_files, from_data_dir, "the settings and services are valid");
         Ok(())
     }

@@ -60,7 +60,7 @@ impl Owners {
     }
 }
 
-/// Returns true if a record's agent has `--consul-defaults`, and has stopped. Waiting for the expiry would leave a gap.
+/// Returns true if a record outlives its lease, and its agent has stopped. Waiting for the expiry would leave a gap.
 pub(super) async fn is_abandoned(client: &Client, record: &v1::Instance) -> Result<bool, Error> {
     if !record.annotations.contains_key(LINGER) || record.lease_id == 0 {
         return Ok(record.annotations.contains_key(EXPIRED));

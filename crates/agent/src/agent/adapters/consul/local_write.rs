@@ -144,7 +144,7 @@ impl LocalWrite<'_> {
 
     fn authorize_kind(&self, check: &CheckSpec) -> Result<()> {
         match &check.kind {
-            CheckKind::Alias { node, service_id } if self.context.config.policy.checks_passwords => {
+            CheckKind::Alias { node, service_id } if self.context.config.policy.checks_passwords() => {
                 let other_node = node.as_deref().filter(|node| !node.eq_ignore_ascii_case(self.host));
                 self.authorize_alias(other_node, service_id.as_deref())
             }

@@ -182,7 +182,7 @@ impl Caller {
         let is_for_keys = kv::has_route(head.uri.path());
         // The node would refuse a list as a whole, so the agent needs the grants for it.
         let is_left_to_node = is_for_keys
-            && !context.config.policy.checks_passwords
+            && !context.config.policy.checks_passwords()
             && secret.is_some_and(token::is_from_roster)
             && !kv::lists_keys(head, &params, &body);
         let is_public = token::is_public(&context.config, head, secret);

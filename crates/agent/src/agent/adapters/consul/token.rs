@@ -6,6 +6,7 @@ use roster_api::input::text_file::trim_secret;
 use super::params::Params;
 use crate::{
     agent::{
+        anonymous::Level,
         backend,
         config::Config,
         consul_model::{Entry, service_name},
@@ -23,7 +24,7 @@ const SERVICES_PATH: &str = "/v1/catalog/services";
 /// Returns true if a request is served as that of an anonymous caller, even if such a caller may do nothing.
 pub(super) fn is_public(config: &Config, head: &Parts, secret: Option<&str>) -> bool {
     let path = head.uri.path();
-    let gets_empty_list = config.consul_defaults && config.policy.anonymous.is_none() && secret.is_none();
+    let gets_empty_list = config.policy.anonymous.level() == Level::Known(None) && secret.is_none();
     head.method == Method::GET && (PUBLIC_PATHS.contains(&path) || (path == SERVICES_PATH && gets_empty_list))
 }
 

@@ -187,7 +187,7 @@ fn respond(context: &Context, request: &[u8], client: IpAddr, is_udp: bool) -> O
     let response = responder.respond_as(&config.identity, &sources, request)?;
     let mut response = Message::from_octets(response).ok()?;
     // Clients that can't fall back to TCP drop a truncated answer.
-    if config.consul_defaults && response.header_counts().ancount() > 0 {
+    if response.header_counts().ancount() > 0 {
         response.header_mut().set_tc(false);
     }
     Some(response.into_octets())
@@ -207,7 +207,7 @@ impl Responder<'_> {
             local: self.snapshot.cloned().map(Arc::new),
             max_age: None,
         };
-        self.respond_as(&Identity::new(self.namespace, &node, None), &sources, request)
+        self.respond_as(&Identity::new(self.namespace, &node), &sources, request)
     }
 
     fn respond_as(&self, identity: &Identity, sources: &Sources<'_>, request: &[u8]) -> Option<Vec<u8>> {

@@ -51,6 +51,7 @@ impl<'a> Sources<'a> {
     }
 
     pub(super) fn choose(&self, name: &ParsedName, namespace: &Namespace, rejects_ambiguity: bool) -> Result<Source> {
+        self.policy.admit_dns()?;
         let is_shown =
             |it: &Lookup| self.policy.shows_any_spelling_in_dns(&it.namespace, &it.service) || is_for_agent(name, it);
         if matches!(&name.target, Target::Service(lookups) if !lookups.iter().any(is_shown)) {

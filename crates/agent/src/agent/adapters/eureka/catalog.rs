@@ -91,6 +91,8 @@ pub(super) struct Catalog {
     removed: BTreeMap<Name, (Instant, Arc<Instance>)>,
     /// The responses to the queries that all clients repeat.
     cache: BTreeMap<(Query, Format, Encoding), Vec<u8>>,
+    /// True if the cached responses leave out foreign VIPs.
+    restricts_vips: bool,
 }
 
 impl Catalog {
@@ -165,6 +167,10 @@ impl Catalog {
         policy: &Policy,
         access: &Access,
     ) -> Result<Option<Vec<u8>>> {
+        if self.restricts_vips != policy.restricts_vips() {
+            self.restricts_vips = !self.restricts_vips;
+            self.cache.clear();
+        }
         let key = (query.clone(), format, encoding);
         if let Some(response) = self.cache.get(&key) {
             return Ok(Some(response.clone()));

@@ -10,7 +10,7 @@ use crate::{
     agent::{
         error::{Error, Result},
         limits::memory::RESPONSE_MAX_BYTES,
-        policy::Policy,
+        policy::{OPEN, Policy},
     },
     model::Instance,
 };
@@ -76,8 +76,7 @@ pub(super) fn instance(format: Format, policy: &Policy, record: &Instance) -> St
 
 /// Returns an element of the list of instances, for `roster import --copy-back`.
 pub fn instance_to_eureka(record: &Instance) -> Json {
-    let open = Policy::parse(None, &[], &[]).expect("the defaults are valid");
-    describe(Format::Json, &open, record)
+    describe(Format::Json, &OPEN, record)
 }
 
 fn write_application(

@@ -42,6 +42,7 @@ use self::{
 };
 pub use self::{glob::matches_glob, resp::decode};
 use crate::agent::{
+    backend::Access,
     error::{Error, Result},
     limits::connection::Connection,
     protocol::Protocol,
@@ -88,6 +89,9 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, rel
 
 impl ConnectionState {
     async fn respond(&mut self, peer: IpAddr, request: Vec<Vec<u8>>) -> Reply {
+        if !self.access.has_token() {
+            self.access = Access::anonymous(&self.context.config.policy);
+        }
         let command = Command::parse(request);
         let name = command.as_ref().map(|it| it.name.clone()).unwrap_or_default();
         let result = self.dispatch(&name, command).await;

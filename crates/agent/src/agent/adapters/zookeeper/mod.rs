@@ -65,7 +65,9 @@ use self::{
     wire::{FRAME_MAX_BYTES, Handshake},
 };
 use crate::agent::{
+    anonymous::Level,
     backend::Access,
+    error::Error,
     limits::connection::{Connection, READ_TIMEOUT},
     protocol::Protocol,
     shared::context::Context,
@@ -94,7 +96,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
     let (backend, policy) = (&context.backend, &context.config.policy);
     let nodes = state.batches.as_ref().map(|batches| &batches.store);
     // A connection makes way for new ones until it has the token that it needs.
-    let eviction_guard = connection.eviction_guard.take_if(|_| policy.anonymous.is_none());
+    let eviction_guard = connection.eviction_guard.take_if(|_| policy.requires_token());
     let (has_read_only_flag, request) = match timeout(READ_TIMEOUT, connection.read(decode_handshake)).await?? {
         Handshake::Connect(request) => (request.has_read_only_flag, request.with_valid_password()),
         Handshake::Command(command) => {
@@ -103,6 +105,11 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
                 .await;
         }
     };
+    // The kind of session depends on the level, so the client has to connect again.
+    if policy.anonymous.level() == Level::Unknown {
+        return Err(io::Error::other(Error::NotLoaded));
+    }
+    let access = Access::anonymous(policy);
     let session = match &request {
         Some(request) if policy.is_closed() => Box::pin(state.advances.open(backend, nodes, request)).await?,
         Some(request) => Session::open(backend, nodes, request).await?,
@@ -121,14 +128,14 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
         pipeline: Pipeline::default(),
         later_responses: Vec::new(),
         session: &session,
-        access: Access::anonymous(policy),
+        access,
         digest_id: String::new(),
         position: Position::new(&context, nodes, session.lease_id).map_err(io::Error::other)?,
     };
     let mut response = session.encode_connect_response(has_read_only_flag);
     if session.is_provisional {
         // A resumed session may have nodes, which it would lose without a token.
-        let needs_token = policy.anonymous.is_none() || !request.is_new();
+        let needs_token = policy.requires_token() || !request.is_new();
         let login = Box::pin(handler.wait_for_token(&mut connection, &response, needs_token));
         let Some(to_login) = login.await? else { return Ok(()) };
         drop(eviction_guard);

@@ -5,10 +5,11 @@ use super::{
     store::NodeStore,
 };
 use crate::{
-    agent::{backend::Snapshot, protocol::Protocol, shared::context::Context},
+    agent::{anonymous::Level, backend::Snapshot, protocol::Protocol, shared::context::Context},
     mount::Adapter,
 };
 
+const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
 const VERSION: &str = concat!("3.8.0-roster-", env!("CARGO_PKG_VERSION"));
 
 pub(super) fn answer(context: &Context, nodes: Option<&NodeStore>, command: &str) -> String {
@@ -20,7 +21,8 @@ pub(super) fn answer(context: &Context, nodes: Option<&NodeStore>, command: &str
     let connections = context.counts.open_connections(Protocol::Zookeeper);
     match (command, snapshot) {
         ("ruok", _) => "imok".into(),
-        _ if context.config.policy.anonymous.is_none() => {
+        _ if context.config.policy.anonymous.level() == Level::Unknown => NOT_SERVING.into(),
+        _ if context.config.policy.requires_token() => {
             format!("{command} is not allowed: this agent requires a token, and only answers ruok without one\n")
         }
         ("envi", _) => format!(
@@ -28,9 +30,7 @@ pub(super) fn answer(context: &Context, nodes: Option<&NodeStore>, command: &str
             context.config.name
         ),
         ("conf", _) => configuration(context),
-        ("srvr" | "stat" | "mntr" | "isro", None) => {
-            "This ZooKeeper instance is not currently serving requests\n".into()
-        }
+        ("srvr" | "stat" | "mntr" | "isro", None) => NOT_SERVING.into(),
         ("isro", Some(_)) if context.backend.are_disks_full() => "ro".into(),
         ("isro", Some(_)) if context.backend.is_full() && context.config.keys => "ro".into(),
         ("isro", Some(_)) => "rw".into(),

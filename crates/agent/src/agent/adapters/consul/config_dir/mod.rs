@@ -77,9 +77,13 @@ pub(in crate::agent) async fn reload(context: &Arc<Context>) -> Result<()> {
     }
     let _guard = ONE_AT_A_TIME.lock().await;
     let owned = Arc::clone(context);
-    let (files, _) = blocking::run(move || load(&owned.config))
+    let (files, security) = blocking::run(move || load(&owned.config))
         .await?
         .map_err(Error::Invalid)?;
+    let gaps = security.gaps(&context.config, context.backend.uses_tls());
+    if !gaps.is_empty() {
+        return Err(Error::Invalid(gaps.join("; ")));
+    }
     let services = files.services.len();
     context.local.follow_files(files).await?;
     tracing::info!(target: "roster::agent::consul", services, "reloaded --consul-config-dir");

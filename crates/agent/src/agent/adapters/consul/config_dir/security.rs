@@ -56,7 +56,7 @@ impl Security {
     /// Returns a sentence for each way in which the agent is more open than Consul, with the flags that close it.
     pub(in crate::agent) fn gaps(&self, config: &Config, uses_tls_to_cluster: bool) -> Vec<&'static str> {
         let has_callers = !config.listeners.is_empty();
-        let admits_anonymous = has_callers && config.policy.anonymous.is_some();
+        let admits_anonymous = has_callers && !config.policy.always_requires_token();
         let policy = self.first(&["acl.default_policy", "acl_default_policy"]);
         let has_https = self.port("ports.https").is_some_and(|port| port > 0);
         let lacks_http = self.port("ports.http").is_some_and(|port| port <= 0);
@@ -67,11 +67,11 @@ impl Security {
         let gaps = [
             (
                 self.has_acls() && policy == Some("deny") && admits_anonymous,
-                "Consul's files deny by default, but this agent admits callers without a token: pass --anonymous \
-                 none, and for DNS also --dns-allow",
+                "Consul's files deny by default, but this agent may admit callers without a token: pass \
+                 --anonymous none, and for DNS also --dns-allow",
             ),
             (
-                self.has_acls() && policy.is_none() && admits_anonymous && !config.policy.checks_passwords,
+                self.has_acls() && policy.is_none() && admits_anonymous && config.policy.follows_cluster,
                 "Consul's files enable ACLs, and its servers may deny by default: pass --anonymous none, or \
                  --anonymous write if they allow by default",
             ),

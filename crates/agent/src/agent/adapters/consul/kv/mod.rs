@@ -66,7 +66,7 @@ pub(super) async fn serve(
         .transpose();
     let store = store.map_err(|error| Error::Invalid(format!("invalid token: {error}")))?;
     let store = store.unwrap_or_else(|| context.backend.keys());
-    let session_store = if context.config.policy.checks_passwords {
+    let session_store = if context.config.policy.checks_passwords() {
         context.backend.keys().on_behalf_of(access.token_name())
     } else {
         store.clone()
