@@ -21,7 +21,7 @@ use tokio::process::{Child, Command};
 use super::{failure::Failure, signals::Signals};
 
 /// Shells report a process that was killed by signal N with exit code 128 + N.
-const SIGNAL_EXIT_BASE: i32 = 128;
+pub(super) const SIGNAL_EXIT_BASE: i32 = 128;
 
 pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
     Signal::INT,
@@ -95,11 +95,16 @@ fn is_in_foreground() -> bool {
 }
 
 pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
+    shell_status(status).into()
+}
+
+/// Returns the number that a shell would have in `$?`.
+pub(super) fn shell_status(status: ExitStatus) -> u8 {
     let code = status
         .code()
         .or_else(|| status.signal().map(|signal| SIGNAL_EXIT_BASE + signal))
         .unwrap_or(1);
-    ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))
+    u8::try_from(code).unwrap_or(u8::MAX)
 }
 
 /// Returns the cause if a command has failed. A signal that asks for a stop is no failure, even if it only reached the

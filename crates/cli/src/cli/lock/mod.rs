@@ -1,11 +1,13 @@
 //! `roster lock` and `roster elect`: run a command on at most one host at a time.
 //!
 //! Both join the lock's wait queue (`candidate`), and run the command once they hold the lock (`command`). A separate
-//! process kills the command if `roster` itself is unable to (`watchdog`).
+//! process starts the command, and kills all its `descendants` even if `roster` itself is unable to (`watchdog`).
 
 mod command;
-mod starter;
+mod descendants;
+mod protocol;
 mod watchdog;
+mod watchdog_process;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};
 
@@ -41,10 +43,9 @@ const REJOIN_DELAY: Duration = Duration::from_secs(1);
 /// arrival order, and `etcdctl lock NAME` takes the same lock. The exit code is that of the command, 5 if the lock
 /// wasn't acquired in time, or 6 if the lock was lost.
 ///
-/// The command runs in its own process group, which is killed before the lock can expire, even if roster itself is
-/// paused or killed. The command is also stopped if someone deletes the lock's key or revokes its lease. The variable
-/// ROSTER_FENCING_TOKEN is set to a number that increases with each new lock holder, and ROSTER_LOCK_KEY is set to the
-/// lock's key.
+/// The command and all its descendants are killed before the lock can expire, even if roster itself is paused or killed.
+/// They are also stopped if someone deletes the lock's key or revokes its lease. The variable ROSTER_FENCING_TOKEN is
+/// set to a number that increases with each new lock holder, and ROSTER_LOCK_KEY is set to the lock's key.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -65,7 +66,7 @@ pub struct LockArgs {
 impl LockArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         let wait = self.wait.or(self.no_wait.then_some(Duration::ZERO));
-        let mut signals = listen_for_signals()?;
+        let mut signals = Signals::listen(&forwarded_signals())?;
         self.holder.run(session, &mut signals, "lock", wait).await
     }
 }
@@ -91,7 +92,7 @@ pub struct ElectArgs {
 
 impl ElectArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
-        let mut signals = listen_for_signals()?;
+        let mut signals = Signals::listen(&forwarded_signals())?;
         loop {
             let failure = match self.holder.run(session, &mut signals, "leadership of", None).await {
                 Err(failure) if self.rejoin && is_transient(&failure) && !signals.exit_requested() => failure,
@@ -106,21 +107,19 @@ impl ElectArgs {
     }
 }
 
-/// Runs the main function of the `watchdog` or `starter` helper, if this process was spawned as that helper. Otherwise,
-/// returns `None`.
+/// Runs the main function of the watchdog, if this process was spawned as one. Otherwise, returns `None`.
 pub fn run_helper_process() -> Option<ExitCode> {
-    let code = watchdog::is_this_process().then(watchdog::main);
-    code.or_else(|| starter::is_this_process().then(starter::main))
+    watchdog_process::is_this_process().then(watchdog_process::main)
 }
 
-/// Listens for the signals that are forwarded to the command. Under `nohup`, both this process and the command keep
+/// Returns the signals that are forwarded to the command. Under `nohup`, both this process and the command keep
 /// ignoring SIGHUP.
-fn listen_for_signals() -> Result<Signals, Failure> {
+fn forwarded_signals() -> Vec<Signal> {
     // The lowest bit of the mask is signal 1, SIGHUP.
     let ignores_hangup = Stat::from_file("/proc/self/stat").is_ok_and(|stat| stat.sigignore & 1 == 1);
     let mut signals = FORWARDED_SIGNALS.to_vec();
     signals.retain(|signal| *signal != Signal::HUP || !ignores_hangup);
-    Signals::listen(&signals)
+    signals
 }
 
 fn is_transient(failure: &Failure) -> bool {
