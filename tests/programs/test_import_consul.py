@@ -170,7 +170,7 @@ def test_source_with_certificates_and_token(harness, cluster, roster, tmp_path):
     (tmp_path / "token").write_text("secret\n")
 
     tls = ["--source-ca", ca, "--source-cert", certificate, "--source-key", key]
-    job = Import(harness, cluster, "consul", f"127.0.0.1:{ports['https']}", *tls)
+    job = Import(harness, cluster, "consul", f"127.0.0.1:{ports['https']}", *tls, "--drop-acls")
     assert job.run("--source-token-file", tmp_path / "token")["keys"] == {"equal": 1}
     # Without the token, Consul looks empty.
     assert "--source-token-file" in job.error()

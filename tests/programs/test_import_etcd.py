@@ -172,7 +172,7 @@ def test_source_with_certificates_and_password(harness, cluster, roster, tmp_pat
     etcd.etcdctl("auth", "enable")
     (tmp_path / "password").write_text("se:cret\r\n")
 
-    job = Import(harness, cluster, "etcd", f"https://127.0.0.1:{free_port()},{url}")
+    job = Import(harness, cluster, "etcd", f"https://127.0.0.1:{free_port()},{url}", "--drop-acls")
     assert "trusted CA" in job.error(code=3)
     job.command += ["--source-ca", ca]
     assert "--source-cert" in job.error(code=3)

@@ -35,7 +35,7 @@ def test_consul_is_reached_with_its_own_variables(harness, cluster, tmp_path):
     consul = SecuredConsul(harness, 'verify_incoming_https = true\naddresses { https = "127.0.0.2" }')
     consul.api.ok("PUT", "kv/a", "1")
     (tmp_path / "token").write_text(MANAGEMENT_TOKEN)
-    job = Import(harness, cluster, "consul", f"127.0.0.2:{consul.server.ports['https']}")
+    job = Import(harness, cluster, "consul", f"127.0.0.2:{consul.server.ports['https']}", "--drop-acls")
     job.env |= {"CONSUL_HTTP_SSL": "true", "CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
     assert "not signed by a trusted CA" in job.error(code=3)
     job.env["CONSUL_CACERT"] = str(consul.ca)
@@ -46,12 +46,11 @@ def test_consul_is_reached_with_its_own_variables(harness, cluster, tmp_path):
     job.env["CONSUL_CLIENT_KEY"] = str(consul.authority / "dc1-client-consul-0-key.pem")
     report = job.run("--source-server-name", "server.dc1.consul")
     assert report["keys"] == {"equal": 1}
-    assert "callers without a token read the copies" in str(report["warnings"])
     del job.env["CONSUL_CACERT"]
     job.env |= {"CONSUL_TLS_SERVER_NAME": "server.dc1.consul", "CONSUL_CAPATH": str(consul.authority)}
     assert job.run()["keys"] == {"equal": 1}
 
-    plain = Import(harness, cluster, "consul", consul.api.address)
+    plain = Import(harness, cluster, "consul", consul.api.address, "--drop-acls")
     plain.env |= {"CONSUL_HTTP_TOKEN": MANAGEMENT_TOKEN, "CONSUL_CACERT": "a file that is gone"}
     assert plain.run()["keys"] == {"equal": 1}
 
@@ -60,7 +59,8 @@ def test_consul_token_is_replaced_after_its_revocation(harness, cluster, roster,
     consul = SecuredConsul(harness)
     old = consul.create_token("old", READ_ALL)
     (tmp_path / "token").write_text(old["SecretID"])
-    job = Import(harness, cluster, "consul", consul.api.address, "--source-token-file", tmp_path / "token").follow()
+    flags = ["--source-token-file", tmp_path / "token", "--drop-acls"]
+    job = Import(harness, cluster, "consul", consul.api.address, *flags).follow()
     consul.api.ok("DELETE", f"acl/token/{old['AccessorID']}")
     consul.api.ok("PUT", "kv/a", "1")
     job.wait_for("ACL not found; trying again; 10 s behind")
@@ -75,7 +75,7 @@ def test_refused_copies_hold_up_no_others(harness, cluster):
     token = consul.create_token("import", rules)
     for key in [*(f"denied/{number}" for number in range(8)), "web/a"]:
         cluster.cli("register", key, "--permanent", "--address", "127.0.0.1", "--port", "80")
-    job = Import(harness, cluster, "consul", consul.api.address, "--copy-back")
+    job = Import(harness, cluster, "consul", consul.api.address, "--copy-back", "--drop-acls")
     job.env["CONSUL_HTTP_TOKEN"] = token["SecretID"]
     job.follow().wait_for("not copied back: 9")
     policy = {"Name": "import", "Rules": rules + ' service "web" { policy = "write" }'}
@@ -93,7 +93,7 @@ def test_etcd_users_and_password_change(harness, cluster, roster, tmp_path, toke
     etcd.etcdctl("user", "add", "import:old")
     etcd.etcdctl("user", "grant-role", "import", "root")
     (tmp_path / "password").write_text("old")
-    job = Import(harness, cluster, "etcd", etcd.address, "--source-password-file", tmp_path / "password")
+    job = Import(harness, cluster, "etcd", etcd.address, "--source-password-file", tmp_path / "password", "--drop-acls")
     job.env |= {"ETCDCTL_CACERT": str(etcd.ca), "ETCDCTL_USER": "import"}
     job.follow()
 

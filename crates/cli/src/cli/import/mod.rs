@@ -6,6 +6,7 @@
 
 mod copier;
 mod copy_back;
+mod exposure;
 mod instances;
 mod journal;
 mod keys;
@@ -39,7 +40,7 @@ use self::{
     },
     target::ALL_NAMESPACES,
 };
-use super::{etcd::NAMESPACE_FLAG_ERROR, failure::Failure, session::Session};
+use super::{etcd::NAMESPACE_FLAG_ERROR, failure::Failure, lookalikes, session::Session};
 use crate::{
     agent::Settings,
     model::Namespace,
@@ -136,9 +137,6 @@ pub struct ZookeeperArgs {
     /// The agents' TOML file, for its mounts [default: the default mounts]
     #[arg(long, value_name = "FILE")]
     agent_config: Option<PathBuf>,
-    /// Also copy nodes that an ACL protects, although any client of an open agent can then read and change them
-    #[arg(long)]
-    drop_acls: bool,
     /// Delete the stored nodes in the copied subtrees that only Roster has
     #[arg(long, conflicts_with = "follow")]
     prune: bool,
@@ -194,6 +192,9 @@ struct KeyArgs {
     /// Copy only the keys that start with this text
     #[arg(long, value_name = "TEXT")]
     prefix: Option<OsString>,
+    /// Accept a prefix that ends in *, which is no wildcard
+    #[arg(long, requires = "prefix")]
+    literal: bool,
     /// Delete the stored keys under the prefix that only Roster has
     #[arg(long, conflicts_with = "follow")]
     prune: bool,
@@ -217,6 +218,9 @@ struct CopyArgs {
     /// Replace what others have written to Roster; with --follow, only during the first copy
     #[arg(long)]
     overwrite: bool,
+    /// Copy protected data although callers without a token may read Roster, or a ZooKeeper node loses its ACL
+    #[arg(long)]
+    drop_acls: bool,
     /// File in which the import records its own writes [default: a file in ~/.local/state/roster]
     #[arg(long, value_name = "FILE")]
     journal: Option<PathBuf>,
@@ -236,6 +240,7 @@ impl ImportCommand {
 impl EtcdArgs {
     async fn run(self, session: &mut Session) -> Result<(), Failure> {
         session.reject_namespace_flag(NAMESPACE_FLAG_ERROR)?;
+        self.keys.check_prefix()?;
         let options = Options {
             compact: !self.keep_history,
             ..self.keys.options(&self.copy)
@@ -254,6 +259,7 @@ impl EtcdArgs {
 impl ConsulArgs {
     async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let namespace = session.namespace.as_deref().unwrap_or("default");
+        self.keys.check_prefix()?;
         let mut options = Options {
             namespace: (!self.no_services).then(|| namespace.into()),
             service_ttl: self.services.service_ttl,
@@ -299,7 +305,7 @@ impl ZookeeperArgs {
             mounts: Mounts::new(mounts.unwrap_or_else(MountConfig::agent_defaults)).map_err(Failure::Usage)?,
             included: self.path,
             excluded: self.exclude,
-            drop_acls: self.drop_acls,
+            drop_acls: self.copy.drop_acls,
             state: Default::default(),
         };
         start(session, Arc::new(source), options).await
@@ -333,6 +339,11 @@ impl LoginArgs {
 }
 
 impl KeyArgs {
+    fn check_prefix(&self) -> Result<(), Failure> {
+        let prefix = self.prefix.as_ref().filter(|_| !self.literal);
+        prefix.map_or(Ok(()), |prefix| lookalikes::check_prefix(prefix.as_bytes()))
+    }
+
     fn options(&self, copy: &CopyArgs) -> Options {
         Options {
             prefix: self.prefix.as_deref().unwrap_or_default().as_bytes().into(),
@@ -351,6 +362,7 @@ impl CopyArgs {
             adopted_copies: self.adopt_copies,
             journal: self.journal.clone(),
             overwrite: self.overwrite,
+            drop_acls: self.drop_acls,
             ..Options::default()
         }
     }

@@ -48,6 +48,7 @@ pub(super) struct Options {
     pub(super) journal: Option<PathBuf>,
     pub(super) overwrite: bool,
     pub(super) prune: bool,
+    pub(super) drop_acls: bool,
     /// True to compact the revisions whose changes weren't copied one by one.
     pub(super) compact: bool,
 }
@@ -60,7 +61,6 @@ struct Import<'a> {
     copy_back: Option<CopyBack>,
     options: Options,
     ids: Ids,
-    warnings: Vec<String>,
     /// The last time at which Roster had all of the source's changes, as far as the import could tell.
     current_at: Option<Instant>,
     is_stopping: bool,
@@ -80,17 +80,11 @@ struct Setup {
     target: Target,
     journal: Journal,
     ids: Ids,
-    warnings: Vec<String>,
 }
 
 impl<'a> Import<'a> {
     fn new(source: Arc<dyn Source>, setup: Setup, options: Options, output: &'a mut Output) -> Self {
-        let Setup {
-            target,
-            journal,
-            ids,
-            warnings,
-        } = setup;
+        let Setup { target, journal, ids } = setup;
         let copier = Copier {
             source: Arc::clone(&source),
             leases: Arc::new(Leases::new(
@@ -117,7 +111,6 @@ impl<'a> Import<'a> {
             copy_back: None,
             options,
             ids,
-            warnings,
             current_at: None,
             is_stopping: false,
         }
@@ -219,7 +212,7 @@ impl<'a> Import<'a> {
                  --follow --copy-back --adopt-copies {mark}, and press Ctrl-C to remove them"
             )
         });
-        Vec::from_iter(snapshot.warnings.iter().chain(&self.warnings).cloned().chain(of_others))
+        Vec::from_iter(snapshot.warnings.iter().cloned().chain(of_others))
     }
 
     /// Takes a snapshot of the source, and brings Roster to that state.

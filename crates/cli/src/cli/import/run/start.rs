@@ -11,17 +11,17 @@ use crate::{
     cli::{
         failure::Failure,
         import::{
+            exposure,
             journal::{Journal, Location},
             source::{Identity, Source},
             subject::{Subject, lineage},
             target::{Target, is_other_cluster},
         },
-        session::{Session, WARNING_TIMEOUT},
+        session::Session,
         signals::Signals,
     },
     model::KeyRange,
     mount::Adapter,
-    wire::v1,
 };
 
 pub(in crate::cli::import) async fn start(
@@ -44,7 +44,7 @@ pub(in crate::cli::import) async fn start(
     let mut signals = Signals::listen(&[Signal::INT, Signal::TERM])?;
     loop {
         let cluster_id = target.cluster_id;
-        let setup = set_up(target, &identity, &options).await?;
+        let setup = set_up(target, &identity, &options)?;
         let mut import = Import::new(Arc::clone(&source), setup, options.clone(), &mut session.output);
         match import.run(&mut signals).await {
             Err(failure) if is_other_cluster(&failure) => {}
@@ -72,6 +72,9 @@ pub(in crate::cli::import) async fn start(
 
 async fn open_target(client: &Client, source: &dyn Source, options: &Options) -> Result<Target, Failure> {
     let mut target = Target::open(client).await?;
+    if source.has_credentials() && !options.drop_acls {
+        exposure::require_closed(client).await?;
+    }
     if source.has_history() && !options.dry_run {
         target.expect_etcd(options.compact).await?;
     }
@@ -115,7 +118,7 @@ fn name_import(identity: &Identity, target: &Target, options: &Options) -> (Subj
     (subject, ids)
 }
 
-async fn set_up(target: Target, identity: &Identity, options: &Options) -> Result<Setup, Failure> {
+fn set_up(target: Target, identity: &Identity, options: &Options) -> Result<Setup, Failure> {
     let (subject, mut ids) = name_import(identity, &target, options);
     let location = match &options.journal {
         Some(path) => Location::at(path.clone()),
@@ -126,19 +129,5 @@ async fn set_up(target: Target, identity: &Identity, options: &Options) -> Resul
     let earlier_clusters = journal.earlier_clusters().iter().rev();
     ids.earlier_marks
         .extend(earlier_clusters.map(|cluster_id| subject.id_in(*cluster_id, namespace)));
-    let is_exposed = identity.has_secret && is_open(&target.client).await;
-    let warning = "the import logs in at the source, but Roster lets callers without a token read the copies: see \
-                   docs/operate/tokens.md";
-    Ok(Setup {
-        target,
-        journal,
-        ids,
-        warnings: Vec::from_iter(is_exposed.then(|| warning.into())),
-    })
-}
-
-/// Returns true if the cluster is known to admit callers without a token.
-async fn is_open(client: &Client) -> bool {
-    let status = client.with_timeout(WARNING_TIMEOUT).auth_status().await;
-    status.is_ok_and(|status| status.anonymous() != v1::grant::Role::None)
+    Ok(Setup { target, journal, ids })
 }

@@ -51,6 +51,7 @@ pub(in crate::cli::import) struct Connections {
     name: &'static str,
     pub(super) urls: Vec<Uri>,
     pub(super) connector: Connector,
+    pub(super) has_certificate: bool,
     current: AtomicUsize,
     has_worked: AtomicBool,
 }
@@ -68,6 +69,7 @@ impl Connections {
         Ok(Self {
             name: protocol.name,
             urls,
+            has_certificate: tls.as_deref().is_some_and(Tls::has_certificate),
             connector: Connector::new(move |url| connect(tls.clone(), url)),
             current: AtomicUsize::new(0),
             has_worked: AtomicBool::new(false),

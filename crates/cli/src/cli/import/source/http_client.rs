@@ -43,6 +43,10 @@ impl HttpClient {
         }
     }
 
+    pub(super) fn has_credentials(&self) -> bool {
+        self.login.is_some() || self.consul_token.is_some() || self.connections.has_certificate
+    }
+
     /// Returns a response with status 200, or an empty one with status 404. `path` must be percent-encoded.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Bytes>, Failure> {
         self.connections

@@ -38,6 +38,9 @@ use crate::{
 pub(super) trait Source: CopyHost {
     fn connections(&self) -> &Connections;
 
+    /// Returns true if the import presents a token, a password or a client certificate.
+    fn has_credentials(&self) -> bool;
+
     /// Checks the connection and the credentials.
     async fn identify(&self) -> Result<Identity, Failure>;
 
@@ -99,8 +102,6 @@ pub(super) struct Identity {
     pub(super) name: String,
     pub(super) urls: String,
     pub(super) etcd_cluster_id: Option<u64>,
-    /// True if the import has a token or a password for the source.
-    pub(super) has_secret: bool,
 }
 
 /// The value of a key, and what belongs to it.

@@ -120,6 +120,10 @@ pub(super) struct Tls {
 }
 
 impl Tls {
+    pub(super) fn has_certificate(&self) -> bool {
+        self.files.identity.is_some()
+    }
+
     /// Reads the files again, so that certificates can be rotated. While they are unusable, the last ones stay in use.
     pub(super) async fn handshake(&self, url: &Uri, stream: TcpStream) -> io::Result<impl ByteStream + use<>> {
         if self.files.can_change()

@@ -192,6 +192,10 @@ impl Source for Consul {
         &self.http.connections
     }
 
+    fn has_credentials(&self) -> bool {
+        self.http.has_credentials()
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         // The list is sorted by distance, so it starts with the server's own datacenter.
         let (datacenters, _): (Vec<String>, _) = self.get("/v1/catalog/datacenters").await?;
@@ -206,7 +210,6 @@ impl Source for Consul {
             name: format!("Consul {:?}", datacenters.first().map_or("", String::as_str)),
             urls: self.http.connections.sorted_urls(),
             etcd_cluster_id: None,
-            has_secret: self.http.consul_token.is_some(),
         })
     }
 

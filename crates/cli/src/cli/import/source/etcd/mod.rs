@@ -189,6 +189,10 @@ impl Source for Etcd {
         &self.connections
     }
 
+    fn has_credentials(&self) -> bool {
+        self.login.is_some() || self.connections.has_certificate
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         let response = self.range(key_only_request(&self.keys.start)).await?;
         let id = response.header.unwrap_or_default().cluster_id;
@@ -196,7 +200,6 @@ impl Source for Etcd {
             name: format!("etcd {id:x}"),
             urls: self.connections.sorted_urls(),
             etcd_cluster_id: Some(id),
-            has_secret: self.login.is_some(),
         })
     }
 

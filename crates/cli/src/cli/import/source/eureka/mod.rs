@@ -79,13 +79,16 @@ impl Source for Eureka {
         &self.http.connections
     }
 
+    fn has_credentials(&self) -> bool {
+        self.http.has_credentials()
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         self.applications().await?;
         Ok(Identity {
             name: format!("Eureka {}", self.apps_path),
             urls: self.http.connections.sorted_urls(),
             etcd_cluster_id: None,
-            has_secret: self.http.login.is_some(),
         })
     }
 

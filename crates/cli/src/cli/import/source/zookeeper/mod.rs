@@ -106,6 +106,10 @@ impl Source for Zookeeper {
         &self.connections
     }
 
+    fn has_credentials(&self) -> bool {
+        self.login.is_some() || self.connections.has_certificate
+    }
+
     async fn identify(&self) -> Result<Identity, Failure> {
         let mut client = self.connect().await?;
         let roots = client.read(self.included.clone()).await?;
@@ -119,7 +123,6 @@ impl Source for Zookeeper {
             name: format!("ZooKeeper {:?} without {:?}", self.included, self.excluded),
             urls: self.connections.sorted_urls(),
             etcd_cluster_id: None,
-            has_secret: self.login.is_some(),
         })
     }
 
