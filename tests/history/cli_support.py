@@ -34,7 +34,7 @@ class Cli:
         return self.notes(*arguments, code=code, **options)
 
     def put(self, key: str | bytes, value: bytes, *flags: str) -> int:
-        return int(self.json("kv", "put", key, *flags, input=value)["revision"])
+        return int(self.json("kv", "put", "--literal", key, *flags, input=value)["revision"])
 
     def get(self, key: str | bytes, *flags: Any) -> bytes:
         return bytes(self.run("kv", "get", key, *flags).stdout)

@@ -115,18 +115,6 @@ def test_compaction_changes_nothing_about_leased_values(cli):
 
 
 @pytest.mark.full
-def test_failed_pipe_warns_and_can_be_undone(cli):
-    cli.put("plain", b"good")
-    cli.compact()
-    result = run(cli.cluster, "sh", "-c", "roster kv get plain --rev 1 | roster kv put plain")
-    assert b"standard input was empty" in result.stderr
-    assert cli.get("plain") == b""
-    cli.run("kv", "rollback", "plain")
-    assert cli.get("plain") == b"good"
-    assert cli.notes("kv", "put", "plain", "") == ""
-
-
-@pytest.mark.full
 def test_setting_only_erases_versions_with_force(harness):
     cli = Cli(harness.new_cluster("setting", size=1).start())
 

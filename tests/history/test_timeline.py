@@ -208,14 +208,14 @@ def test_empty_answers_say_what_was_probably_meant(cli):
         ("kv history config/", 0, "roster changes --prefix config/"),
         ("kv history nothing", 0, "has no known changes"),
         ("kv get config", 1, "add --prefix"),
-        ("kv get --prefix config/*", 0, "no wildcard, so write config/"),
-        ("kv export config/*", 0, "no wildcard"),
-        ("changes --prefix config/*", 0, "no wildcard"),
-        ("kv rollback --prefix config/* --to 1", 1, "no wildcard"),
+        ("kv get --prefix config/*", 2, "no wildcard, so write config/"),
+        ("kv export config/*", 2, "no wildcard"),
+        ("changes --prefix config/*", 2, "no wildcard"),
+        ("kv rollback --prefix config/* --to 1", 2, "no wildcard"),
         ("changes --service checkout/c1", 0, "roster explain SERVICE/ID"),
         ("kv diff config/", 1, "such as config/a"),
         ("kv rollback config/", 1, "add --prefix and --to"),
-        ("kv delete config/", 0, "--prefix deletes all"),
+        ("kv delete config/", 2, "kv delete --prefix config/"),
         ("explain c1", 0, "SERVICE/ID, checkout/c1"),
         ("explain prod/db", 0, "db --namespace prod"),
         ("list chekout", 0, "did you mean the service checkout?"),
@@ -229,11 +229,11 @@ def test_empty_answers_say_what_was_probably_meant(cli):
 
 
 @full
-def test_import_warns_of_binary_data_and_limits_its_file(cli, tmp_path):
+def test_import_refuses_binary_data_and_limits_its_file(cli, tmp_path):
     cli.put("config/debug", b"false")
     edited = [{"key": key, "value": "true"} for key in ("config/debug", "config/new")]
-    notes = cli.notes("kv", "import", "--dry-run", input=json.dumps(edited).encode())
-    assert notes.count('write "text" in place of "value"') == 2
+    error = cli.error("kv", "import", "--dry-run", input=json.dumps(edited).encode(), code=2)
+    assert "config/debug (and 1 more)" in error
     (record,) = cli.json("kv", "export", "config/", "--text")
     assert not cli.notes("kv", "import", input=json.dumps([record | {"text": "true"}]).encode())
     assert cli.get("config/debug") == b"true"

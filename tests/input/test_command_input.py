@@ -74,10 +74,6 @@ def test_agent_warns_of_a_wildcard_address(harness, node):
     assert agent.alive
 
 
-def test_http_spelling_of_metadata_gets_a_hint(roster):
-    assert "--meta build=42" in roster("list", "--meta", "build:42").stderr
-
-
 @pytest.mark.parametrize("command", ["server", "agent"])
 def test_config_error_gives_the_line(roster, tmp_path, command):
     (tmp_path / "roster.toml").write_text('[[mounts]]\nadapter = "etcd"\nname = "n1"\n')

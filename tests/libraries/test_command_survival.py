@@ -1,4 +1,4 @@
-"""`roster run` and the agent, with twins and new addresses; warnings for input that is easily misread."""
+"""`roster run` and the agent, with twins and new addresses."""
 
 import json
 import signal
@@ -9,10 +9,8 @@ import pytest
 
 from clients.mesh import kill_group
 from clients.mounted import OUTAGE_LOGS
-from prove.client import new_instance
-from prove.cluster import child_env, run_cli
+from prove.cluster import child_env
 from prove.ports import free_port
-from prove.stubs import pb
 
 from .moving_host import NEW, OLD, moving_host
 from .programs import wait_for_output
@@ -116,52 +114,3 @@ def test_agent_follows_the_hosts_address(harness, tmp_path):
         network.move_to(OLD)
         network.start(*arguments)
         wait_for_address(OLD)
-
-
-def test_lists_and_files_in_arguments_keep_their_meaning_but_warn(cluster, service):
-    def warnings(*arguments):
-        result = run_cli(cluster.binary, cluster.endpoints, *arguments)
-        assert result.returncode == 0, result.stderr
-        return [line for line in result.stderr.splitlines() if "warning" in line]
-
-    name, lists = f"{service.name}/a", ["--tag", "a,b", "--meta", "a=1,b=2"]
-    for command in (
-        ["register", name, *lists],
-        ["list", service.name, *lists],
-        ["run", service.name, *lists, "--", "true"],
-        ["update", name, "--tag", "+a,b", *lists[2:]],
-    ):
-        tag, metadata = warnings(*command)
-        assert "repeat --tag" in tag and "repeat --meta" in metadata
-    record = service.records()["a"]
-    assert (record.tags, record.metadata) == (["a,b"], {"a": "1,b=2"})
-    assert warnings("register", name, "--tag", "traefik.entrypoints=web,secure", "--meta", "zones=a,b") == []
-
-    assert "standard input" in warnings("kv", "put", name, "@app.toml")[0]
-    assert cluster.cli("kv", "get", name).strip() == "@app.toml"
-    assert warnings("kv", "put", name, "me@example.com") == []
-
-
-@pytest.mark.expected_logs({"ignoring an output-only field": "the test sets one"})
-def test_node_warns_of_a_ttl_in_the_instance(harness):
-    server = harness.new_cluster("single", size=1).start()["n1"]
-    response = server.node.registry.Register(
-        pb.RegisterRequest(instance=new_instance("web", "a", ttl={"seconds": 300}))
-    )
-    assert response.instance.ttl.seconds == 15
-    eventually(lambda: "own_lease.ttl" in server.output())
-
-
-@pytest.mark.expected_logs({"a setting has no effect": "the test has two"})
-def test_agent_warns_of_settings_without_effect(harness, cluster, service, tmp_path, request):
-    (tmp_path / "agent.toml").write_text(
-        f'dns-ttl = "5s"\n[[services]]\nname = "{service.name}"\ncheck-interval = "1s"'
-    )
-    agent = harness.new_process("agent")
-    agent.spawn(
-        [cluster.binary, "agent", "--config", tmp_path / "agent.toml"], child_env(ROSTER_ENDPOINTS=cluster.endpoints)
-    )
-    request.addfinalizer(lambda: kill_group(agent))
-    wait_for_output(agent, "check-interval needs a check")
-    wait_for_output(agent, "--dns-ttl needs --dns")
-    eventually(lambda: list(service.statuses().values()), ["UP"])

@@ -29,7 +29,7 @@ def put_many(cluster, keys: list[str]) -> None:
 def values_are_returned_exactly(harness):
     cluster = harness.healthy_cluster()
     for value in (b"", b"-1", b"two\nlines\n", bytes(range(256)), harness.rng.randbytes(VALUE_MAX_BYTES)):
-        put(cluster, "values/a", input=value)
+        put(cluster, "values/a", "--literal", input=value)
         require(run(cluster, "roster", "kv", "get", "values/a").stdout == value, f"{value[:20]!r} has changed")
     put(cluster, b"values/\xff", "\x1b[31m")
     (found,) = kv(cluster, "get", b"values/\xff")["keys"]

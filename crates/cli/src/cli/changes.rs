@@ -6,7 +6,7 @@ use clap::Args;
 use prost_types::Timestamp;
 use roster_api::v1;
 
-use super::{failure::Failure, history::time_or_dash, select::ReadArgs, session::Session, suggest, timeline};
+use super::{failure::Failure, history::time_or_dash, lookalikes, select::ReadArgs, session::Session, timeline};
 use crate::wire::past_time::parse_past_time;
 
 /// Lists what has changed in the cluster, when, and who did it
@@ -34,6 +34,9 @@ pub struct ChangesArgs {
     /// Only changes of the keys with this prefix, and those that --service selects
     #[arg(long)]
     prefix: Option<OsString>,
+    /// Accept a prefix that ends in *, which is no wildcard
+    #[arg(long)]
+    literal: bool,
     /// List only this many of the newest lines
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
@@ -58,6 +61,9 @@ impl ChangesArgs {
     }
 
     fn request(&self, session: &Session) -> Result<v1::ListTimelineRequest, Failure> {
+        if let Some(prefix) = self.prefix.as_ref().filter(|_| !self.literal) {
+            lookalikes::check_prefix(prefix.as_bytes())?;
+        }
         let service = self.service.clone().unwrap_or_default();
         let (namespace, service) = match (service.split_once('/'), session.namespace.clone()) {
             (None, namespace) => (namespace.unwrap_or_default(), service),
@@ -87,9 +93,9 @@ fn notes(request: &v1::ListTimelineRequest, response: &v1::ListTimelineResponse)
     let mut notes = Vec::new();
     if response.rows.is_empty() {
         notes.push("no changes match".into());
-        if let Some(prefix) = &request.prefix {
+        if request.prefix.is_some() {
             let unversioned = "only the keys under the cluster setting versioned-keys (config/ by default) are listed";
-            notes.push(suggest::for_prefix(prefix).unwrap_or_else(|| unversioned.into()));
+            notes.push(unversioned.into());
         }
         if !request.namespace.is_empty() && !request.service.is_empty() {
             let (namespace, service) = (&request.namespace, &request.service);

@@ -120,6 +120,9 @@ pub struct UpdateArgs {
     /// Metadata entry to set (KEY=VALUE) or remove (KEY-); may be repeated
     #[arg(long = "meta", value_name = "KEY=VALUE|KEY-")]
     metadata: Vec<MetadataChange>,
+    /// Accept a --tag or --meta that looks like a list, such as a,b, as one value
+    #[arg(long)]
+    literal: bool,
     /// Fail if the record's incarnation is greater than this; 0 disables the check
     #[arg(long, value_name = "N", default_value_t)]
     incarnation: i64,
@@ -131,9 +134,10 @@ pub struct UpdateArgs {
 impl UpdateArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let key = self.target.key(session.namespace.as_deref(), "update")?;
+        if !self.literal {
+            self.check_lookalikes()?;
+        }
         let request = self.request(key.clone())?;
-        let tags = request.add_tags.iter().chain(&request.remove_tags);
-        lookalikes::warn_of_lists(&mut session.output, tags, request.set_metadata.values());
         let response = session.client.update(request).await?;
         let revision = response.instance.as_ref().map_or(0, |record| record.mod_revision);
         let key = instance::format_key(&key);
@@ -148,6 +152,26 @@ impl UpdateArgs {
             format!("{key} is unchanged (revision {revision})")
         };
         session.output.print_response(&response, || [line])
+    }
+
+    fn check_lookalikes(&self) -> Result<(), Failure> {
+        for change in &self.tags {
+            match change {
+                TagChange::Add(tag) => lookalikes::check_tag(tag)?,
+                // The advice must remove each of the tags.
+                TagChange::Remove(tag) => lookalikes::check_tag(tag).map_err(|_| {
+                    let advice = "for several, repeat --tag -TAG";
+                    lookalikes::refusal(&format!("--tag -{tag}"), advice, "one with a comma")
+                })?,
+            }
+        }
+        for change in &self.metadata {
+            match change {
+                MetadataChange::Set(key, value) => lookalikes::check_metadata(key, value)?,
+                MetadataChange::Remove(key) => lookalikes::check_filter("--meta", &format!("{key}-"))?,
+            }
+        }
+        Ok(())
     }
 
     fn request(self, key: v1::InstanceKey) -> Result<v1::UpdateRequest, Failure> {

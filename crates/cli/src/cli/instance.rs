@@ -57,6 +57,9 @@ pub(super) struct InstanceArgs {
     /// Metadata for clients; may be repeated
     #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse_metadata_entry)]
     pub(super) metadata: Vec<(String, String)>,
+    /// Accept a --tag or --meta that looks like a list, such as a,b, as one value
+    #[arg(long)]
+    literal: bool,
     /// Status: STARTING, UP, DRAINING or DOWN [default: UP]
     #[arg(long, value_parser = parse_status)]
     pub(super) status: Option<v1::instance::Status>,
@@ -108,7 +111,6 @@ impl InstanceArgs {
 
     /// Warns of valid options that are probably not what the user meant.
     pub(super) fn print_warnings(&self, output: &mut Output) {
-        lookalikes::warn_of_lists(output, &self.tags, self.metadata.iter().map(|(_, value)| value));
         let address = self.address.as_deref().unwrap_or_default();
         if is_wildcard(address) {
             output.print_note(&format!(
@@ -128,6 +130,14 @@ impl InstanceArgs {
     }
 
     fn record_at(&self, session: &Session, address: String) -> Result<v1::Instance, Failure> {
+        if !self.literal {
+            for tag in &self.tags {
+                lookalikes::check_tag(tag)?;
+            }
+            for (key, value) in &self.metadata {
+                lookalikes::check_metadata(key, value)?;
+            }
+        }
         let mut key = self.key(session)?;
         if key.id.is_empty() {
             key.id = self.default_id(&address).unwrap_or_default();

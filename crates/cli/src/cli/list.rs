@@ -43,10 +43,6 @@ impl ListArgs {
             ..Default::default()
         };
         let response = session.client.list_all(request).await?;
-        self.select.warn_of_lists(&mut session.output);
-        if let Some(hint) = self.select.metadata_hint().filter(|_| response.instances.is_empty()) {
-            session.output.print_note(&hint);
-        }
         if let Some(cluster_id) = self.select.after.as_ref().and_then(|after| after.cluster_id.as_ref())
             && let Some(header) = &response.header
             && !header.cluster_id.eq_ignore_ascii_case(cluster_id)

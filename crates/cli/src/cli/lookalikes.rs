@@ -1,34 +1,94 @@
-//! Warns of arguments that other tools would read as a list or as a file. Roster takes them literally.
+//! Refuses arguments that probably mean something else, because other tools read them as a list, a file or a pattern.
+//!
+//! Each refusal shows how to write both meanings. Callers skip the checks if `--literal` is set.
 
-use super::output::Output;
+use super::failure::Failure;
 
-/// Warns of `--tag a,b` and `--meta a=1,b=2`.
-pub(super) fn warn_of_lists<'a>(
-    output: &mut Output,
-    tags: impl IntoIterator<Item = &'a String>,
-    metadata_values: impl IntoIterator<Item = &'a String>,
-) {
+/// Builds the refusal. `advice` tells how to write the probable meaning, and `literal` names the other one.
+pub(super) fn refusal(input: &str, advice: &str, literal: &str) -> Failure {
+    Failure::Usage(format!("ambiguous {input}: {advice}; for {literal}, add --literal"))
+}
+
+/// Refuses `--tag a,b`.
+pub(super) fn check_tag(tag: &str) -> Result<(), Failure> {
     // A tag such as Traefik's `entrypoints=web,secure` is meant as one.
-    let is_list = |tag: &&String| has_second_entry(tag) || tag.split('=').next().is_some_and(|name| name.contains(','));
-    for tag in tags.into_iter().filter(is_list) {
-        output.print_note(&format!("warning: {tag:?} is one tag; for several, repeat --tag"));
+    let name = tag.split('=').next().unwrap_or_default();
+    if has_second_entry(tag) || name.contains(',') {
+        return Err(list_refusal("--tag", tag));
     }
-    for value in metadata_values.into_iter().filter(|value| has_second_entry(value)) {
-        output.print_note(&format!(
-            "warning: {value:?} is one value; for several entries, repeat --meta"
-        ));
+    Ok(())
+}
+
+/// Refuses `--zone a,b` and the like.
+pub(super) fn check_filter(flag: &str, value: &str) -> Result<(), Failure> {
+    if value.contains(',') {
+        return Err(list_refusal(flag, value));
     }
+    Ok(())
+}
+
+/// Refuses `--meta a=1,b=2`.
+pub(super) fn check_metadata(key: &str, value: &str) -> Result<(), Failure> {
+    if has_second_entry(value) {
+        return Err(list_refusal("--meta", &format!("{key}={value}")));
+    }
+    Ok(())
+}
+
+/// Refuses the filter `--meta build:42`, which is how a URL asks for a value.
+pub(super) fn check_metadata_key(key: &str) -> Result<(), Failure> {
+    let Some((name, value)) = key.split_once(':') else {
+        return Ok(());
+    };
+    let advice = format!("to match a value, write --meta {}", quote(&format!("{name}={value}")));
+    Err(refusal(
+        &format!("--meta {}", quote(key)),
+        &advice,
+        "a key with a colon",
+    ))
+}
+
+/// Refuses a value such as `@app.toml`.
+pub(super) fn check_value(value: &str) -> Result<(), Failure> {
+    match value.strip_prefix('@') {
+        Some(file) if !file.is_empty() && !file.contains('\n') => {
+            let advice = format!("to store the file, write `roster kv put KEY < {}`", quote(file));
+            Err(refusal(&format!("value {}", quote(value)), &advice, "this text"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a prefix such as `config/*`.
+pub(super) fn check_prefix(prefix: &[u8]) -> Result<(), Failure> {
+    let text = String::from_utf8_lossy(prefix);
+    let Some(start) = text.strip_suffix('*') else {
+        return Ok(());
+    };
+    let advice = format!("a prefix has no wildcard, so write {}", quote(start));
+    Err(refusal(
+        &format!("prefix {}", quote(&text)),
+        &advice,
+        "keys with a star",
+    ))
 }
 
 fn has_second_entry(value: &str) -> bool {
     value.split_once(',').is_some_and(|(_, rest)| rest.contains('='))
 }
 
-/// Warns of a value such as `@app.toml`.
-pub(super) fn warn_of_file_name(output: &mut Output, value: &str) {
-    if value.len() > 1 && value.starts_with('@') && !value.contains('\n') {
-        output.print_note(&format!(
-            "warning: the value is the text {value:?}; to store a file, pass it on standard input"
-        ));
+fn list_refusal(flag: &str, text: &str) -> Failure {
+    let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let flags = Vec::from_iter(items.map(|item| format!("{flag} {}", quote(item))));
+    let advice = format!("for several, write {}", flags.join(" "));
+    refusal(&format!("{flag} {}", quote(text)), &advice, "one with a comma")
+}
+
+/// Quotes a word for the shell, if it needs that.
+pub fn quote(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.into();
     }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }

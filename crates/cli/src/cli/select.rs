@@ -11,7 +11,6 @@ use roster_api::{
 use super::{
     failure::Failure,
     lookalikes,
-    output::Output,
     session::Session,
     values::{PositionArg, matches_from_filters, parse_duration, parse_metadata_match, parse_status},
 };
@@ -117,6 +116,9 @@ pub(super) struct SelectArgs {
     /// Only instances with this metadata entry; KEY alone matches any value; repeat to require several entries
     #[arg(long = "meta", value_name = "KEY[=VALUE]", value_parser = parse_metadata_match)]
     metadata: Vec<v1::Match>,
+    /// Accept a filter that looks like a list, such as a,b, as one value, and --meta a:b as a key
+    #[arg(long)]
+    literal: bool,
     #[command(flatten)]
     pub(super) source: SourceArgs,
     /// Position from an earlier response; `list` reads at this revision or later, and `watch` resumes after it
@@ -142,6 +144,9 @@ impl SelectArgs {
                 "--all-namespaces cannot be used with --namespace or ROSTER_NAMESPACE".into(),
             ));
         }
+        if !self.literal {
+            self.check_lookalikes()?;
+        }
         let scope = match &self.prefix {
             Some(prefix) => Scope::ServicePrefix(prefix.clone()),
             None if self.services.is_empty() => Scope::AllServices(true),
@@ -158,18 +163,24 @@ impl SelectArgs {
         }))
     }
 
-    pub(super) fn warn_of_lists(&self, output: &mut Output) {
-        lookalikes::warn_of_lists(output, &self.tags, self.metadata.iter().flat_map(|it| &it.values));
-    }
-
-    /// Returns a hint if a `--meta` looks like HTTP's `KEY:VALUE`. That can't be an error, because keys may have colons.
-    pub(super) fn metadata_hint(&self) -> Option<String> {
-        let mut keys_alone = self.metadata.iter().filter(|condition| condition.values.is_empty());
-        let (key, value) =
-            keys_alone.find_map(|condition| condition.field.strip_prefix("metadata.")?.split_once(':'))?;
-        Some(format!(
-            "--meta looks for the key \"{key}:{value}\"; to match a value, use --meta {key}={value}"
-        ))
+    fn check_lookalikes(&self) -> Result<(), Failure> {
+        for tag in &self.tags {
+            lookalikes::check_tag(tag)?;
+        }
+        for zone in &self.zones {
+            lookalikes::check_filter("--zone", zone)?;
+        }
+        for region in &self.regions {
+            lookalikes::check_filter("--region", region)?;
+        }
+        for condition in &self.metadata {
+            let key = condition.field.strip_prefix("metadata.").unwrap_or_default();
+            match condition.values.first() {
+                Some(value) => lookalikes::check_metadata(key, value)?,
+                None => lookalikes::check_filter("--meta", key).and(lookalikes::check_metadata_key(key))?,
+            }
+        }
+        Ok(())
     }
 
     fn matches(&self) -> Vec<v1::Match> {

@@ -83,15 +83,6 @@ pub(super) async fn for_key(session: &Session, key: &[u8]) -> Option<String> {
     (first.key != key).then(|| format!("it is the prefix of other keys, such as {example}"))
 }
 
-/// Returns a hint for a prefix that selects no keys.
-pub(super) fn for_prefix(prefix: &[u8]) -> Option<String> {
-    let literal = prefix.strip_suffix(b"*")?;
-    Some(format!(
-        "a prefix has no wildcard, so write {}",
-        super::kv::format::text(literal)
-    ))
-}
-
 pub(super) fn with_hint(finding: &str, hint: Option<String>) -> String {
     hint.map_or_else(|| finding.into(), |hint| format!("{finding}; {hint}"))
 }

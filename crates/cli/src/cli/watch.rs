@@ -46,10 +46,6 @@ impl WatchArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let mut interrupts = Signals::interrupts()?;
         let request = self.request(session).await?;
-        self.select.warn_of_lists(&mut session.output);
-        if let Some(hint) = self.select.metadata_hint() {
-            session.output.print_note(&hint);
-        }
         let mut watcher = Watcher::new(session.client.clone(), request).without_view();
         let mut printer = StepPrinter {
             with_namespace: self.select.all_namespaces,

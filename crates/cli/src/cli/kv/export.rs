@@ -13,7 +13,7 @@ use super::{
     get::read_pages,
 };
 use crate::{
-    cli::{failure::Failure, session::Session, suggest},
+    cli::{failure::Failure, lookalikes, session::Session},
     key_client::{
         KeyClient,
         requests::{compare_mod_revision, range_request},
@@ -42,10 +42,16 @@ pub struct ExportArgs {
     /// Write text values as "text" instead of as base64, for editing; Consul can't import such a file
     #[arg(long)]
     text: bool,
+    /// Accept a prefix that ends in *, which is no wildcard
+    #[arg(long)]
+    literal: bool,
 }
 
 impl ExportArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        if !self.literal {
+            lookalikes::check_prefix(self.prefix.as_bytes())?;
+        }
         let (mut records, revision, omitted) = match self.to {
             Some(at) => {
                 let page = earlier::read(&session.client, self.prefix.as_bytes(), at, false).await?;
@@ -66,9 +72,6 @@ impl ExportArgs {
         output.print_line(&json?)?;
         output.flush()?;
         output.print_note(&format!("exported keys: {} (revision {})", records.len(), revision));
-        if let Some(hint) = suggest::for_prefix(self.prefix.as_bytes()).filter(|_| records.is_empty()) {
-            output.print_note(&hint);
-        }
         if omitted > 0 {
             output.print_note(&format!(
                 "keys left out because they have a lease or are instances: {omitted}"

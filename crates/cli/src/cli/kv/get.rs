@@ -98,11 +98,8 @@ impl GetArgs {
         self.print(&mut session.output, &listing)?;
         session.output.flush()?;
         if listing.kvs.is_empty() && !session.output.is_json() {
-            let prefix = self.keys.key.as_bytes();
-            let finding = format!("no key starts with {:?}", text(prefix));
-            session
-                .output
-                .print_note(&suggest::with_hint(&finding, suggest::for_prefix(prefix)));
+            let finding = format!("no key starts with {:?}", text(self.keys.key.as_bytes()));
+            session.output.print_note(&finding);
         }
         if listing.more {
             session

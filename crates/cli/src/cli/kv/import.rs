@@ -19,7 +19,7 @@ use super::{
     write::report,
 };
 use crate::{
-    cli::{failure::Failure, session::Session},
+    cli::{failure::Failure, lookalikes, session::Session},
     key_client::{
         KeyClient,
         requests::{compare_mod_revision, operation, range_request},
@@ -52,6 +52,9 @@ pub struct ImportArgs {
     /// List the keys that would change, and write nothing
     #[arg(long)]
     dry_run: bool,
+    /// Accept binary values that look like plain text in "value", such as one that replaces text
+    #[arg(long)]
+    literal: bool,
 }
 
 struct Write {
@@ -70,12 +73,8 @@ impl ImportArgs {
         let writes: Vec<_> = plans.buffered(CONCURRENT_READS).try_collect().await?;
         let writes = Vec::from_iter(writes.into_iter().flatten());
         rehearse(client, &writes).await?;
-        for Write { put, .. } in writes.iter().filter(|it| it.is_suspicious) {
-            session.output.print_note(&format!(
-                "warning: the value of {} is base64 for {} bytes of binary data; {PLAIN_TEXT_ADVICE}",
-                text(&put.key),
-                put.value.len()
-            ));
+        if !self.literal {
+            check_lookalikes(&writes)?;
         }
 
         if !self.dry_run {
@@ -115,6 +114,24 @@ impl ImportArgs {
         let bytes = bytes.map_err(|error| Failure::Other(format!("cannot read {name}: {error}")))?;
         export_file::parse(&bytes).map_err(|reason| Failure::Other(format!("cannot import {name}: {reason}")))
     }
+}
+
+/// Refuses plain text that happens to be valid base64.
+fn check_lookalikes(writes: &[Write]) -> Result<(), Failure> {
+    let mut suspects = writes.iter().filter(|write| write.is_suspicious);
+    let Some(Write { put, .. }) = suspects.next() else {
+        return Ok(());
+    };
+    let others = match suspects.count() {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    let input = format!("value of {}{others}", text(&put.key));
+    let advice = format!(
+        "it is base64 for {} bytes of binary data; {PLAIN_TEXT_ADVICE}",
+        put.value.len()
+    );
+    Err(lookalikes::refusal(&input, &advice, "binary data"))
 }
 
 /// Refuses a large file without reading it.

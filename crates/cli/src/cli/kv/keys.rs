@@ -5,7 +5,7 @@ use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 use clap::Args;
 
 use crate::{
-    cli::{etcd::one_key, failure::Failure},
+    cli::{etcd::one_key, failure::Failure, lookalikes},
     model::KeyRange,
 };
 
@@ -17,10 +17,21 @@ pub(super) struct KeysArgs {
     /// Select all keys that start with KEY
     #[arg(long)]
     pub(super) prefix: bool,
+    /// Take KEY as written, even a prefix that ends in *, or a missing key that is the directory of others
+    #[arg(long)]
+    pub(super) literal: bool,
 }
 
 impl KeysArgs {
+    pub(super) fn check_prefix(&self) -> Result<(), Failure> {
+        if self.prefix && !self.literal {
+            lookalikes::check_prefix(self.key.as_bytes())?;
+        }
+        Ok(())
+    }
+
     pub(super) fn keys(&self) -> Result<KeyRange, Failure> {
+        self.check_prefix()?;
         if self.prefix {
             return Ok(KeyRange::with_prefix(self.key.as_bytes()));
         }

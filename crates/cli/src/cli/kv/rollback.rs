@@ -53,6 +53,7 @@ pub struct RollbackArgs {
 impl RollbackArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let key = nonempty_key(&self.keys.key)?;
+        self.keys.check_prefix()?;
         if !self.keys.prefix {
             return self.roll_back_one(session).await;
         }

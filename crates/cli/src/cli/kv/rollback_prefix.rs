@@ -16,7 +16,7 @@ use super::{
     write::{report, revision},
 };
 use crate::{
-    cli::{failure::Failure, session::Session, suggest},
+    cli::{failure::Failure, session::Session},
     key_client::{
         KeyClient,
         requests::{compare_mod_revision, key_only_request, operation},
@@ -55,7 +55,7 @@ impl PrefixRollback<'_> {
                 .is_empty()
         {
             let finding = format!("no key without a lease has this prefix, now or at revision {to}");
-            return Err(self.refuse(&suggest::with_hint(&finding, suggest::for_prefix(self.prefix))));
+            return Err(self.refuse(&finding));
         }
         let counts = ["create", "update", "delete"].map(|it| keys.iter().filter(|key| action(key) == it).count());
         let counts = format!("created: {}; updated: {}; deleted: {}", counts[0], counts[1], counts[2]);

@@ -63,6 +63,9 @@ pub struct PutArgs {
     /// Delete the key when this lease ends; see `roster lease grant`
     #[arg(long, value_name = "LEASE", value_parser = parse_lease_id, conflicts_with = "ttl")]
     lease: Option<i64>,
+    /// Accept a value that starts with @, and empty standard input
+    #[arg(long)]
+    literal: bool,
     #[command(flatten)]
     conditions: ConditionArgs,
 }
@@ -70,9 +73,8 @@ pub struct PutArgs {
 impl PutArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let (key, value) = (nonempty_key(&self.key)?, self.value()?);
-        let is_input_empty = value.is_empty() && self.value.as_ref().is_none_or(|it| it == "-");
-        if let Some(argument) = self.value.as_ref().and_then(|it| it.to_str()) {
-            lookalikes::warn_of_file_name(&mut session.output, argument);
+        if !self.literal {
+            self.check_lookalikes(&value)?;
         }
         let (client, compares) = (&session.client, self.conditions.compares(key)?);
         // A lock's key must stay attached to the holder's lease. Otherwise, the key could disappear too early, or
@@ -112,13 +114,19 @@ impl PutArgs {
         let lease = lease.map(|id| format!("lease {id}; ")).unwrap_or_default();
         let line = format!("put {} ({lease}revision {revision})", text(key));
         report(session, &object, &line);
-        if is_input_empty {
-            session.output.print_note(
-                "warning: standard input was empty, so the value is now empty; if the command before the pipe has \
-                 failed, `roster kv rollback KEY` can restore the previous value",
-            );
-        }
         Ok(())
+    }
+
+    fn check_lookalikes(&self, value: &[u8]) -> Result<(), Failure> {
+        match self.value.as_ref().filter(|argument| *argument != "-") {
+            Some(argument) => lookalikes::check_value(&argument.to_string_lossy()),
+            None if value.is_empty() => Err(Failure::Usage(
+                "standard input was empty, so the command before the pipe may have failed; to store an empty value, \
+                 write `roster kv put KEY ''`, or add --literal"
+                    .into(),
+            )),
+            None => Ok(()),
+        }
     }
 
     fn value(&self) -> Result<Vec<u8>, Failure> {
@@ -146,8 +154,8 @@ impl PutArgs {
 
 /// Deletes a key, or all keys with a prefix
 ///
-/// Succeeds even if there is no such key. Exits with 1 if a condition doesn't hold. If the outcome of the write is
-/// unknown, exits with 4 instead of retrying.
+/// Succeeds even if there is no such key, unless it is the directory of others. Exits with 1 if a condition doesn't
+/// hold. If the outcome of the write is unknown, exits with 4 instead of retrying.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -195,13 +203,8 @@ impl DeleteArgs {
                 }
             }
         };
-        if deleted == 0
-            && !self.keys.prefix
-            && let Some(hint) = suggest::for_key(session, key).await
-        {
-            session
-                .output
-                .print_note(&format!("{hint}: --prefix deletes all of them"));
+        if deleted == 0 && !self.keys.prefix && !self.keys.literal {
+            check_directory(session, key).await?;
         }
         let (key, revision) = (text(key), revision(header));
         let line = match (self.keys.prefix, deleted) {
@@ -213,6 +216,24 @@ impl DeleteArgs {
         report(session, &object, &line);
         Ok(())
     }
+}
+
+/// Refuses a missing key, such as `config` or `config/`, that is the directory of others.
+async fn check_directory(session: &Session, key: &[u8]) -> Result<(), Failure> {
+    let mut prefix = key.to_vec();
+    if !key.last().is_some_and(u8::is_ascii_punctuation) {
+        prefix.push(b'/');
+    }
+    let Some(hint) = suggest::for_key(session, &prefix).await else {
+        return Ok(());
+    };
+    let prefix = lookalikes::quote(&text(&prefix));
+    let advice = format!("it doesn't exist, but {hint}; `roster kv delete --prefix {prefix}` deletes all of them");
+    Err(lookalikes::refusal(
+        &format!("key {}", text(key)),
+        &advice,
+        "this one key",
+    ))
 }
 
 /// The conditions of a write.
