@@ -19,6 +19,6 @@ spec:
     - name: reader
       {{- include "roster.container" (list . $backup) | nindent 6 }}
       command: [sleep, infinity]
-      volumeMounts: [{name: backups, mountPath: /backups, readOnly: true}]
+      volumeMounts: [{name: backups, mountPath: /backups}]
   volumes: [{name: backups, persistentVolumeClaim: {claimName: {{ quote $backup.claim }}}}]
 {{- end }}
