@@ -116,7 +116,7 @@ fn parse_validity(text: &str) -> Result<Duration, String> {
     parse_duration_with_unit(text, "d").and(parse_nonzero_duration(text))
 }
 
-fn parse_node(text: &str) -> Result<(NodeName, Vec<String>), String> {
+pub(super) fn parse_node(text: &str) -> Result<(NodeName, Vec<String>), String> {
     let (name, hosts) = text
         .split_once('=')
         .map_or((text, None), |(name, hosts)| (name, Some(hosts)));

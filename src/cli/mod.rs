@@ -6,6 +6,8 @@ mod agent;
 #[cfg(feature = "server")]
 mod cert;
 #[cfg(feature = "server")]
+mod init;
+#[cfg(feature = "server")]
 mod server;
 #[cfg(feature = "server")]
 mod snapshot;
@@ -19,8 +21,9 @@ pub use roster_cli::cli::bench;
 use roster_cli::cli::{
     command::{ClientCommand, DiagnosticCommand},
     failure::Failure,
-    init, lock,
+    lock,
     output::Output,
+    pid_1,
     runtime::block_on,
     session::{GlobalArgs, Session},
     spellings,
@@ -64,6 +67,8 @@ enum Command {
     Server(Box<crate::server::ServerOptions>),
     #[cfg(feature = "server")]
     Dev(crate::server::DevOptions),
+    #[cfg(feature = "server")]
+    Init(init::InitArgs),
     Agent(Box<agent::AgentArgs>),
     #[command(flatten)]
     Client(ClientCommand),
@@ -94,14 +99,14 @@ Examples:
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    if init::is_pid_1()
+    if pid_1::is_pid_1()
         && let Ok(Arguments { global, command }) = parse(env::args_os())
         && matches!(
             command,
             Command::Client(ClientCommand::Run(_) | ClientCommand::Lock(_) | ClientCommand::Elect(_))
         )
     {
-        match init::run() {
+        match pid_1::run() {
             Ok(code) => return code,
             Err(failure) => {
                 let mut output = Output::new(global.output, io::stdout(), io::stderr());
@@ -173,7 +178,7 @@ impl Command {
     fn calls_cluster(&self) -> bool {
         match self {
             #[cfg(feature = "server")]
-            Self::Server(_) | Self::Dev(_) | Self::Cert(_) => false,
+            Self::Server(_) | Self::Dev(_) | Self::Init(_) | Self::Cert(_) => false,
             Self::Completion { .. } => false,
             _ => true,
         }
@@ -182,11 +187,10 @@ impl Command {
     fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         if self.calls_cluster() {
             session.load_credentials()?;
-            if !self.is_daemon() {
-                session.warn_of_exposed_token();
-            }
         }
         match self {
+            #[cfg(feature = "server")]
+            Self::Init(args) => args.run(&mut session.output),
             #[cfg(feature = "server")]
             Self::Cert(args) => args.run(&mut session.output),
             #[cfg(feature = "server")]

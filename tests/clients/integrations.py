@@ -292,7 +292,7 @@ def systemd_node(harness):
         unit = replace_all((REPO_ROOT / "cluster" / "roster.service").read_text(), {"/etc/roster.toml": config})
         settings = verify_unit(box, "roster.service", unit)
         command = shlex.split(settings["ExecStart"])
-        config.write_text(example("node-config"))
+        config.write_text(examples.example("docs/operate/setup.md", "config"))
         box.run(*command, "--check")
 
         config.write_text("misspelt = 1\n")
