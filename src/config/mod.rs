@@ -8,6 +8,7 @@ mod address;
 mod capacity;
 mod datacenters;
 mod first_start;
+mod portable;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -91,13 +92,13 @@ pub struct Settings {
     /// it, the node votes after `roster cluster promote`, or if it replaces a voter
     #[arg(long, env = "ROSTER_ROLE", value_name = "ROLE")]
     pub role: Option<String>,
-    /// Backup to restore into a new cluster; the first node of --initial-cluster loads it; ignored once a node has data
+    /// Backup to restore into a new cluster; the first node of --initial-cluster loads it; other data stops the start
     #[arg(long, env = "ROSTER_RESTORE", value_name = "FILE")]
     pub restore: Option<PathBuf>,
     /// Use TLS on both ports, with tls.crt, tls.key and ca.crt from this directory; see `roster cert`
     #[arg(long, env = "ROSTER_TLS", value_name = "DIR")]
     pub tls: Option<PathBuf>,
-    /// Only accept nodes whose certificate lists exactly this DNS name; needed with a shared CA; can be repeated
+    /// Only accept nodes whose certificate lists exactly this DNS name; required unless `roster cert` made the CA
     #[arg(long, env = "ROSTER_PEER_NAME", value_name = "NAME", value_delimiter = ',')]
     #[serde(deserialize_with = "config_file::list")]
     pub peer_name: Option<Vec<String>>,
@@ -111,7 +112,7 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_TLS_OPTIONAL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub tls_optional: Option<bool>,
-    /// Allow non-loopback addresses without TLS; traffic is neither encrypted nor authenticated
+    /// Allow non-loopback addresses without TLS, or while callers without a token are admins by default
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub insecure: Option<bool>,
@@ -156,12 +157,6 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_STATE_CHECK_INTERVAL", value_name = "DURATION")]
     #[serde(deserialize_with = "config_file::text")]
     pub state_check_interval: Option<String>,
-    /// Cancel etcd watches that wait over 3 s for a future revision, to wake the clients of a cluster that an empty one
-    /// has replaced
-    #[arg(long, env = "ROSTER_CANCEL_FUTURE_WATCHES", num_args = 0..=1, default_missing_value = "true")]
-    #[arg(require_equals = true)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub cancel_future_watches: Option<bool>,
     /// After SIGTERM, keep serving while another voter is down, unless the whole cluster is being stopped
     #[arg(long, env = "ROSTER_STOP_WAITS_FOR_VOTERS", num_args = 0..=1, default_missing_value = "true")]
     #[arg(require_equals = true)]
@@ -174,6 +169,10 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub log_json: Option<bool>,
+    /// True if the configuration file's paths are relative to its own directory.
+    #[arg(skip)]
+    #[serde(deserialize_with = "config_file::boolean")]
+    pub portable: bool,
     /// The `[[mounts]]` tables in the configuration file.
     #[arg(skip)]
     pub mounts: Option<Vec<MountConfig>>,
@@ -255,7 +254,8 @@ pub struct Config {
     pub(crate) history_changes: usize,
     /// The interval at which the leader compares the hashes of all members' states.
     pub state_check_interval: Duration,
-    pub(crate) cancels_future_watches: bool,
+    /// The value of `--insecure`.
+    pub(crate) is_insecure: bool,
     pub(crate) stop_waits_for_voters: bool,
 }
 
@@ -265,7 +265,12 @@ impl Settings {
     pub fn from_file(path: &std::path::Path) -> Result<Self, ConfigError> {
         let to_error = |error: String| ConfigError::new("config", format!("{}: {error}", path.display()));
         let text = text_file::read(path).map_err(|error| to_error(error.to_string()))?;
-        config_file::parse(&text).map_err(to_error)
+        let mut settings: Self = config_file::parse(&text).map_err(to_error)?;
+        if settings.portable {
+            let result = settings.resolve_paths(path);
+            result.map_err(|error| to_error(error.to_string()))?;
+        }
+        Ok(settings)
     }
 
     /// Fills in the missing settings from `fallback`.
@@ -300,10 +305,10 @@ impl Settings {
             log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
             history_changes: self.history_changes.or(fallback.history_changes),
             state_check_interval: self.state_check_interval.or(fallback.state_check_interval),
-            cancel_future_watches: self.cancel_future_watches.or(fallback.cancel_future_watches),
             stop_waits_for_voters: self.stop_waits_for_voters.or(fallback.stop_waits_for_voters),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
+            portable: fallback.portable,
             mounts: self.mounts.or(fallback.mounts),
             datacenter: self.datacenter.or(fallback.datacenter),
             remote: self.remote.or(fallback.remote),
@@ -373,7 +378,7 @@ impl Settings {
             history_changes: check_range("history-changes", self.history_changes, HISTORY_CHANGES_RANGE)?
                 .unwrap_or(HISTORY_MAX_CHANGES),
             state_check_interval: self.state_check_interval()?,
-            cancels_future_watches: self.cancel_future_watches == Some(true),
+            is_insecure: self.insecure == Some(true),
             stop_waits_for_voters: self.stop_waits_for_voters == Some(true),
         };
         if config.role == Some(MemberRole::Replica) && !config.is_join_only() {

@@ -1,9 +1,8 @@
 //! Gives effect to the output-only fields of an instance in a JSON request, or rejects them.
 //!
-//! Register ignores those fields, but people who write `"ttl": "300s"` expect that TTL. A record that was read from the
+//! People who write `"ttl": "300s"` expect that TTL. A record that was read from the
 //! API has all of them, and must remain a valid body. Its lease therefore yields to one that the request names.
 
-use prost::Message as _;
 use roster_api::input::text_file;
 use serde::{Deserialize, de::IgnoredAny};
 
@@ -14,7 +13,7 @@ use super::{
 };
 use crate::wire::{
     Reason,
-    output_fields::{conflicting_field, single_hold, was_read},
+    output_fields::{conflicting_field, was_read},
     v1::{self, register_request::Hold},
 };
 
@@ -36,27 +35,6 @@ pub(super) async fn resolve(call: &Call, instance: &v1::Instance, in_url: Option
         (lease_id, None) => Hold::LeaseId(lease_id),
         (_, Some(_)) => current_lease(call, instance).await?,
     })
-}
-
-/// Rejects a call at a gRPC path if the server would ignore the `ttl` or `leaseId` of an instance.
-pub(super) fn check_call(name: &str, request: &[u8]) -> Result<()> {
-    let to_error = |error| Error::invalid("body", error);
-    let (instances, hold) = match name {
-        "Registry/Register" => {
-            let request = v1::RegisterRequest::decode(request).map_err(to_error)?;
-            (Vec::from_iter(request.instance), request.hold)
-        }
-        "Registry/BatchRegister" => {
-            let request = v1::BatchRegisterRequest::decode(request).map_err(to_error)?;
-            (request.instances, request.hold.map(single_hold))
-        }
-        _ => return Ok(()),
-    };
-    let conflict = instances
-        .iter()
-        .find_map(|instance| conflicting_field(instance, hold.as_ref()));
-    let description = "is output only in an instance; set ownLease.ttl or leaseId in the request itself";
-    conflict.map_or(Ok(()), |field| Err(Error::invalid(field, description)))
 }
 
 /// Returns true if the JSON has a `leaseId`. A record whose lease fields were deleted must not become permanent.

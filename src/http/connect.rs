@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 
 use super::{
     body::read_body,
-    body_lease, browser,
+    browser,
     call::REQUEST_ID_HEADER,
     error::{Error, Result},
     grpc,
@@ -57,7 +57,6 @@ pub(super) async fn serve(api: Api, head: Parts, body: Body) -> Result<Response>
     let mut request = read_body(&api, &head, body).await?;
     if is_json {
         request = grpc::from_json(method.input(), request).await?;
-        body_lease::check_call(name, &request)?;
     }
     let mut request = Request::new(request);
     if let Some(timeout) = timeout {

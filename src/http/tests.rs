@@ -18,7 +18,7 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary RPCs that have no REST endpoint.
-const ONLY_AT_GRPC_PATH: [&str; 17] = [
+const ONLY_AT_GRPC_PATH: [&str; 18] = [
     "Cluster/ConfirmSnapshot",
     "Auth/CreateToken", // for operators, who have `roster auth`
     "Auth/ListTokens",
@@ -30,12 +30,13 @@ const ONLY_AT_GRPC_PATH: [&str; 17] = [
     "Cluster/PromoteMembers", // for operators, who have `roster cluster`
     "Cluster/RemoveMember",
     "Cluster/TransferLeadership",
-    "Cluster/ChangeSettings",  // for operators, who have `roster cluster settings`
-    "Cluster/GetStateHash",    // for tests
-    "Cluster/ListMembers",     // `/v1/cluster` includes the members
-    "History/ListKeyVersions", // for `roster kv` and the web UI
-    "History/ListKeysAt",      // for `roster kv` and the web UI
-    "Registry/BatchRegister",  // for programs, which don't need REST endpoints
+    "Cluster/ChangeSettings",   // for operators, who have `roster cluster settings`
+    "Cluster/GetStateHash",     // for tests
+    "Cluster/ListMembers",      // `/v1/cluster` includes the members
+    "History/ListKeyVersions",  // for `roster kv` and the web UI
+    "History/EraseKeyVersions", // for `roster kv`
+    "History/ListKeysAt",       // for `roster kv` and the web UI
+    "Registry/BatchRegister",   // for programs, which don't need REST endpoints
 ];
 
 /// Sends a request such as `GET /v1/node`. Returns the status, and the message if the response is a JSON error.

@@ -131,7 +131,7 @@ struct Inner {
     datacenters: OnceLock<Arc<Datacenters>>,
     check_in_requested: Notify,
     role: OnceLock<Option<MemberRole>>,
-    cancels_future_watches: OnceLock<bool>,
+    is_guarded: OnceLock<bool>,
     stop_phase: parking_lot::Mutex<Option<StopPhase>>,
     started_at: Duration,
     started_with_data: bool,

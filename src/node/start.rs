@@ -44,7 +44,7 @@ impl Node {
             check_in_requested: Notify::new(),
             datacenters: OnceLock::new(),
             role: OnceLock::new(),
-            cancels_future_watches: OnceLock::new(),
+            is_guarded: OnceLock::new(),
             stop_phase: Default::default(),
             started_at: parts.clock.now(),
             started_with_data: parts.hub.view().applied.0 > 0 || parts.hub.view().state.history_start().0 > 0,

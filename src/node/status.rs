@@ -10,8 +10,9 @@ use tokio::time::Instant;
 use super::{Alarm, AlarmKind, Health, Node, NodeError, error::Failure};
 use crate::{
     blocking,
-    model::{LogIndex, Member, MemberRole},
+    model::{self, LogIndex, Member, MemberRole},
     raft::Role,
+    registry::AccessRules,
     wire::snapshot,
 };
 
@@ -58,13 +59,23 @@ impl Node {
         self.0.role.get_or_init(|| role);
     }
 
-    /// Records the value of `--cancel-future-watches`. Only the first call has an effect.
-    pub(crate) fn set_cancels_future_watches(&self, cancels: bool) {
-        self.0.cancels_future_watches.get_or_init(|| cancels);
+    /// Records that this node serves other hosts without `--insecure`. Only the first call has an effect.
+    pub(crate) fn set_guarded(&self, is_guarded: bool) {
+        self.0.is_guarded.get_or_init(|| is_guarded);
     }
 
-    pub(crate) fn cancels_future_watches(&self) -> bool {
-        self.0.cancels_future_watches.get() == Some(&true)
+    /// Returns true if this node gives callers without a token nothing, until an operator has chosen their role.
+    pub(crate) fn awaits_access_choice(&self, rules: &AccessRules) -> bool {
+        self.is_guarded() && rules.is_open_by_default()
+    }
+
+    /// Returns the role of callers without a token on this node.
+    pub(crate) fn anonymous_role(&self, rules: &AccessRules) -> Option<model::Role> {
+        rules.anonymous().filter(|_| !self.awaits_access_choice(rules))
+    }
+
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.0.is_guarded.get() == Some(&true)
     }
 
     pub(crate) fn set_stop_phase(&self, phase: StopPhase) {

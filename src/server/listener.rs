@@ -104,6 +104,12 @@ impl BoundPort {
         })
     }
 
+    pub(super) fn is_loopback(&self) -> bool {
+        self.socket
+            .local_addr()
+            .is_ok_and(|it| it.ip().to_canonical().is_loopback())
+    }
+
     pub(super) fn listen(self) -> Result<TcpListener, ServerError> {
         listen::start_listening(self.socket).map_err(ServerError::system(self.error_context))
     }

@@ -10,6 +10,7 @@ mod delayed_stop;
 mod dev;
 mod disk;
 mod error;
+mod first_state;
 mod listener;
 mod lost_services;
 mod metrics;
@@ -26,6 +27,7 @@ use std::{path::PathBuf, pin::pin};
 use tokio::runtime::Builder;
 use tracing_subscriber::EnvFilter;
 
+pub(crate) use self::first_state::{ADMIN_HASH_FILE, ADMIN_NAME};
 pub use self::{
     dev::{DevCluster, DevOptions, run_dev},
     error::ServerError,

@@ -21,7 +21,8 @@ use crate::{
     blocking::SerialQueue,
     metrics::Page,
     node::Node,
-    service::{Api, ETCD_CLUSTER_VERSION, ETCD_VERSION, Readiness, require_writable_format},
+    registry,
+    service::{ACCESS_CHOICE_STEP, Api, ETCD_CLUSTER_VERSION, ETCD_VERSION, Readiness, require_writable_format},
     throttle::Throttle,
     wire::request::ReadOptions,
 };
@@ -52,7 +53,7 @@ pub(super) fn router(node: Arc<OnceLock<Node>>, api: Api, sources: Sources) -> R
         .with_state((node, api, sources))
 }
 
-/// Handles `/readyz`. The node is ready if it can serve a linearizable read, and its log format allows writes. With
+/// Handles `/readyz`. The node is ready if it can serve a linearizable read, and serves all callers. With
 /// `?voter`, it must also vote.
 async fn handle_readyz(State((node, ..)): HttpState, RawQuery(query): RawQuery) -> Result<&'static str> {
     let must_vote = has_voter_flag(&query.unwrap_or_default())?;
@@ -61,9 +62,9 @@ async fn handle_readyz(State((node, ..)): HttpState, RawQuery(query): RawQuery) 
         Ok(_) if must_vote && !node.raft().is_committed_voter() => {
             Err((StatusCode::SERVICE_UNAVAILABLE, "this node is not a voter\n").into())
         }
-        Ok((state, _)) => match require_writable_format(&state) {
-            Ok(()) => Ok("ok\n"),
-            Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", error.message)).into()),
+        Ok((state, _)) => match missing_step(node, &state) {
+            None => Ok("ok\n"),
+            Some(step) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{step}\n")).into()),
         },
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into()),
     }
@@ -127,10 +128,18 @@ async fn handle_metrics(State((node, api, sources)): HttpState) -> Result<impl I
     Ok(([(http::header::CONTENT_TYPE, Page::CONTENT_TYPE)], page))
 }
 
-/// Returns true if the node is up to date, and its log format allows writes. The second condition stops a rolling upgrade
-/// of a pinned cluster at its first node.
+/// Returns true if the node is up to date, and serves all callers.
 pub(super) fn is_ready(node: &Node) -> bool {
-    is_current(node) && require_writable_format(&node.hub().view().state).is_ok()
+    is_current(node) && missing_step(node, &node.hub().view().state).is_none()
+}
+
+/// Returns what must happen before the node serves all callers. It isn't ready until then, which stops a rolling
+/// upgrade that has skipped a step at its first node.
+fn missing_step(node: &Node, state: &registry::State) -> Option<String> {
+    if node.awaits_access_choice(state.access()) {
+        return Some(ACCESS_CHOICE_STEP.into());
+    }
+    require_writable_format(state).err().map(|error| error.message)
 }
 
 /// Returns true if a quorum has recently confirmed that the node is up to date.
@@ -138,10 +147,14 @@ fn is_current(node: &Node) -> bool {
     node.is_loaded() && node.age().is_some_and(|age| age <= READY_MAX_AGE)
 }
 
-fn warn_if_pinned(node: &Node, warnings: &Throttle) {
-    if is_current(node) && node.hub().view().state.is_pinned_to_old_format() && warnings.allow() {
+fn warn_of_missing_step(node: &Node, warnings: &Throttle) {
+    let state = &node.hub().view().state;
+    // The leader raises a format that isn't pinned by itself.
+    let needs_operator = state.is_pinned_to_old_format() || node.awaits_access_choice(state.access());
+    if needs_operator && is_current(node) && warnings.allow() {
         tracing::warn!(
-            "not ready: the pinned log format refuses writes; run `roster cluster settings format-max=auto`"
+            step = missing_step(node, state),
+            "not ready: an operator must take a step"
         );
     }
 }
@@ -154,7 +167,7 @@ pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<
     node.refresh_age(Instant::now() + HEALTH_UPDATE_INTERVAL).await;
     let warnings = Throttle::new(WARNING_INTERVAL);
     while !stop.is_cancelled() {
-        warn_if_pinned(&node, &warnings);
+        warn_of_missing_step(&node, &warnings);
         let is_ready = is_ready(&node);
         if is_ready != *ready_tx.borrow() {
             if is_ready {

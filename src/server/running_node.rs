@@ -1,13 +1,12 @@
 //! Starts one node from its configuration, and shuts it down.
 
 use std::{
-    path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use futures_util::TryFutureExt as _;
-use roster_api::{is_same_lineage, transport::Connector};
+use roster_api::transport::Connector;
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -21,6 +20,7 @@ use super::{
     delayed_stop::DelayedStop,
     disk,
     error::ServerError,
+    first_state::FirstState,
     listener::{self, BoundPort, ClientQuotas},
     lost_services, metrics, monitoring,
     node_storage::NodeStorage,
@@ -29,11 +29,11 @@ use super::{
 use crate::{
     config::{Config, ConfigError},
     http::ClientPort,
-    model::{Member, MemberRole, Role},
+    model::{Member, MemberRole},
     node::{FORMAT_UPGRADE_DELAY, Node, NodeParts, Remote, StopReason, SystemClock},
     peer::{self, Addresses, PeerHandlers, PeerService, Peers},
-    raft::{Backup, Raft, RaftOptions, store_initial_state},
-    registry::{Format, State},
+    raft::{Raft, RaftOptions},
+    registry::Format,
     service::{Api, Readiness},
     storage::{DataDir, Identity},
     transport::Tls,
@@ -141,14 +141,15 @@ impl RunningNode {
         }
         let tls = load_tls(config)?;
         let (listeners, addresses) = bind(config).await?;
+        let is_guarded = !config.is_insecure && !listeners.0.iter().all(BoundPort::is_loopback);
         let storage = NodeStorage::open(config).await?;
         let (data_dir, has_log) = (storage.data_dir.clone(), storage.has_log);
-        let backup = prepare_first_start(config, &storage)?;
+        let first_state = FirstState::read(config, &storage)?;
 
         let peers = new_peers(config, raft_runtime, tls.clone());
         let (name, other_clusters) = (config.name.clone(), peers.other_clusters().clone());
         let bootstrap = Bootstrap::new(name, addresses.client.clone(), peers.nonce(), data_dir, has_log)
-            .with_ancestor(backup.as_ref().map(|backup| backup.cluster_id))
+            .with_ancestor(first_state.ancestor())
             .with_config(config, other_clusters.clone());
         let peer_service = PeerService::new(Arc::new(bootstrap.clone())).with_other_clusters(other_clusters);
         let sources = metrics::Sources::new(
@@ -169,9 +170,10 @@ impl RunningNode {
         // Join the cluster.
         let (identity, initial_members) = obtain_identity(config, &bootstrap, &addresses, &peers).await?;
         if let Some(members) = &initial_members {
-            store_first_snapshot(backup, &identity, config, bootstrap.initial_format(), members, &storage)?;
+            first_state.store(&identity, config, bootstrap.initial_format(), members, &storage)?;
         }
         let (node, raft) = start_node(config, &identity, raft_runtime, &storage, peers.clone()).await?;
+        node.set_guarded(is_guarded);
         node.start_mirrors(&config.datacenters);
         if has_log {
             check_peers(config, &identity, &node).await?;
@@ -341,36 +343,6 @@ async fn bind(config: &Config) -> Result<((Vec<BoundPort>, BoundPort), Addresses
     Ok(((clients, peer), addresses))
 }
 
-/// Checks the settings that only matter for a node without data, and reads the backup given by `--restore`. Reading the
-/// backup this early detects an invalid file before any other node is contacted. Blocks on disk I/O.
-fn prepare_first_start(config: &Config, storage: &NodeStorage) -> Result<Option<Backup>, ServerError> {
-    if storage.data_dir.identity().is_none() {
-        config.check_initial_cluster()?;
-    }
-    match &config.restore {
-        Some(path) if storage.has_log => log_ignored_backup(path, storage),
-        Some(path) if config.backup_to_load().is_some() => return Ok(Some(Backup::read(path)?.0)),
-        Some(_) => tracing::info!("waiting for the first node of the initial cluster to restore its backup"),
-        None => {}
-    }
-    Ok(None)
-}
-
-/// Logs that `--restore` is ignored because the node has data. This is expected when a restored node restarts. Logs a
-/// warning if the cluster ids show that the node's data doesn't come from the backup.
-fn log_ignored_backup(path: &Path, storage: &NodeStorage) {
-    let own = storage.data_dir.identity().map(|identity| identity.cluster_id);
-    match own.zip(Backup::read_cluster_id(path)) {
-        Some((own, backup)) if own == backup || !is_same_lineage(&own.to_string(), &backup.to_string()) => {
-            tracing::warn!(
-                "the backup was not restored: this node already has data; stop all nodes and move their \
-                data aside first"
-            );
-        }
-        _ => tracing::info!("ignoring --restore: this node already has data"),
-    }
-}
-
 /// Returns the node's identity. A node without an identity first bootstraps or joins a cluster. If this node creates
 /// the cluster, also returns the initial members.
 async fn obtain_identity(
@@ -411,44 +383,11 @@ async fn check_peers(config: &Config, identity: &Identity, node: &Node) -> Resul
     timeout(PEER_CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))
 }
 
-/// Stores the first snapshot of a new cluster. The snapshot contains the state from `backup` if given, and otherwise an
-/// empty state with the cluster's first lease id and `format`. Blocks on disk I/O.
-fn store_first_snapshot(
-    backup: Option<Backup>,
-    identity: &Identity,
-    config: &Config,
-    format: u32,
-    members: &[Member],
-    storage: &NodeStorage,
-) -> Result<(), ServerError> {
-    let store = |state| store_initial_state(&state, members, &storage.snapshots);
-    let Some(backup) = backup else {
-        let requires_tokens = config.tls.as_ref().is_some_and(|tls| !tls.is_optional);
-        let state = if requires_tokens {
-            tracing::info!(
-                "this cluster requires tokens: create the first with \
-                 `roster auth token create NAME --admin --data-dir DIR`"
-            );
-            State::with_tokens_required()
-        } else {
-            State::default()
-        };
-        let state = state.founding(identity.cluster_id, Format::of_this_version(format));
-        return store(state).map_err(ServerError::system("cannot store the initial state"));
-    };
-    let (from_cluster, revision) = (backup.cluster_id, backup.state.revision());
-    let (instances, keys) = (backup.state.instance_count(), backup.state.keys().count());
-    let result = backup.into_initial_state().and_then(store);
-    result.map_err(ServerError::system("cannot store the restored state"))?;
-    tracing::info!(%from_cluster, %revision, instances, keys, "backup restored");
-    Ok(())
-}
-
 /// Once the node is ready, logs a warning if it uses TLS but anonymous callers still have admin access.
 async fn warn_if_anonymous_admin(node: Node, mut is_ready: watch::Receiver<bool>) {
     let ready = async { is_ready.wait_for(|is_ready| *is_ready).await.is_ok() };
     let is_ready = node.stopping().run_until_cancelled(ready).await == Some(true);
-    if is_ready && node.peers().uses_tls() && node.state().access().anonymous() == Some(Role::Admin) {
+    if is_ready && node.peers().uses_tls() && node.state().access().is_open_by_default() {
         tracing::warn!("callers without a token have admin access: see `roster auth anonymous --help`");
     }
 }
@@ -496,7 +435,6 @@ async fn start_node(
         mounts: config.mounts.clone(),
     });
     node.set_role(config.role);
-    node.set_cancels_future_watches(config.cancels_future_watches);
     Ok((node, raft))
 }
 

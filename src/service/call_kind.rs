@@ -53,6 +53,7 @@ const METHODS: &[Method] = &[
     method("/roster.v1.History/DismissLostService", Change, Unary),
     method("/roster.v1.History/ListWatchers", Read, Unary),
     method("/roster.v1.History/ListKeyVersions", Read, Unary),
+    method("/roster.v1.History/EraseKeyVersions", Change, Unary),
     method("/roster.v1.History/ListKeysAt", Read, Unary),
     method("/roster.v1.History/ListTimeline", Read, Unary),
     method("/roster.v1.Auth/CreateToken", Change, Unary),
@@ -321,7 +322,8 @@ mod tests {
             names.join(" ")
         };
         let changes = "Authenticate ChangeSettings Compact ConfirmSnapshot CreateToken DeleteRange \
-                       DeltaAggregatedResources Deregister DismissLostService Drain LeaseRevoke ListTokens \
+                       DeltaAggregatedResources Deregister DismissLostService Drain EraseKeyVersions \
+                       LeaseRevoke ListTokens \
                        PromoteMembers RemoveMember Resign RevokeLease RevokeToken SaveSnapshot SetAnonymousAccess \
                        TransferLeadership Undrain Unlock Update";
         assert_eq!(names(|method| method.kind == Change), changes);

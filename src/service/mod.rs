@@ -51,7 +51,7 @@ pub use self::{
 };
 pub(crate) use self::{
     call::bearer_token,
-    caller::require_writable_format,
+    caller::{ACCESS_CHOICE_STEP, require_writable_format},
     etcd::{
         CLUSTER_VERSION as ETCD_CLUSTER_VERSION, DESCRIPTOR_SET as ETCD_DESCRIPTOR_SET, VERSION as ETCD_VERSION,
         unsupported_call as unsupported_etcd_call,

@@ -35,10 +35,15 @@ class Certificate:
         return _create(self.path.parent, name, self, days, CA_EXTENSIONS)
 
     def issue(
-        self, name: str, hosts: Sequence[str] = (), days: int = 90, usage: str = "serverAuth,clientAuth"
+        self,
+        name: str,
+        hosts: Sequence[str] = (),
+        days: int = 90,
+        usage: str = "serverAuth,clientAuth",
+        addresses: Sequence[str] = (),
     ) -> Certificate:
-        """Issues a certificate with the common name `name`, for the DNS names `hosts` and for loopback."""
-        names = ",".join([*(f"DNS:{host}" for host in hosts), "DNS:localhost", "IP:127.0.0.1"])
+        """Issues a certificate with the common name `name`, for the DNS names `hosts`, `addresses` and loopback."""
+        names = ",".join([*(f"DNS:{it}" for it in (*hosts, "localhost")), *(f"IP:{it}" for it in (*addresses, "127.0.0.1"))])
         return _create(self.path.parent, name, self, days, (f"subjectAltName={names}", f"extendedKeyUsage={usage}"))
 
     def mount(self, directory: Path, trusted: Sequence[Certificate] | None = None) -> Path:

@@ -139,16 +139,15 @@ def test_check_names_the_wrong_setting(node, root, own, tmp_path):
     assert "--peer-name: requires --tls" in check(node, tls=None, client_ca=None)
     for name in "127.0.0.1", f"{NAME}:7500", "*", "":
         assert "expected a DNS name" in check(node, peer_name=name)
-    for flags in {"peer_name": None}, {"client_ca": root.path}, {"client_ca": own.issuer.path}:
+    for flags in {"client_ca": root.path}, {"client_ca": own.issuer.path}:
         assert "must be separate" in check(node, **flags)
 
 
-@pytest.mark.full
-@pytest.mark.expected_logs({"set --peer-name": "the node has an intermediate and no name"})
-def test_intermediate_without_a_name_gets_a_warning(harness, own):
-    node = new_node(harness, own, peer_name=None)
-    node.cluster.start()
-    eventually(lambda: "set --peer-name" in node.output())
+def test_company_ca_needs_a_name(harness, root, own):
+    for certificate in own, root.issue("direct", [NAME]):
+        node = new_node(harness, certificate, peer_name=None)
+        node.expect_start_failure("set --peer-name")
+        assert not node.data_dir.exists()
 
 
 @pytest.mark.full

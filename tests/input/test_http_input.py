@@ -46,7 +46,7 @@ def test_put_registers_what_was_meant(call, query, fields, expected):
         ("PATCH /v1/services/web/a", {"tags": ["a"]}, "addTags"),
         ("PATCH /v1/services/web/a", {"metadata": {"a": "b"}}, "setMetadata"),
         ("POST /v1/leases", {"ttl": "30s"}, "?ttl="),
-        ("POST /roster.v1.Registry/Register", {"instance": RECORD | {"ttl": "300s"}}, "ownLease.ttl"),
+        ("POST /roster.v1.Registry/Register", {"instance": RECORD | {"ttl": "300s"}, "permanent": True}, "only one"),
     ],
 )
 def test_rejection_shows_the_right_form(call, line, body, cause):

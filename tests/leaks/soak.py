@@ -31,7 +31,7 @@ OPEN_CALLS_MAX = 64
 HOLD_S = 0.2
 BATCH_SIZE = 100
 SMALL_HISTORIES = {"history_changes": 1_000, "log_kept_entries": 1_000, "snapshot_after_bytes": 1 << 20}
-SMALL_SETTINGS = ("tombstones=1000", "remembered-requests=10000")
+SMALL_SETTINGS = ("tombstones=1000",)
 
 
 def private_mib(process):

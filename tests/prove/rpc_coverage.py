@@ -406,6 +406,12 @@ def _test_list_key_versions(node):
         assert_equal((response.versioned, list(response.versions)), (versioned, []), f"versions of {key!r}")
 
 
+@rpc_test("History/EraseKeyVersions")
+def _test_erase_key_versions(node):
+    response = check_header(node.history.EraseKeyVersions(pb.EraseKeyVersionsRequest(key=b"config/rpc")))
+    assert_equal(response.erased, False, "erasure of a key without versions")
+
+
 @rpc_test("History/ListKeysAt")
 def _test_list_keys_at(node):
     response = check_header(node.history.ListKeysAt(pb.ListKeysAtRequest(prefix=b"config/rpc", revision=1)))
@@ -482,7 +488,7 @@ def _test_confirm_snapshot(node):
 def _test_get_settings(node):
     response = check_header(node.cluster.GetSettings(pb.GetSettingsRequest()))
     assert_equal(
-        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 4), "settings"
+        (response.settings.max_instances, response.settings.format_max, response.format), (2_000_000, 0, 5), "settings"
     )
 
 

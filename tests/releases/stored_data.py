@@ -30,10 +30,14 @@ PORT_LOCK_TIMEOUT_S = 900
 SNAPSHOT_FOOTER_BYTES = 24
 # `StateItem.max_remembered_requests = 250000`, the only part of the state that release 9021821 doesn't have.
 DEDUP_LIMIT_FIELD = bytes.fromhex("5090a10f")
+# The format to which older data is raised at once. The newest one follows a minute later.
 FORMAT = 4
 # Less than the minute for which a leader waits before it raises a format in which it can write.
 RAISE_TIMEOUT_S = 30
-UPGRADE_LOGS = {"alarm raised kind=UPGRADE_INCOMPLETE": "the cluster has an old node or an old log format"}
+UPGRADE_LOGS = {
+    "alarm raised kind=UPGRADE_INCOMPLETE": "the cluster has an old node or an old log format",
+    "log format upgrade is waiting for an unreachable member": "the cluster has an old log format",
+}
 
 
 def try_lock_ports(lock: socket.socket) -> bool:
@@ -80,13 +84,13 @@ def released_cluster(harness: Harness, name: str) -> Iterator[tuple[Cluster, dic
 
 
 @contextmanager
-def running_agent(cluster: Cluster) -> Iterator[str]:
+def running_agent(cluster: Cluster, *more_flags: str) -> Iterator[str]:
     """Runs an agent with the data directory `agent`, and yields the URL of its Consul API."""
     address = f"127.0.0.1:{free_port()}"
     flags = ["--name", "host", "--consul", address, "--data-dir", cluster.root / "agent"]
     agent = Process(cluster.root / "logs" / "agent.log")
     env = child_env(ROSTER_ENDPOINTS=cluster.endpoints, ROSTER_TOKEN=cluster.token)
-    agent.spawn([cluster.binary, "agent", *flags], env)
+    agent.spawn([cluster.binary, "agent", *flags, *more_flags], env)
     try:
         poll("the agent is ready", lambda: " ready" in agent.output(), START_TIMEOUT_S)
         yield f"http://{address}/v1"
@@ -147,11 +151,11 @@ def active_format(node):
 
 
 def wait_for_raise(cluster):
-    poll(f"format {FORMAT}", lambda: all(active_format(node) == FORMAT for node in cluster.nodes), RAISE_TIMEOUT_S)
+    poll(f"format {FORMAT}", lambda: all(active_format(node) >= FORMAT for node in cluster.nodes), RAISE_TIMEOUT_S)
     return cluster
 
 
 def raised_contents(expected):
-    """Raising the format takes one revision. A fixture in today's format isn't raised."""
+    """Raising the format takes one revision. A fixture in format 4 isn't raised at once."""
     contents = expected["contents"]
     return contents if "fourth_format" in expected else contents | {"revision": contents["revision"] + 1}

@@ -8,7 +8,6 @@ import pytest
 
 from prove.checks import poll
 from prove.cluster import START_TIMEOUT_S
-from prove.stubs import pb
 from stored_data import (
     UPGRADE_LOGS,
     data_files,
@@ -69,7 +68,6 @@ def assert_opens_whole(cluster, expected):
     assert stored_state(server, "9021821") == expected["states"]["n1"]
     wait_for_raise(cluster.start())
     assert registry_contents(server.node) == raised_contents(expected)
-    assert server.node.cluster.GetSettings(pb.GetSettingsRequest()).settings.max_remembered_requests == 250_000
     assert not (server.data_dir / STAGING).exists()
 
 

@@ -78,6 +78,7 @@ def test_rolling_upgrade_and_rollback_fail_no_call(harness):
         server.flags.update(snapshot_after_bytes=4096, log_kept_entries=KEPT_ENTRIES)
     Authority(harness.new_dir("ca")).secure(cluster).start()
     cluster.cli("kv", "put", "config/color", "before")
+    cluster.cli("cluster", "settings", "format-max=4")
 
     with ExitStack() as cleanup:
         kinds = (Library.go, Library.python, RustLibrary, AgentClients)

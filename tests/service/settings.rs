@@ -35,14 +35,14 @@ async fn settings_changes_reach_all_nodes() {
     }
     for (node_index, node) in cluster.nodes.iter().enumerate() {
         let limit = (node_index + 2).to_string();
-        let changed = run_settings_command(node, &[&format!("instances={limit}"), "format-max=4"]);
+        let changed = run_settings_command(node, &[&format!("instances={limit}"), "format-max=5"]);
         assert!(changed.status.success(), "{changed:?}");
         for other in &cluster.nodes {
             assert_eq!(read_setting(other, "instances "), limit);
-            assert_eq!(read_setting(other, "format-max "), "4");
+            assert_eq!(read_setting(other, "format-max "), "5");
         }
     }
-    assert_eq!(read_setting(&cluster.nodes[0], "active log format"), "4");
+    assert_eq!(read_setting(&cluster.nodes[0], "active log format"), "5");
 
     let too_low = run_settings_command(&cluster.nodes[0], &["instances=1"]);
     assert_eq!(too_low.status.code(), Some(1));
@@ -51,12 +51,9 @@ async fn settings_changes_reach_all_nodes() {
         stderr.contains("settings.max_instances: must be at least 2"),
         "{stderr}"
     );
-    let out_of_range = run_settings_command(&cluster.nodes[0], &["remembered-requests=1"]);
+    let out_of_range = run_settings_command(&cluster.nodes[0], &["tombstones=1"]);
     let stderr = String::from_utf8(out_of_range.stderr).expect("the output is UTF-8");
-    assert!(
-        stderr.contains("settings.max_remembered_requests: must be between 10000 and 1000000, got 1"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("settings.max_tombstones: must be between"), "{stderr}");
     let unknown = run_settings_command(&cluster.nodes[0], &["instance=1"]);
     assert_eq!(unknown.status.code(), Some(2));
 }

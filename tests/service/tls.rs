@@ -40,6 +40,7 @@ use crate::{
 
 /// The level (`fatal`) and description (`protocol_version`) bytes of the TLS alert for an unsupported version.
 const PROTOCOL_VERSION_ALERT: [u8; 2] = [2, 70];
+const PEER_NAME: &str = "nodes.test";
 const HOUR: Duration = Duration::from_secs(3_600);
 
 struct Ca(CertifiedIssuer<'static, KeyPair>);
@@ -98,7 +99,7 @@ fn new_key() -> KeyPair {
 
 fn node_params() -> CertificateParams {
     let host = crate::service::harness::loopback::free_address().ip().to_string();
-    let mut params = CertificateParams::new([host]).expect("a valid host");
+    let mut params = CertificateParams::new([host, PEER_NAME.into()]).expect("a valid host");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params
 }
@@ -125,7 +126,9 @@ async fn start(count: usize, ca: &Ca) -> Cluster {
         write_tls_file(&cluster, index, "ca.crt", &ca.0.pem());
         install(&cluster, index, &ca.issue(|_| {}));
         let flag = format!("--tls={}", tls_dir(&cluster, index).display());
-        cluster.nodes[index].flags.push(flag);
+        cluster.nodes[index]
+            .flags
+            .extend([flag, format!("--peer-name={PEER_NAME}")]);
         cluster.nodes[index].start();
     }
     cluster.nodes[0].wait_for_log(": ready").await;

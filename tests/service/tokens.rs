@@ -210,6 +210,7 @@ const REQUESTS: &[(&str, Permission, &str)] = &[
     ("History/DismissLostService", Permission::WriteService, r#"{"service": "web"}"#),
     ("History/ListWatchers", Permission::ReadService, r#"{"service": "web"}"#),
     ("History/ListKeyVersions", Permission::ReadKey, r#"{"key": "Y29uZmlnL2E="}"#),
+    ("History/EraseKeyVersions", Permission::ReadKey, r#"{"key": "Y29uZmlnL2E="}"#),
     ("History/ListKeysAt", Permission::ReadKey, r#"{"prefix": "Y29uZmlnL2E=", "revision": 1}"#),
     ("History/ListTimeline", Permission::AnyGrant, "{}"),
     ("History/ListTimeline", Permission::ReadService, r#"{"namespace": "default", "service": "web"}"#),

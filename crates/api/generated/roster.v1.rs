@@ -1058,8 +1058,8 @@ pub struct Settings {
     /// support. To keep rollback possible, set this to the current format before upgrading.
     #[prost(uint32, optional, tag = "5")]
     pub format_max: ::core::option::Option<u32>,
-    /// The maximum number of request ids kept for deduplication: 10,000 to 1,000,000. The oldest are evicted first. The
-    /// default is 250,000.
+    /// Never returned, and rejected in a change: the cluster remembers every request id for 60 s. Only logs in older
+    /// formats use this field.
     #[prost(int64, optional, tag = "7")]
     pub max_remembered_requests: ::core::option::Option<i64>,
     /// The maximum total size of the stored keys in bytes: 1 MiB to 4 GiB. The size of each key includes its value and 256
@@ -1514,10 +1514,12 @@ pub struct Instance {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// Output only: the id of the lease that the instance is attached to. 0 means that the instance is permanent.
+    /// The id of the lease that the instance is attached to. 0 means that the instance is permanent. In a registration
+    /// that names no lease, this field or `ttl` chooses it; one that contradicts the request is rejected. In a record that
+    /// was read, and so has a `create_revision`, both yield to the request, and the id never counts.
     #[prost(int64, tag = "20")]
     pub lease_id: i64,
-    /// Output only: the TTL of the instance's lease. Unset if the instance is permanent.
+    /// The TTL of the instance's lease. Unset if the instance is permanent.
     #[prost(message, optional, tag = "21")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Output only: the revision at which the instance was created.
@@ -2334,6 +2336,9 @@ pub struct ListKeyVersionsResponse {
     /// True if the key has a lease now, so that its puts aren't recorded.
     #[prost(bool, tag = "6")]
     pub has_lease: bool,
+    /// True if the old values are left out, because the caller may not write the key.
+    #[prost(bool, tag = "7")]
+    pub restricted: bool,
 }
 impl ::prost::Name for ListKeyVersionsResponse {
     const NAME: &'static str = "ListKeyVersionsResponse";
@@ -2343,6 +2348,46 @@ impl ::prost::Name for ListKeyVersionsResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/roster.v1.ListKeyVersionsResponse".into()
+    }
+}
+/// A request to erase the old values of a key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseKeyVersionsRequest {
+    /// The key. Required.
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "2")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for EraseKeyVersionsRequest {
+    const NAME: &'static str = "EraseKeyVersionsRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.EraseKeyVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.EraseKeyVersionsRequest".into()
+    }
+}
+/// The response to an EraseKeyVersionsRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseKeyVersionsResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if the key has no versions. Its old values then stay in the nodes' histories until a compaction.
+    #[prost(bool, tag = "2")]
+    pub erased: bool,
+}
+impl ::prost::Name for EraseKeyVersionsResponse {
+    const NAME: &'static str = "EraseKeyVersionsResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.EraseKeyVersionsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.EraseKeyVersionsResponse".into()
     }
 }
 /// A request for a page of the versioned keys with a prefix, as they were at an earlier point.
@@ -5855,7 +5900,7 @@ pub mod history_client {
                 .insert(GrpcMethod::new("roster.v1.History", "ListWatchers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the last versions of a stored key. Compaction doesn't affect them.
+        /// Lists the last versions of a stored key. Compaction doesn't affect them. Old values need write access to the key.
         pub async fn list_key_versions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListKeyVersionsRequest>,
@@ -5880,8 +5925,33 @@ pub mod history_client {
                 .insert(GrpcMethod::new("roster.v1.History", "ListKeyVersions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Erases the old values of a stored key. To etcd's API, they then look compacted. Needs write access to the key.
+        pub async fn erase_key_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EraseKeyVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::EraseKeyVersionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.History/EraseKeyVersions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.History", "EraseKeyVersions"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the versioned keys with a prefix as they were at an earlier point. Fails with INVALID_FIELD if a version that
-        /// this needs is no longer kept.
+        /// this needs is no longer kept. Needs write access to the prefix.
         pub async fn list_keys_at(
             &mut self,
             request: impl tonic::IntoRequest<super::ListKeysAtRequest>,

@@ -70,10 +70,9 @@ pub const TOMBSTONES_MAX_DEFAULT: u64 = 100_000;
 pub const TOMBSTONES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 /// The maximum length of a client's `request_id`.
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
-/// The default limit on request ids kept for deduplication (a replicated setting).
+/// The default limit on request ids kept for deduplication, in logs before format 5.
 pub const REMEMBERED_REQUESTS_MAX_DEFAULT: u64 = 250_000;
-/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s, and the lower
-/// bound is enough to cover 10 s at 1,000 writes per second.
+/// The valid range of that limit.
 pub const REMEMBERED_REQUESTS_MAX_RANGE: RangeInclusive<i64> = 10_000..=1_000_000;
 /// The default number of instances per page.
 pub const PAGE_SIZE_DEFAULT: usize = 500;

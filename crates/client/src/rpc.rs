@@ -105,6 +105,9 @@ unary_methods! {
     /// Reads one page of the versions of a key.
     fn list_key_versions(ListKeyVersionsRequest) -> ListKeyVersionsResponse =
         read_rpc(HistoryClient::list_key_versions);
+    /// Erases the old values of a stored key.
+    fn erase_key_versions(EraseKeyVersionsRequest) -> EraseKeyVersionsResponse =
+        write_rpc(HistoryClient::erase_key_versions);
     /// Reads one page of the versioned keys with a prefix, as they were at an earlier point.
     fn list_keys_at(ListKeysAtRequest) -> ListKeysAtResponse = read_rpc(HistoryClient::list_keys_at);
     /// Reads one page of the timeline of changes.

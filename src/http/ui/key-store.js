@@ -38,7 +38,7 @@ async function loadKept(key) {
     const page = await post("/roster.v1.History/ListKeyVersions", request);
     versions.push(...page.versions.map(({ revision, deleted, value, ...rest }) =>
       ({ ...rest, modRevision: revision, value: deleted ? null : toValue(atob(value)) })));
-    if (!page.more) return { versions, isVersioned: page.versioned };
+    if (!page.more) return { versions, isVersioned: page.versioned, isRestricted: page.restricted };
     request.maxRevision = String(versions.at(-1).modRevision - 1);
   }
 }

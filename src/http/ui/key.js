@@ -109,8 +109,9 @@ function buttons(editor, current, target, { kept }) {
     current && button("Delete…", () => editor.delete(current)));
 }
 
-function retention({ isVersioned }, current) {
+function retention({ isVersioned, isRestricted }, current) {
   if (hasLease(current)) return "The cluster records no versions while a key has a lease.";
+  if (isVersioned && isRestricted) return "The versions that the cluster keeps need a grant to write this key.";
   if (isVersioned) return "The cluster keeps the last 20 versions of this key.";
   return "To keep versions with times and authors, add a prefix of this key to the cluster setting versioned-keys.";
 }

@@ -28,6 +28,10 @@ use crate::{
 
 /// The metadata key in which etcd's clients send their token.
 const ETCD_TOKEN_KEY: &str = "token";
+/// What a node says while it [awaits a choice](Node::awaits_access_choice).
+pub(crate) const ACCESS_CHOICE_STEP: &str = "nobody has chosen what callers without a token may do: on a node, run \
+    `roster auth token create NAME --admin --data-dir DIR` and `roster auth anonymous none --data-dir DIR`, or start \
+    the nodes with --insecure to let everybody do everything";
 /// The maximum age at which this node's copy of the access rules may still be used to authorize a write.
 const RULES_MAX_AGE: Duration = Duration::from_secs(5);
 /// The bounds on the time between two checks of a stream whose token expires. Timers don't follow the wall clock.
@@ -72,7 +76,7 @@ impl Caller {
                 let token = rules.token_named(name).filter(is_current).cloned();
                 token.map_or(Identity::UnknownCertificate, Identity::Token)
             }
-            (Origin::Client(_), None) => Identity::Anonymous(rules.anonymous()),
+            (Origin::Client(_), None) => Identity::Anonymous(node.anonymous_role(rules)),
             (Origin::Client(_), Some(Credential { hash, .. })) => {
                 let token = rules.token(&hash).filter(is_current).cloned();
                 token.map_or(Identity::UnknownToken, Identity::Token)
@@ -88,7 +92,7 @@ impl Caller {
             on_behalf_of: head.headers.get(&super::author::ON_BEHALF_OF).cloned(),
             record: Mutex::default(),
         }));
-        if let Some(user) = caller.user() {
+        if let Some(user) = caller.user().filter(|_| !caller.0.is_question_of_agent()) {
             node.usage().record_call(user);
         }
         caller
@@ -144,7 +148,12 @@ impl Caller {
 
     /// Rejects the caller if its token is unknown, if a required token is missing, or if it has no permissions.
     pub(in crate::service) fn authenticate(&self) -> Result<(), Denied> {
+        let node = &self.0.node;
         let message = match self.0.identity {
+            // Unlike a refusal, this error makes the clients of a rolling upgrade move to another node.
+            Identity::Anonymous(None) if node.awaits_access_choice(node.hub().view().state.access()) => {
+                return Err(self.deny_without_audit(ApiError::new(Reason::NotReady, ACCESS_CHOICE_STEP)));
+            }
             Identity::Anonymous(None) if self.0.has_credential => {
                 "this cluster requires a token, and the one that was sent is unknown and doesn't start with roster_"
             }
@@ -166,7 +175,7 @@ impl Caller {
         let (node, hash) = (&self.0.node, SecretHash::of(password.as_bytes()));
         let is_accepted = |rules: &AccessRules| match rules.token(&hash) {
             Some(token) => !node.is_token_expired(token),
-            None => rules.anonymous().is_some() && !password.starts_with(Token::SECRET_PREFIX),
+            None => node.anonymous_role(rules).is_some() && !password.starts_with(Token::SECRET_PREFIX),
         };
         if !is_accepted(node.state().access()) {
             let (state, _) = node.read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT).await?;
@@ -182,7 +191,7 @@ impl Caller {
     fn is_valid_under(&self, rules: &AccessRules) -> bool {
         match &self.0.identity {
             Identity::Trusted => true,
-            Identity::Anonymous(_) => rules.anonymous() >= self.0.record.lock().highest_role,
+            Identity::Anonymous(_) => self.0.node.anonymous_role(rules) >= self.0.record.lock().highest_role,
             Identity::Token(token) => rules
                 .token(&token.secret_hash)
                 .filter(|it| !self.0.node.is_token_expired(it))

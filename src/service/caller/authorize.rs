@@ -304,20 +304,20 @@ impl Caller {
         self.authorize_any(role)
     }
 
+    /// Like [`Self::authorize_stored_keys`], for a response that depends on the grant instead of failing without it.
+    pub(in crate::service) fn can_access_stored_keys(&self, role: Role, range: &KeyRange) -> bool {
+        self.has_key_grant(role, |pattern| pattern.covers_range(range))
+    }
+
     pub(in crate::service) fn authorize_stored_keys(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
-        self.allow_or_deny(
-            self.has_key_grant(role, |pattern| pattern.covers_range(range)),
-            role,
-            || {
-                let [start, end] =
-                    [&range.start, &range.end].map(|key| truncate(&String::from_utf8_lossy(key)).to_owned());
-                if range.is_single_key() {
-                    format!("the key {start:?}")
-                } else {
-                    format!("the keys from {start:?} to {end:?}")
-                }
-            },
-        )
+        self.allow_or_deny(self.can_access_stored_keys(role, range), role, || {
+            let [start, end] = [&range.start, &range.end].map(|key| truncate(&String::from_utf8_lossy(key)).to_owned());
+            if range.is_single_key() {
+                format!("the key {start:?}")
+            } else {
+                format!("the keys from {start:?} to {end:?}")
+            }
+        })
     }
 
     /// Authorizes a call that acts on leases, and returns the ids of the leases that don't exist.
@@ -448,6 +448,9 @@ impl Caller {
             Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => Ok(*lease_id),
             Command::RevokeLease { lease_id } => Ok(Some(*lease_id)),
             Command::Txn(txn) => return self.authorize_txn(txn),
+            Command::EraseKeyVersions(key) => self
+                .authorize_stored_keys(Role::Write, &KeyRange::new(key, &[]))
+                .map(|_| None),
             Command::Compact(_) => self
                 .authorize_range(Role::Write, &KeyRange::with_prefix(b""))
                 .map(|_| None),

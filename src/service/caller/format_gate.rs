@@ -1,4 +1,4 @@
-//! Refuses writes while the cluster's data is in a log format that this release only reads (docs/design/storage.md).
+//! Refuses the writes that need a newer log format than the cluster uses (docs/design/storage.md).
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{CallError, Caller};
 use crate::{
-    registry::{Command, Format, SettingsChange, State},
+    model::Role,
+    registry::{AccessChange, Command, Format, SettingsChange, State},
     wire::{ApiError, Reason, request::ReadOptions},
 };
 
@@ -16,10 +17,35 @@ const RAISE_WAIT_MAX: Duration = Duration::from_secs(3);
 impl Caller {
     /// Fails unless the cluster's format allows `command`. The format never decreases, so only a refusal needs a quorum.
     pub(super) async fn check_format(&self, command: &Command, deadline: Instant) -> Result<(), CallError> {
-        if is_writable(&self.0.node.hub().view().state) || only_sets_format_max(command) {
+        let active = self.0.node.hub().view().state.format().number;
+        if active < Format::OLDEST_WRITABLE && !only_sets_format_max(command) {
+            Box::pin(self.wait_for_raise(deadline)).await?;
+        }
+        if active < Format::FIFTH && self.needs_fifth_format(command) {
+            Box::pin(self.require_fifth_format(deadline)).await?;
+        }
+        Ok(())
+    }
+
+    fn needs_fifth_format(&self, command: &Command) -> bool {
+        match command {
+            Command::EraseKeyVersions(_) => true,
+            // An older format can't record the choice, so this node would go on refusing anonymous callers.
+            Command::ChangeAccess(AccessChange::SetAnonymous(Some(Role::Admin))) => self.0.node.is_guarded(),
+            _ => false,
+        }
+    }
+
+    async fn require_fifth_format(&self, deadline: Instant) -> Result<(), CallError> {
+        let (state, _) = self.0.node.read(ReadOptions::default(), deadline).await?;
+        if state.format().number >= Format::FIFTH {
             return Ok(());
         }
-        Box::pin(self.wait_for_raise(deadline)).await
+        let message = "this call needs log format 5, which becomes active a minute after all nodes have been upgraded, \
+                       unless the format-max setting is lower";
+        Err(self
+            .deny_without_audit(ApiError::new(Reason::FormatNotActive, message))
+            .into())
     }
 
     async fn wait_for_raise(&self, deadline: Instant) -> Result<(), CallError> {

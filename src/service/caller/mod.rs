@@ -38,7 +38,7 @@ use crate::{
 };
 
 pub(super) use self::authorize::CallError;
-pub(crate) use self::format_gate::require_writable_format;
+pub(crate) use self::{authenticate::ACCESS_CHOICE_STEP, format_gate::require_writable_format};
 
 /// The identity and connection of the client that made an RPC. Each RPC has its own `Caller`, whose clones share the
 /// same state.

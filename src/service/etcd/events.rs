@@ -58,18 +58,21 @@ pub(super) struct EventFilter {
     /// True if the range overlaps a mount. If false, the range can contain only stored keys.
     pub(super) overlaps_mount: bool,
     pub(super) with_previous: bool,
+    /// The revision of the last compaction before the watch.
+    compacted: Revision,
     with_puts: bool,
     with_deletes: bool,
 }
 
 impl EventFilter {
-    pub(super) fn new(node: &Node, request: &WatchCreateRequest) -> Self {
+    pub(super) fn new(node: &Node, request: &WatchCreateRequest, compacted: Revision) -> Self {
         let range = KeyRange::new(&request.key, &request.range_end);
         Self {
             may_have_stored_keys: !range.is_inside_mount(node.mounts()),
             overlaps_mount: range.overlaps_mount(node.mounts()),
             range,
             with_previous: request.prev_kv,
+            compacted,
             with_puts: !request.filters.contains(&FilterType::Noput.into()),
             with_deletes: !request.filters.contains(&FilterType::Nodelete.into()),
         }
@@ -176,14 +179,15 @@ impl EventFilter {
                 if self.wants_change(node, change) {
                     // Check the size before encoding. Otherwise, each watch would copy a large value only to discard
                     // it.
+                    let with_previous = self.shows_previous(change);
                     let versions = change
                         .after
                         .iter()
-                        .chain(change.before.iter().filter(|_| self.with_previous));
+                        .chain(change.before.iter().filter(|_| with_previous));
                     if versions.map(|version| version.value.len()).sum::<usize>() > max_bytes {
                         return Err(BatchError::TooLarge { revision: last });
                     }
-                    events.push_change(change, self.with_previous);
+                    events.push_change(change, with_previous);
                 }
                 if events.as_bytes().len() > max_bytes {
                     return Err(BatchError::TooLarge { revision: last });
@@ -216,6 +220,11 @@ impl EventFilter {
             }
         }
         Ok(events)
+    }
+
+    /// As in etcd, a watch that starts at the revision of a compaction doesn't get the value that this has hidden.
+    pub(super) fn shows_previous(&self, change: &KeyChange) -> bool {
+        self.with_previous && change.revision > self.compacted
     }
 
     fn wants(&self, is_put: bool) -> bool {

@@ -1,4 +1,4 @@
-//! The history that imports haven't copied. To the readers of its keys, and only to them, it looks compacted
+//! The history that imports haven't copied, or that was erased. To the readers of its keys, and only to them, it looks compacted
 //! (docs/design/other-registries.md).
 //!
 //! Each gap is a stored key under the built-in mount, which hides it from clients.
@@ -36,7 +36,8 @@ impl AuthorizedCall {
         self.run_stored_txn(request, deadline).await
     }
 
-    /// Returns the revision up to which changes of `range` are missing, if an import after `revision` has covered it.
+    /// Returns the revision up to which changes of `range` are missing, if an import or an erasure after `revision` has
+    /// covered it.
     pub(super) fn gap_after(&self, revision: Revision, range: &KeyRange) -> Option<Revision> {
         let (state, all) = (self.node.state(), KeyRange::with_prefix(PREFIX.as_bytes()));
         let later = state.keys().range(&all).filter(|stored| stored.mod_revision > revision);
@@ -44,6 +45,7 @@ impl AuthorizedCall {
         gaps.flat_map(|gap| gap.ranges)
             .filter(|it| range.contains(&it.key) || KeyRange::new(&it.key, &it.range_end).contains(&range.start))
             .map(|it| Revision::from_i64(it.revision))
+            .chain(state.key_versions().erased_before(range).filter(|it| *it > revision))
             .max()
     }
 }

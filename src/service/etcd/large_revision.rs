@@ -195,7 +195,7 @@ impl ChunkReader {
             if events.as_bytes().len() >= CHUNK_TARGET_BYTES {
                 return Ok((events, Some(EventIndex::Stored(index))));
             }
-            events.push_change(change, filter.with_previous);
+            events.push_change(change, filter.shows_previous(change));
         }
         Ok((events, None))
     }

@@ -5,7 +5,7 @@
 //! canceled as compacted, and the client reads the keys again.
 //!
 //! A request doesn't name the cluster that its revision comes from. A client that outlives its cluster therefore asks
-//! the new one for a future revision, and would miss all changes up to it. With `--cancel-future-watches`, the node
+//! the new one for a future revision, and would miss all changes up to it. So the node
 //! cancels such watches, too (docs/design/storage.md).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -46,7 +46,7 @@ use crate::{
 /// The maximum time that a new watch waits for a quorum. After this timeout, the watch starts from the node's last
 /// known state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time for which a watch may wait for a future revision with `--cancel-future-watches`.
+/// The time for which a watch may wait for a future revision.
 const FUTURE_REVISION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between progress notifications for watches that set `progress_notify`. The value matches etcd's
 /// default.
@@ -229,7 +229,7 @@ impl WatchSession {
             // already seen on another node.
             node.refresh_age(Instant::now() + CATCH_UP_TIMEOUT).await;
         }
-        let filter = Arc::new(EventFilter::new(&node, &request));
+        let filter = Arc::new(EventFilter::new(&node, &request, self.call.compact_revision()));
         let opened = self.open(request.watch_id, &filter.range);
         let mut response = WatchResponse {
             created: true,
@@ -253,7 +253,7 @@ impl WatchSession {
         if position.next() < oldest {
             return self.cancel_compacted(id, oldest).await;
         }
-        if position > revision && node.cancels_future_watches() {
+        if position > revision {
             self.schedule_future_check();
         }
         self.catch_up(id, node.revision()).await?;

@@ -13,7 +13,7 @@ use crate::{
     mount::Adapter,
     node::{Alarm, Node, StopPhase},
     peer::PeerError,
-    registry::Outcome,
+    registry::{Outcome, Settings},
     service::{
         call::{RpcResult, deadline, stale_header},
         caller::Caller,
@@ -22,7 +22,7 @@ use crate::{
             stream_body::{PlaceholderStream, respond},
             writes::{unexpected_outcome, write},
         },
-        status::read_error,
+        status::{invalid_write_error, read_error},
     },
     wire::{
         FieldErrors, Path,
@@ -229,7 +229,7 @@ impl Cluster for ClusterService {
         let (header, state) = read(node, options, deadline).await?;
         Ok(Response::new(v1::GetSettingsResponse {
             header: Some(header),
-            settings: Some(settings_to_proto(state.settings())),
+            settings: Some(visible_settings(state.settings())),
             format: state.format().number,
         }))
     }
@@ -238,13 +238,19 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeSettingsRequest>,
     ) -> RpcResult<v1::ChangeSettingsResponse> {
+        let settings = request.get_ref().settings.as_ref();
+        if settings.is_some_and(|it| it.max_remembered_requests.is_some()) {
+            let reason = "is no longer a setting: the cluster remembers every request for 60 s";
+            let errors = FieldErrors::single(&Path::Root.field("settings").field("max_remembered_requests"), reason);
+            return Err(invalid_write_error(errors));
+        }
         let (header, outcome) = write(request.map(WriteRequest::ChangeSettings)).await?;
         let Outcome::SettingsChanged(settings) = outcome else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::ChangeSettingsResponse {
             header: Some(header),
-            settings: Some(settings_to_proto(&settings)),
+            settings: Some(visible_settings(&settings)),
         }))
     }
 
@@ -268,5 +274,13 @@ impl Cluster for ClusterService {
                 )))
             }
         }
+    }
+}
+
+/// Leaves out the setting that only old logs need, so that a client can send the result back.
+fn visible_settings(settings: &Settings) -> v1::Settings {
+    v1::Settings {
+        max_remembered_requests: None,
+        ..settings_to_proto(settings)
     }
 }

@@ -6,7 +6,7 @@ use tonic::{Request, Response};
 use super::{timeline, watchers::list_watchers};
 use crate::{
     model::{KeyRange, Role},
-    registry::Outcome,
+    registry::{KeyVersion, Outcome},
     service::{
         call::{RpcResult, deadline},
         caller::Caller,
@@ -104,14 +104,18 @@ impl History for HistoryService {
         let node = caller.authorize_range(Role::Read, &range)?;
         // The grant for a mounted key is that of its service, which must not reveal a stored key from before the mount.
         let is_stored = !range.is_inside_mount(node.mounts());
+        let restricted = !caller.can_access_stored_keys(Role::Write, &range);
         let (header, state) = read(node, options, deadline).await?;
         let respond = move || {
+            let current = state.keys().get(&key).filter(|_| is_stored);
+            let is_old_value = |it: &KeyVersion| {
+                it.value.is_some() && current.is_none_or(|stored| stored.mod_revision != it.last_revision())
+            };
             let versions = state
                 .versions_of(&key)
-                .filter(|it| is_stored && it.revision <= max_revision);
+                .filter(|it| is_stored && it.revision <= max_revision && !(restricted && is_old_value(it)));
             let versions = versions.map(|it| version_to_proto(&it));
             let page = fill(versions, usize::MAX, PAGE_MAX_BYTES, v1::KeyVersion::encoded_len);
-            let current = state.keys().get(&key).filter(|_| is_stored);
             v1::ListKeyVersionsResponse {
                 header: Some(header),
                 versions: page.elements,
@@ -119,9 +123,21 @@ impl History for HistoryService {
                 versioned: is_stored && state.is_versioned(&key),
                 mod_revision: current.map_or(0, |it| it.mod_revision.as_i64()),
                 has_lease: current.is_some_and(|it| it.lease_id.is_some()),
+                restricted,
             }
         };
         caller.limits().queues.scan(respond).await.map(Response::new)
+    }
+
+    async fn erase_key_versions(
+        &self,
+        request: Request<v1::EraseKeyVersionsRequest>,
+    ) -> RpcResult<v1::EraseKeyVersionsResponse> {
+        let (header, Outcome::Compacted { changed }) = write(request.map(WriteRequest::EraseKeyVersions)).await? else {
+            return Err(unexpected_outcome());
+        };
+        let (header, erased) = (Some(header), changed);
+        Ok(Response::new(v1::EraseKeyVersionsResponse { header, erased }))
     }
 
     async fn list_keys_at(&self, request: Request<v1::ListKeysAtRequest>) -> RpcResult<v1::ListKeysAtResponse> {

@@ -16,7 +16,6 @@ pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
 pub(super) mod history;
-mod ignored_field;
 mod keep_alive;
 pub(super) mod last_backup;
 pub(super) mod leases;

@@ -8,7 +8,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     drains::{LIST_DRAINS_METHOD, count_watchers, list_drains},
     explain::explain_instance,
-    ignored_field::IgnoredField,
     watch::serve_watch,
     watch_many::serve_watch_many,
     watch_progress::WatchOutput,
@@ -28,14 +27,14 @@ use crate::{
             stream_body::{PlaceholderStream, respond, respond_with},
             writes::{execute, unexpected_outcome, validate_write, write},
         },
-        status::{not_found, read_error, write_error},
+        status::{invalid_write_error, not_found, read_error, write_error},
     },
     wire::{
         command::WriteRequest,
         instance::{encode_uncached, encoded},
         lease::count_to_proto,
         member::position_to_proto,
-        output_fields::single_hold,
+        output_fields::{apply_lease_fields, check_lease_fields},
         raw,
         reply::register_effect_to_proto,
         request,
@@ -74,10 +73,9 @@ impl RegistryService {
 
 #[tonic::async_trait]
 impl Registry for RegistryService {
-    async fn register(&self, request: Request<v1::RegisterRequest>) -> RpcResult<raw::RegisterResponse> {
-        let ignored = IgnoredField::find(request.get_ref().instance.as_slice(), request.get_ref().hold);
+    async fn register(&self, mut request: Request<v1::RegisterRequest>) -> RpcResult<raw::RegisterResponse> {
+        apply_lease_fields(request.get_mut()).map_err(invalid_write_error)?;
         let (header, outcome) = write(request.map(WriteRequest::Register)).await?;
-        ignored.inspect(IgnoredField::log);
         let Outcome::Registered { instance, effect } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -91,14 +89,13 @@ impl Registry for RegistryService {
 
     async fn batch_register(&self, request: Request<v1::BatchRegisterRequest>) -> RpcResult<v1::BatchRegisterResponse> {
         let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
-        let ignored = IgnoredField::find(&request.get_ref().instances, request.get_ref().hold.map(single_hold));
+        check_lease_fields(request.get_ref()).map_err(invalid_write_error)?;
         let batch = validate_write(WriteRequest::BatchRegister(request.into_inner()))?;
         let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
             return Err(unexpected_outcome());
         };
         let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
         let (header, outcome) = execute(&caller, batch, deadline).await?;
-        ignored.inspect(IgnoredField::log);
         let Outcome::BatchRegistered { changed } = outcome else {
             return Err(unexpected_outcome());
         };

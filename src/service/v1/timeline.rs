@@ -105,7 +105,7 @@ pub(super) async fn list_keys_at(
     deadline: Instant,
 ) -> Result<v1::ListKeysAtResponse, Status> {
     let (point, options) = request::list_keys_at(&request).map_err(read_error)?;
-    let node = caller.authorize_stored_keys(Role::Read, &KeyRange::with_prefix(&request.prefix))?;
+    let node = caller.authorize_stored_keys(Role::Write, &KeyRange::with_prefix(&request.prefix))?;
     let (header, state) = read(node, options, deadline).await?;
     require_writable_format(&state).map_err(|error| error.into_status())?;
     let respond = move || {
@@ -190,7 +190,7 @@ fn explain_missing(missing: MissingVersions, point: KeysPoint) -> FieldErrors {
             (
                 field,
                 format!(
-                    "is too early: all 20 kept versions of the key {:?} are newer",
+                    "is too early: all kept versions of the key {:?} are newer",
                     truncate(&key)
                 ),
             )

@@ -45,6 +45,7 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::BatchDeregister(_)
         | Command::Txn(_)
         | Command::Compact(_)
+        | Command::EraseKeyVersions(_)
         | Command::Drain(_)
         | Command::Undrain(_)
         | Command::Dismiss(_)

@@ -61,10 +61,12 @@ pub(super) async fn start(test: &mut TestRun) -> io::Result<[Replica; 2]> {
     let config = test.dir.join("mirror.toml");
     let remote = format!("datacenter = \"other\"\n[[remote]]\nname = \"main\"\nendpoints = {endpoints:?}\n");
     fs::write(&config, remote)?;
+    let agent_dir = test.dir.join("agent-data");
     let agent = start_replica(test, Kind::Agent, |command, address| {
         command.args(["agent", "--name=agent", "--address=127.0.0.1", "--only-endpoints"]);
         command.args([
             format!("--consul={address}"),
+            format!("--data-dir={}", agent_dir.display()),
             format!("--endpoints={}", endpoints.join(",")),
         ]);
     })?;

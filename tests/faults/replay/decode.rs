@@ -224,6 +224,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::BatchDeregister(_)
         | Command::Txn(_)
         | Command::Compact(_)
+        | Command::EraseKeyVersions(_)
         | Command::ChangeAccess(_)
         | Command::GrantOwnedLease { .. }
         | Command::Drain(_)

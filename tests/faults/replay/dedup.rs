@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use roster_core::{model::RequestId, registry::Settings};
+use roster_core::model::RequestId;
 
 use super::Position;
 
@@ -22,12 +22,11 @@ pub(super) struct DedupTable {
 }
 
 impl DedupTable {
-    /// Evicts expired ids, then evicts the oldest ids until the table is within its size limit.
+    /// Evicts expired ids.
     pub(super) fn evict(&mut self, clock_ns: u64) {
-        let capacity = usize::try_from(Settings::default().max_remembered_requests).unwrap_or(usize::MAX);
         let retention_ns = u64::try_from(RETENTION.as_nanos()).unwrap_or(u64::MAX);
         while let Some((applied_ns, id)) = self.recent.front()
-            && (applied_ns.saturating_add(retention_ns) < clock_ns || self.recent.len() > capacity)
+            && applied_ns.saturating_add(retention_ns) < clock_ns
         {
             self.first_attempts.remove(id);
             self.recent.pop_front();

@@ -67,6 +67,7 @@ const DECODERS: &[Decoder] = &[
     |bytes| fuzz_write(bytes, WriteRequest::RevokeToken),
     |bytes| fuzz_write(bytes, WriteRequest::SetAnonymousAccess),
     |bytes| fuzz_write(bytes, WriteRequest::Dismiss),
+    |bytes| fuzz_write(bytes, WriteRequest::EraseKeyVersions),
     |bytes| fuzz_request(bytes, |message| request::explain_service(&message), drop),
     |bytes| fuzz_request(bytes, |message| request::list_lost_services(&message), drop),
     |bytes| fuzz_request(bytes, |message| request::list_key_versions(&message), drop),

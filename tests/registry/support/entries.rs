@@ -230,7 +230,7 @@ pub fn any_command() -> impl Strategy<Value = Command> {
     let grant =
         (prop::option::of(any_lease()), any_ttl()).prop_map(|(lease_id, ttl)| Command::GrantLease { lease_id, ttl });
     let revoke = any_lease().prop_map(|lease_id| Command::RevokeLease { lease_id });
-    let format = select(vec![0_u32, 1, 2, 3, 3, 4, 4]).prop_map(|number| {
+    let format = select(vec![0_u32, 1, 2, 3, 3, 4, 4, 5, 5]).prop_map(|number| {
         let version = format!("0.{number}.0");
         Command::SetFormat(Format { number, version })
     });

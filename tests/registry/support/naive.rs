@@ -202,6 +202,7 @@ impl NaiveModel {
         let clock = self.clock.0;
         self.dedup_table.retain(|(at, ..)| at.0 + DEDUP_RETENTION_NS >= clock);
         let limit = usize::try_from(self.settings.max_remembered_requests).unwrap();
+        let limit = if self.format >= 5 { usize::MAX } else { limit };
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
         self.remembered_drains.retain(|_, until| until.0 >= clock);
@@ -498,6 +499,7 @@ impl NaiveModel {
             Command::ChangeAccess(_) | Command::GrantOwnedLease { .. } | Command::AnnounceMemberChange(_) => {
                 unreachable!("the model has no tokens")
             }
+            Command::EraseKeyVersions(_) => unreachable!("the model erases no versions"),
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn, |model| model.record_history(author, Some(command))),
@@ -957,14 +959,15 @@ impl NaiveModel {
             let (old_value, old_lease) = before.as_ref().map(|it| (it.value.clone(), it.lease_id)).unzip();
             let old_attributes = before.as_ref().and_then(|it| it.attributes.as_deref().cloned());
             let mut attributes = put.attributes.clone().or(old_attributes).unwrap_or_default();
-            let new_lease = put.lease_id.or(old_lease);
+            let keeps_lock = self.format >= 5 && put.attributes.is_none() && attributes.holder.is_some();
+            let new_lease = put.lease_id.filter(|id| id.is_some() || !keeps_lock).or(old_lease);
             if new_lease == Some(None) || (put.attributes.is_none() && new_lease != old_lease) {
                 attributes.holder = None;
             }
             let after = Arc::new(StoredKey {
                 key: Arc::clone(&put.key),
                 value: put.value.clone().or(old_value).ok_or_else(|| invalid_field("key"))?,
-                lease_id: put.lease_id.or(old_lease).ok_or_else(|| invalid_field("key"))?,
+                lease_id: new_lease.ok_or_else(|| invalid_field("key"))?,
                 create_revision: before.as_ref().map_or(revision, |it| it.create_revision),
                 mod_revision: revision,
                 version: before.as_ref().map_or(0, |it| it.version) + 1,

@@ -176,6 +176,7 @@ impl NaiveModel {
                 flags: stored.and_then(flags),
                 rewrites: None,
                 follows_lease: self.format >= 4 && change.before.is_some() && before.is_none(),
+                follows_erasure: false,
             };
             push_limited(versions, version, 20);
         }

@@ -239,7 +239,7 @@ fn valid_request(method: &MethodDescriptor, current_revision: i64) -> DynamicMes
         "ExplainService" | "DismissLostService" | "ListWatchers" => {
             with_field(input, "service", Value::String("existing".into()))
         }
-        "ListKeyVersions" => with_field(input, "key", Value::Bytes("config/a".into())),
+        "ListKeyVersions" | "EraseKeyVersions" => with_field(input, "key", Value::Bytes("config/a".into())),
         "ListKeysAt" => {
             let mut request = with_field(input, "prefix", Value::Bytes("config/".into()));
             request.set_field_by_name("revision", Value::I64(current_revision));
@@ -398,7 +398,10 @@ fn valid_admin_request(method: &MethodDescriptor) -> DynamicMessage {
 }
 
 fn default_settings() -> v1::Settings {
-    settings_to_proto(&Settings::default())
+    v1::Settings {
+        max_remembered_requests: None,
+        ..settings_to_proto(&Settings::default())
+    }
 }
 
 /// Pairs of related fields. Mutating the first field may cause an error that names the second.
@@ -473,6 +476,7 @@ fn is_write(method: &str) -> bool {
         "Drain",
         "Undrain",
         "DismissLostService",
+        "EraseKeyVersions",
         "GrantLease",
         "RevokeLease",
         "ChangeSettings",
@@ -571,15 +575,7 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: slow"]
 async fn invalid_requests_are_rejected_without_side_effects() {
-    let mut cluster = Cluster::stopped(3);
-    for node in &mut cluster.nodes {
-        // The variants include output-only fields, which get a warning.
-        node.flags.push("--log=roster::service::v1::ignored_field=error".into());
-        node.start();
-    }
-    for node in &cluster.nodes {
-        node.wait_ready().await;
-    }
+    let cluster = Cluster::start(3).await;
     // Call a follower, so that writes are forwarded as well.
     let follower = (cluster.leader().await + 1) % 3;
     let mut fixture = Fixture::connect(&cluster.nodes[follower]).await;

@@ -34,8 +34,6 @@ Settings:
   tombstones            maximum number of tombstones ({}); the oldest are evicted first.
                         A tombstone stores the incarnation of a removed instance,
                         so that an outdated process cannot register the instance again
-  remembered-requests   maximum number of recent request ids ({}); the oldest are evicted first.
-                        The cluster stores these ids so that a retried write is applied only once
   total-key-bytes       maximum total size of the stored keys and their values ({})
   format-max            highest log format version to use; auto = the highest that all nodes support
   versioned-keys        prefixes of the keys that keep their last 20 versions, separated by commas
@@ -61,7 +59,6 @@ Examples:
     format_range(&limits::LEASES_MAX_RANGE),
     format_range(&limits::INSTANCES_PER_LEASE_MAX_RANGE),
     format_range(&limits::TOMBSTONES_MAX_RANGE),
-    format_range(&limits::REMEMBERED_REQUESTS_MAX_RANGE),
     format_range(&limits::TOTAL_KEY_BYTES_MAX_RANGE),
 ))]
 pub struct SettingsArgs {
@@ -159,14 +156,14 @@ fn format_range(range: &RangeInclusive<i64>) -> String {
     format!("{} to {}", range.start(), range.end())
 }
 
-fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 6] {
+fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] {
     let v1::Settings {
         max_instances,
         max_leases,
         max_instances_per_lease,
         max_tombstones,
         format_max: _,
-        max_remembered_requests,
+        max_remembered_requests: _,
         max_total_key_bytes,
         namespace_quotas: _,
         expiry_guards: _,
@@ -177,7 +174,6 @@ fn limits_by_name(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i6
         ("leases", max_leases),
         ("instances-per-lease", max_instances_per_lease),
         ("tombstones", max_tombstones),
-        ("remembered-requests", max_remembered_requests),
         ("total-key-bytes", max_total_key_bytes),
     ]
 }

@@ -12,6 +12,8 @@ use crate::model::{LeaseId, LeaseOwner, Revision, Role, SecretHash, Token, Token
 #[derive(Clone, Debug)]
 pub struct AccessRules {
     pub(super) anonymous: Option<Role>,
+    /// True if an operator has made anonymous callers admins, as opposed to nobody having closed the cluster.
+    pub(super) is_opened: bool,
     pub(super) by_name: OrdMap<TokenName, Arc<Token>>,
     pub(super) by_secret: OrdMap<SecretHash, Arc<Token>>,
     pub(super) cutoffs: OrdMap<TokenName, TokenCutoff>,
@@ -29,6 +31,7 @@ impl Default for AccessRules {
     fn default() -> Self {
         Self {
             anonymous: Some(Role::Admin),
+            is_opened: false,
             by_name: OrdMap::new(),
             by_secret: OrdMap::new(),
             cutoffs: OrdMap::new(),
@@ -40,6 +43,11 @@ impl AccessRules {
     /// Returns the role of callers without a token.
     pub fn anonymous(&self) -> Option<Role> {
         self.anonymous
+    }
+
+    /// Returns true if callers without a token are only admins because nobody has decided otherwise.
+    pub fn is_open_by_default(&self) -> bool {
+        self.anonymous == Some(Role::Admin) && !self.is_opened
     }
 
     pub fn token(&self, secret_hash: &SecretHash) -> Option<&Arc<Token>> {
@@ -117,7 +125,7 @@ pub enum AccessChange {
 /// A snapshot item that holds access control state. The variants are declared in canonical snapshot order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccessItem {
-    /// The role of callers without a token. Omitted from the snapshot if it is the default role.
+    /// The role of callers without a token. Omitted from the snapshot if the cluster is open by default.
     Anonymous(Option<Role>),
     Token(Arc<Token>),
     Cutoff(TokenName, TokenCutoff),
@@ -307,7 +315,7 @@ mod tests {
 
     #[test]
     fn snapshot_restores_items_only_in_canonical_order() {
-        let registry = &mut Registry::from_state(State::with_tokens_required());
+        let registry = &mut Registry::from_state(State::default().with_tokens_required());
         for command in [
             cut_off("b"),
             cut_off("c"),

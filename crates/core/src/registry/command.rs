@@ -56,6 +56,7 @@ impl Command {
             Self::BatchDeregister(batch) => of_batch(batch.first().map(|it| &it.key)),
             Self::GrantOwnedLease { owner, .. } => id.scoped_to(&["owner", &owner.0.to_string()]),
             Self::RevokeLease { lease_id } => id.scoped_to(&["lease", &lease_id.to_string()]),
+            Self::EraseKeyVersions(key) => id.scoped_to(&["key", &String::from_utf8_lossy(key)]),
             // Only agents give transactions an id, which is random.
             Self::Txn(_) => id.scoped_to(&["keys"]),
             // These commands don't need a scoped request id, because they require at least cluster-wide write access.
@@ -123,6 +124,8 @@ pub enum Command {
     Undrain(InstanceKey),
     /// Hides the revisions before this one from etcd's API. Creates no revision.
     Compact(Revision),
+    /// Drops all versions of a key but the current one. Creates no revision, and has the outcome [`Outcome::Compacted`].
+    EraseKeyVersions(Vec<u8>),
     /// Stops reporting a service as lost. It isn't an error if the service isn't lost.
     Dismiss(ServiceKey),
     /// Names the author of the promotion or removal of these members that is about to follow. Creates no revision, and
@@ -148,6 +151,7 @@ impl Command {
             | Self::Dismiss(_)
             | Self::AnnounceMemberChange(_)
             | Self::Compact(_)
+            | Self::EraseKeyVersions(_)
             | Self::SetFormat(_)
             | Self::ChangeSettings(_) => false,
         }

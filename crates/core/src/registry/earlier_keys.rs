@@ -23,7 +23,7 @@ pub enum MissingVersions {
     NotVersioned,
     /// The versions are only complete from this point on.
     Before(Moment),
-    /// This key has changed too often since.
+    /// This key has changed too often since, or its versions were erased.
     OfKey(Arc<[u8]>),
 }
 
@@ -108,7 +108,7 @@ impl State {
         let earlier = match (stored, recorded) {
             (Some(stored), _) if stored.mod_revision <= revision => current.clone(),
             (_, Some(version)) => Some(Arc::clone(version)).filter(|it| it.value.is_some()),
-            (_, None) if versions.is_some_and(|all| all.len() == VERSIONS_PER_KEY_MAX) => {
+            (_, None) if versions.is_some_and(|all| all.len() == VERSIONS_PER_KEY_MAX || all[0].follows_erasure) => {
                 return Err(MissingVersions::OfKey(Arc::clone(key)));
             }
             (_, None) => None,

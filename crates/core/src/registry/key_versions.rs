@@ -6,7 +6,7 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 
 use super::{Format, KeyChange, Moment, timeline::FOLD_SPAN_MS};
-use crate::model::{Author, LeaseId, Revision, StoredKey, Text};
+use crate::model::{Author, KeyRange, LeaseId, Revision, StoredKey, Text};
 
 pub(super) const VERSIONS_PER_KEY_MAX: usize = 20;
 pub(super) const ALL_VERSIONS_MAX_BYTES: usize = 64 << 20;
@@ -32,6 +32,8 @@ pub struct KeyVersion {
     pub rewrites: Option<(u64, Revision)>,
     /// True if the write has replaced a value with a lease, which may be unrecorded. False before log format 4.
     pub follows_lease: bool,
+    /// True if the earlier versions were erased.
+    pub follows_erasure: bool,
 }
 
 impl KeyVersion {
@@ -52,6 +54,7 @@ impl KeyVersion {
             flags: flags_of(stored, format),
             rewrites: None,
             follows_lease: false,
+            follows_erasure: false,
         })
     }
 
@@ -73,6 +76,8 @@ pub struct KeyVersions {
     by_key: OrdMap<Arc<[u8]>, Arc<Versions>>,
     /// Each key, by the [`age`] of its oldest version.
     by_age: OrdSet<(Revision, Arc<[u8]>)>,
+    /// The keys whose oldest version follows an erasure, with the revision of that version.
+    erased: OrdMap<Arc<[u8]>, Revision>,
     size_bytes: usize,
     /// Before this point, any version may be missing: because of the limit on their size, or an older log format.
     pub(super) since: Moment,
@@ -170,6 +175,7 @@ impl KeyVersions {
                     flags: after.and_then(|it| flags_of(it, format)),
                     rewrites: None,
                     follows_lease: format >= Format::FOURTH && before.is_some_and(|it| it.lease_id.is_some()),
+                    follows_erasure: false,
                 }),
             );
         });
@@ -184,6 +190,28 @@ impl KeyVersions {
             self.edit(&key, |versions| drop(versions.pop_front()));
         }
         !is_rewrite
+    }
+
+    /// Keeps only the version that shows the key as it is now. Returns false if the key has no versions.
+    pub(super) fn erase(&mut self, key: &[u8], current: Option<&StoredKey>, format: u32) -> bool {
+        let Some(newest) = self.by_key.get(key).and_then(|it| it.back()) else {
+            return false;
+        };
+        // Puts with a lease aren't recorded, so the newest version may have an old value too.
+        let mut kept = match current.filter(|it| it.mod_revision > newest.last_revision()) {
+            Some(stored) => KeyVersion::unrecorded(stored, format),
+            None => Arc::clone(newest),
+        };
+        Arc::make_mut(&mut kept).follows_erasure = true;
+        self.edit(&Arc::clone(&kept.key), |versions| *versions = [kept].into());
+        true
+    }
+
+    /// Returns the latest revision before which the values of a key in `range` were erased.
+    pub fn erased_before(&self, range: &KeyRange) -> Option<Revision> {
+        let keys = self.erased.range(Arc::<[u8]>::from(&range.start[..])..);
+        let keys = keys.take_while(|(key, _)| range.contains(key));
+        keys.map(|(_, revision)| *revision).max()
     }
 
     /// Adds a version of a snapshot. Returns false if it is out of order, or exceeds a limit.
@@ -215,6 +243,10 @@ impl KeyVersions {
         self.size_bytes -= size(versions);
         change(versions);
         self.size_bytes += size(versions);
+        match versions.front().filter(|it| it.follows_erasure) {
+            Some(oldest) => self.erased.insert(Arc::clone(key), oldest.revision),
+            None => self.erased.remove(key),
+        };
         match age(versions) {
             Some(age) => drop(self.by_age.insert((age, Arc::clone(key)))),
             None => drop(self.by_key.remove(key)),

@@ -240,7 +240,7 @@ mod tests {
     use crate::{
         model::{LeaseMode, Revision, limits::REMEMBERED_REQUESTS_MAX_DEFAULT},
         registry::{
-            Entry, Register, Registry, Update,
+            Entry, Format, Register, Registry, Update,
             fixture::{RegistryHarness, dedicated_lease, deregister, key, spec, ttl, update},
         },
     };
@@ -420,6 +420,21 @@ mod tests {
         assert_eq!(
             harness.request(remove()).result,
             Ok(Outcome::Deregistered { existed: true })
+        );
+    }
+
+    #[test]
+    fn other_writes_evict_no_recent_outcome() {
+        let mut harness = RegistryHarness::default();
+        harness.apply(&[], vec![Command::SetFormat(Format::of_this_version(Format::FIFTH))]);
+        let remove = |id: &str| request(id, Command::Deregister(deregister("api/a", 0)));
+        harness.request(remove("first"));
+        let others = (0..=REMEMBERED_REQUESTS_MAX_DEFAULT).map(|number| remove(&number.to_string()));
+        harness.apply_requests(&[], others.collect());
+        harness.register(spec("api/a"), LeaseMode::Permanent).unwrap();
+        assert_eq!(
+            harness.request(remove("first")).result,
+            Ok(Outcome::Deregistered { existed: false })
         );
     }
 

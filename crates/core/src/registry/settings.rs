@@ -19,7 +19,7 @@ pub struct Settings {
     pub max_tombstones: u64,
     /// The highest format version that the cluster may upgrade to, or 0 for the highest one that all members support.
     pub format_max: u32,
-    /// The capacity of the deduplication table.
+    /// The size of the deduplication table before log format 5. Since then, only their age evicts requests.
     pub max_remembered_requests: u64,
     /// The maximum total size of the stored keys.
     pub max_total_key_bytes: u64,
@@ -138,6 +138,9 @@ impl Format {
     /// The format that adds the grant for backups (docs/design/storage.md), and failures and the timeline
     /// (docs/design/keys.md).
     pub const FOURTH: u32 = 4;
+    /// The format that remembers all recent requests, erases versions, keeps Consul's locks in a put, and records that
+    /// an operator has opened the cluster.
+    pub const FIFTH: u32 = 5;
     /// The oldest format in which a cluster accepts writes, and which each member must support. Older data is only
     /// replayed and read, until the leader has raised its format (docs/design/storage.md).
     pub const OLDEST_WRITABLE: u32 = Self::FOURTH;

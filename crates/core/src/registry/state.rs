@@ -9,7 +9,9 @@ use super::{
     Timeline, access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
     tombstones::Tombstones,
 };
-use crate::model::{ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role};
+use crate::model::{
+    ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role, Token,
+};
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
@@ -270,11 +272,24 @@ fn estimated_bytes(record: &Instance) -> u64 {
 }
 
 impl State {
-    /// Returns the initial state of a cluster that denies all access to callers without a token.
-    pub fn with_tokens_required() -> Self {
-        let mut state = Self::default();
-        Arc::make_mut(&mut state.access).anonymous = None;
-        state
+    /// Returns the initial state of a cluster that denies all access to callers without a token, unless an operator has
+    /// chosen their role.
+    #[must_use]
+    pub fn with_tokens_required(mut self) -> Self {
+        if self.access.is_open_by_default() {
+            Arc::make_mut(&mut self.access).anonymous = None;
+        }
+        self
+    }
+
+    /// Adds a token to the initial state of a cluster that has none.
+    #[must_use]
+    pub fn with_first_token(mut self, token: Token) -> Self {
+        if self.access.by_name.is_empty() {
+            let result = Arc::make_mut(&mut self.access).insert(Arc::new(token));
+            result.expect("the first token conflicts with none");
+        }
+        self
     }
 
     /// Returns the access rules. Each change allocates a new `Arc`, so comparing pointers detects changes.
@@ -306,7 +321,7 @@ impl State {
     }
 
     pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
-        let anonymous = Some(self.access.anonymous).filter(|role| *role != Some(Role::Admin));
+        let anonymous = Some(self.access.anonymous).filter(|_| !self.access.is_open_by_default());
         let tokens = self.access.tokens().cloned().map(AccessItem::Token);
         let cutoffs = self.access.cutoffs.iter();
         let cutoffs = cutoffs.map(|(name, cutoff)| AccessItem::Cutoff(name.clone(), *cutoff));
@@ -325,9 +340,9 @@ impl State {
         let (rules, owners) = (Arc::make_mut(&mut self.access), &self.lease_owners);
         match item {
             AccessItem::Anonymous(role) => {
-                let is_first = rules.is_disabled() && rules.cutoffs.is_empty() && owners.is_empty();
-                rules.anonymous = role;
-                is_first && role != Some(Role::Admin)
+                let is_first = rules.is_disabled() && !rules.is_opened && rules.cutoffs.is_empty() && owners.is_empty();
+                (rules.anonymous, rules.is_opened) = (role, role == Some(Role::Admin));
+                is_first && (!rules.is_opened || self.format.number >= Format::FIFTH)
             }
             AccessItem::Token(token) => {
                 let is_in_order = rules.by_name.get_max().is_none_or(|(last, _)| *last < token.name);

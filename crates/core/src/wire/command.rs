@@ -196,6 +196,7 @@ impl WriteRequest {
             Self::Drain(request) => &mut request.request_id,
             Self::Undrain(request) => &mut request.request_id,
             Self::Dismiss(request) => &mut request.request_id,
+            Self::EraseKeyVersions(request) => &mut request.request_id,
             Self::Txn(request) => &mut request.request_id,
             Self::SetFormat(_)
             | Self::BatchDeregister(_)
@@ -287,6 +288,9 @@ impl Validator {
             ),
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
             WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
+            WriteRequest::EraseKeyVersions(v1::EraseKeyVersionsRequest { key, request_id: _ }) => {
+                self.versioned_key(&key).map(|()| Command::EraseKeyVersions(key))
+            }
             WriteRequest::Compact(revision) => Some(Command::Compact(Revision(revision))),
         }
     }

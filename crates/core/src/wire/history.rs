@@ -129,6 +129,7 @@ pub(super) fn version_to_item(version: &KeyVersion) -> internal::KeyVersionItem 
         rewrites: version.rewrites.map_or(0, |(count, _)| count),
         rewritten_revision: version.rewrites.map_or(0, |(_, revision)| revision.0),
         follows_lease: version.follows_lease,
+        follows_erasure: version.follows_erasure,
     }
 }
 
@@ -144,6 +145,7 @@ pub(super) fn version_from_item(item: internal::KeyVersionItem) -> Result<Arc<Ke
         flags: item.flags,
         rewrites: (item.rewrites > 0).then_some((item.rewrites, Revision(item.rewritten_revision))),
         follows_lease: item.follows_lease,
+        follows_erasure: item.follows_erasure,
     }))
 }
 

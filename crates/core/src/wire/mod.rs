@@ -101,7 +101,7 @@ mod generated {
 ///
 /// Don't use a new format until the cluster has upgraded to it: reject the writes that need it with
 /// [`Reason::FormatNotActive`] until then. See docs/design/storage.md.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));

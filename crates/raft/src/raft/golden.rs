@@ -11,6 +11,7 @@
 //! the contents of the log or the behaviour of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1`
 //! writes the files of a new version. Never change the files of a released version.
 
+mod fifth_format;
 mod fourth_format;
 mod second_format;
 mod third_format;
@@ -446,6 +447,7 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (130, third_format::ends_of_losses()),
         (131, fourth_format::writes()),
         (134, vec![]),
+        (135, fifth_format::writes()),
     ]
 }
 

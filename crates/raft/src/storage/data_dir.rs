@@ -28,6 +28,7 @@ pub(super) const LOCK_FILE: &str = "lock";
 pub(super) const IDENTITY_FILE: &str = "identity";
 pub(super) const DELETIONS_FILE: &str = "deletions";
 pub(super) const QUARANTINE_FILE: &str = "quarantine";
+const RESTORED_FILE: &str = "restored";
 const RESERVE_FILE: &str = "reserve";
 const LAST_BACKUP_FILE: &str = "last-backup";
 pub(super) const LOG_DIR: &str = "log";
@@ -35,8 +36,9 @@ pub(super) const LOG_FORMAT_FILE: &str = "log-format";
 pub(super) const SNAPSHOT_DIR: &str = "snapshots";
 pub(super) const STAGING_DIR: &str = "log-migration";
 /// The files that hold the data of one member.
-const MEMBER_FILE_NAMES: [&str; 8] = [
+const MEMBER_FILE_NAMES: [&str; 9] = [
     DELETIONS_FILE,
+    RESTORED_FILE,
     REMOVED_FILE,
     QUARANTINE_FILE,
     IDENTITY_FILE,
@@ -159,6 +161,11 @@ impl DataDir {
         self.path().join(LAST_BACKUP_FILE)
     }
 
+    /// Returns the path of the file with the hash of the backup that this node has restored.
+    pub fn restored_path(&self) -> PathBuf {
+        self.path().join(RESTORED_FILE)
+    }
+
     /// Returns the free space that this process can use, in bytes, excluding reserved space.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(&self.0.path)?;
@@ -230,36 +237,26 @@ pub(super) fn try_lock(file: &File, directory: &Path) -> Result<(), OpenError> {
     result.context("lock", &directory.join(LOCK_FILE))
 }
 
-/// Removes group and world permissions. Skips a directory that contains unknown files, since it may have other uses,
-/// for example as a home directory.
+/// Makes the data directory private, unless it has unknown files, and so may have other uses, for example as a home
+/// directory. All that a node stores in it is private anyway.
 fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
-    let mode = fs::metadata(path).context("access", path)?.permissions().mode();
-    if mode & 0o077 == 0 {
-        return Ok(());
-    }
     for entry in fs::read_dir(path).context("list", path)? {
         let name = entry.context("list", path)?.file_name();
         let mut known_names = MEMBER_FILE_NAMES.iter().chain(&OTHER_FILE_NAMES);
         if !known_names.any(|file_name| name == *file_name) && !name.to_string_lossy().starts_with(OLD_DATA_DIR) {
-            tracing::warn!(
-                target: "roster::storage::data_dir",
-                path = %path.display(),
-                "data directory is accessible to other users: leaving its permissions unchanged because it contains \
-                 files that Roster did not create"
-            );
             return Ok(());
         }
     }
+    make_private(path)
+}
+
+/// Removes group and world permissions from a directory, unless another user owns it.
+pub(super) fn make_private(path: &Path) -> Result<(), OpenError> {
+    if fs::metadata(path).context("access", path)?.permissions().mode() & 0o077 == 0 {
+        return Ok(());
+    }
     match fs::set_permissions(path, Permissions::from_mode(0o700)) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            tracing::warn!(
-                target: "roster::storage::data_dir",
-                path = %path.display(),
-                "data directory is accessible to other users: cannot change its permissions because another user \
-                 owns it"
-            );
-            Ok(())
-        }
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         result => result.context("change the permissions of", path),
     }
 }

@@ -153,6 +153,8 @@ impl LogStore {
             write_buffer_bytes: limits.write_buffer_bytes,
         };
         let state = State::load(config.open(must_exist)?, limits.tail_max_bytes)?;
+        // RocksDB lets everybody read its files.
+        data_dir::make_private(&config.path)?;
         if !must_exist {
             let text = durable::with_checksum(format!("{FORMAT_HEADER_PREFIX}{FORMAT}\n"));
             durable::write_atomically(data_dir.path(), LOG_FORMAT_FILE, text.as_bytes())

@@ -1,7 +1,7 @@
 //! Reads certificates and keys, and builds TLS configurations from them.
 //!
 //! Nodes use mutual TLS 1.3. Each side verifies that the other's certificate is signed by a CA in `ca.crt`, and lists
-//! a `--peer-name` if there is one. It ignores the other's address, because addresses change. Clients use TLS 1.2 or
+//! a `--peer-name`, unless `roster cert` made the CA. It ignores the other's address, because addresses change. Clients use TLS 1.2 or
 //! 1.3, and need no certificates.
 
 use std::{path::Path, sync::Arc, time::SystemTime};
@@ -14,6 +14,7 @@ use rustls::{
 use super::{
     TlsError,
     client_ca::ClientCa,
+    issue::is_own_ca,
     verifier::{ChainVerifier, Holder},
 };
 use crate::tls::{KeyPairFiles, PemFile, ServerCredentials, path_expiry};
@@ -76,6 +77,11 @@ impl PeerCredentials {
             )
         });
         result.map_err(TlsError::at(&files.node.certificate.path))?;
+        if names.is_empty() && !trusted.iter().all(|ca| is_own_ca(ca)) {
+            let problem = "`roster cert` didn't make this CA, so any of its certificates could join as a node: set \
+                           --peer-name to a DNS name that only the nodes' certificates list";
+            return Err(TlsError::at(&files.ca.path)(problem));
+        }
         let chain = pair.cert.clone();
         let pair = Arc::new(SingleCertAndKey::from(pair));
 

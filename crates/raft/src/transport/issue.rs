@@ -35,6 +35,7 @@ use crate::{
 const CA_KEY_FILE: &str = "ca.key";
 pub const CLIENT_CA_FILE: &str = "client-ca.crt";
 const CLIENT_CA_KEY_FILE: &str = "client-ca.key";
+const CA_NAME_PREFIX: &str = "Roster CA ";
 const CLIENTS_DIR: &str = "clients";
 const AGENTS_DIR: &str = "agents";
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -177,10 +178,20 @@ fn read_hosts(path: &Path) -> Option<Vec<String>> {
     Some(names.iter().filter_map(host).collect())
 }
 
+/// Returns true if a CA is named like those of [`new_ca`], which sign nothing but nodes and agents. The operator has put
+/// it into `ca.crt`, so its name can be believed.
+pub(super) fn is_own_ca(der: &[u8]) -> bool {
+    x509_parser::parse_x509_certificate(der).is_ok_and(|(_, ca)| {
+        let mut names = ca.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+        let suffix = names.next().and_then(|name| name.strip_prefix(CA_NAME_PREFIX));
+        suffix.is_some_and(|it| it.len() == 8 && it.bytes().all(|digit| digit.is_ascii_hexdigit()))
+    })
+}
+
 /// Returns the certificate and the key of a new CA, in PEM format.
 fn new_ca() -> Result<(String, String), rcgen::Error> {
     // OpenSSL finds issuers by name, so a CA and its successor need different names.
-    let name = format!("Roster CA {:08x}", rand::random::<u32>());
+    let name = format!("{CA_NAME_PREFIX}{:08x}", rand::random::<u32>());
     let mut params = new_params(&name, Vec::new(), CA_VALIDITY)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

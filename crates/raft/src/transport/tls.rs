@@ -19,7 +19,7 @@ use super::{
 use crate::{
     blocking,
     throttle::Throttle,
-    tls::{EXPIRY_WARNING_PERIOD, KeyPairFiles, PemFile, ReloadSchedule, has_intermediate},
+    tls::{EXPIRY_WARNING_PERIOD, KeyPairFiles, PemFile, ReloadSchedule},
 };
 
 /// The interval at which a node reconnects to its peers, to pick up their renewed certificates. Otherwise, a connection
@@ -69,11 +69,6 @@ impl Tls {
             verifications: watch::Sender::default(),
             reload_error: Mutex::new(None),
         })))
-    }
-
-    /// Returns true if the node's certificate comes from an intermediate CA, whose root probably signs others too.
-    pub fn has_intermediate(&self) -> bool {
-        has_intermediate(&self.0.peer.load().chain)
     }
 
     pub(super) fn is_optional(&self) -> bool {

@@ -12,10 +12,6 @@ pub fn parse_each<'a>(certificates: &'a [CertificateDer<'_>]) -> impl Iterator<I
         .filter_map(|der| Some(parse_x509_certificate(der).ok()?.1))
 }
 
-pub fn has_intermediate(chain: &[CertificateDer<'_>]) -> bool {
-    parse_each(chain).skip(1).any(|it| it.issuer() != it.subject())
-}
-
 /// Returns the earliest expiry on the path from the first certificate of `chain` up to and including a CA in `trusted`,
 /// or as far as the path is known. Other certificates don't count, such as a CA that is being retired.
 pub fn path_expiry(chain: &[CertificateDer<'_>], trusted: &[CertificateDer<'_>]) -> SystemTime {

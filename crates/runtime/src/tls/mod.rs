@@ -7,7 +7,7 @@ mod pem_file;
 mod reload;
 
 pub use self::{
-    chain::{has_intermediate, parse_each, path_expiry},
+    chain::{parse_each, path_expiry},
     key_pair::{CERTIFICATE_FILE, KEY_FILE, KeyPairFiles, ServerCredentials},
     pem_file::{PemFile, TlsError},
     reload::{EXPIRY_WARNING_PERIOD, ReloadSchedule},

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use roster_api::v1;
 use serde_json::json;
 
 use super::{
@@ -26,11 +27,14 @@ use crate::{
 /// Keys without a lease under the prefixes of the cluster setting versioned-keys (config/ by default) keep their last
 /// 20 versions, and -o wide shows their times and authors. Other changes are listed as far as a node's limited history
 /// reaches. `roster kv get KEY --rev REVISION` prints the exact value of one version.
+///
+/// The kept versions need a grant to write the key. Readers get a node's history, as in etcd, until you --erase it.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   roster kv history config/color -o wide
-  roster kv history config/color --limit 2 -o json")]
+  roster kv history config/color --limit 2 -o json
+  roster kv history config/db.password --erase")]
 pub struct HistoryArgs {
     /// The key
     key: OsString,
@@ -40,11 +44,17 @@ pub struct HistoryArgs {
     /// Read the node's local copy, which works without a quorum but may be out of date
     #[arg(long)]
     stale: bool,
+    /// Erase all values of the key but the current one; backups keep them
+    #[arg(long, conflicts_with_all = ["limit", "stale"])]
+    erase: bool,
 }
 
 impl HistoryArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let key = nonempty_key(&self.key)?;
+        if self.erase {
+            return erase(session, key).await;
+        }
         let mut timeline = Timeline::read(&session.client, key, self.limit as usize, self.stale).await?;
         if timeline.entries.is_empty() && !session.output.is_json() {
             let hint = suggest::for_key(session, key).await;
@@ -80,6 +90,9 @@ impl HistoryArgs {
         let extent = match start {
             _ if timeline.more => "there are older changes; increase --limit to see them".into(),
             1 => "the history is complete".into(),
+            _ if timeline.is_restricted && is_versioned => {
+                format!("values before revision {start} need a grant to write the key")
+            }
             _ if is_versioned => format!("before revision {start}, only the key's last versions are known (up to 20)"),
             _ => format!("the node's history starts at revision {start}; earlier changes are no longer known"),
         };
@@ -96,4 +109,24 @@ impl HistoryArgs {
         }
         Ok(())
     }
+}
+
+async fn erase(session: &mut Session, key: &[u8]) -> Result<(), Failure> {
+    let request = v1::EraseKeyVersionsRequest {
+        key: key.into(),
+        ..Default::default()
+    };
+    let response = session.client.erase_key_versions(request).await?;
+    if !response.erased {
+        return Err(Failure::Other(format!(
+            "key {} has no kept versions; to hide what the nodes' histories have, run `etcdctl compact`",
+            text(key)
+        )));
+    }
+    let line = if session.output.is_json() {
+        json!({ "erased": true }).to_string()
+    } else {
+        format!("erased the old values of {}", text(key))
+    };
+    session.output.print_line(&line)
 }

@@ -86,6 +86,8 @@ pub(super) struct Timeline {
     pub(super) more: bool,
     /// True if the key has one of the prefixes of the setting `versioned-keys`.
     pub(super) is_versioned: bool,
+    /// True if the kept values are left out, because the caller may not write the key.
+    pub(super) is_restricted: bool,
 }
 
 impl Timeline {
@@ -145,7 +147,7 @@ impl Timeline {
     }
 
     fn add_versions(&mut self, versions: &Versions) {
-        self.is_versioned = versions.is_versioned;
+        (self.is_versioned, self.is_restricted) = (versions.is_versioned, versions.is_restricted);
         for version in versions.list.iter().filter(|it| it.revision <= self.revision) {
             let known = self.entries.iter().rposition(|it| it.revision() == version.revision);
             let index = known.unwrap_or_else(|| {

@@ -10,6 +10,8 @@ pub(super) struct Versions {
     /// The versions, oldest first.
     pub(super) list: Vec<v1::KeyVersion>,
     pub(super) is_versioned: bool,
+    /// True if the old values are left out, because the caller may not write the key.
+    pub(super) is_restricted: bool,
     /// The key's current revision, or 0 if it doesn't exist.
     mod_revision: i64,
 }
@@ -42,6 +44,7 @@ impl Versions {
             key: key.into(),
             list: all.versions,
             is_versioned: all.versioned,
+            is_restricted: all.restricted,
             mod_revision: all.mod_revision,
         })
     }

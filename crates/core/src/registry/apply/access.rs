@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::Applier;
 use crate::{
-    model::{Grant, LeaseId, LeaseOwner, Text, Token, Ttl},
+    model::{Grant, LeaseId, LeaseOwner, Role, Text, Token, Ttl},
     registry::{
-        InvalidFieldReason, Outcome, Rejection, TimelineKind,
+        Format, InvalidFieldReason, Outcome, Rejection, TimelineKind,
         access::{AccessChange, AccessRules},
     },
 };
@@ -49,6 +49,7 @@ impl Applier<'_> {
                 if *role < rules.anonymous && !rules.tokens().any(is_admin) {
                     return Err(Rejection::invalid_field("role", InvalidFieldReason::NoAdminToken));
                 }
+                rules.is_opened = *role == Some(Role::Admin) && self.state.format.number >= Format::FIFTH;
                 std::mem::replace(&mut rules.anonymous, *role) != *role
             }
         };
@@ -58,6 +59,8 @@ impl Applier<'_> {
             if changed {
                 self.note_access_change(change);
             }
+            self.state.access = Arc::new(rules);
+        } else if rules.is_opened != self.state.access.is_opened {
             self.state.access = Arc::new(rules);
         }
         Ok(Outcome::AccessChanged { changed })

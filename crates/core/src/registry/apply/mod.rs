@@ -18,8 +18,8 @@ mod txn;
 use std::sync::{Arc, OnceLock};
 
 use super::{
-    ApplyResult, Change, Command, CommandReply, Deregister, Entry, KeyChange, Outcome, RemoveReason, Request, State,
-    expiry_guard::MassExpiryCache, expiry_heap::ExpiryHeap, requests::DedupIndex,
+    ApplyResult, Change, Command, CommandReply, Deregister, Entry, Format, KeyChange, Outcome, RemoveReason, Request,
+    State, expiry_guard::MassExpiryCache, expiry_heap::ExpiryHeap, requests::DedupIndex,
 };
 use crate::model::{
     Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Marks, Revision, Ttl,
@@ -64,8 +64,12 @@ impl Registry {
         state.service_history.drop_expired(state.clock);
         state.keys.lock_delays.drop_expired(state.clock);
         state.timeline.complete_pending(entry.wall_ms);
-        let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
-        state.requests.evict(&mut self.dedup_index, clock, limit);
+        // Any limit would let a retry take effect twice above some rate of writes.
+        let limit = match state.format.number {
+            Format::FIFTH.. => u64::MAX,
+            _ => state.settings.max_remembered_requests,
+        };
+        state.requests.evict(&mut self.dedup_index, state.clock, limit);
         let mut applier = Applier {
             state,
             expiry_heap: &mut self.expiry_heap,
@@ -158,6 +162,7 @@ impl<'a> Applier<'a> {
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
             Command::Compact(revision) => Ok(self.compact(*revision)),
+            Command::EraseKeyVersions(key) => Ok(self.erase_key_versions(key)),
             Command::ChangeAccess(change) => self.change_access(change),
             Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
             Command::Drain(key) => self.drain(key),

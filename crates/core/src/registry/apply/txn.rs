@@ -6,7 +6,7 @@ use super::Applier;
 use crate::{
     model::{KeyAttributes, LeaseId, Revision, StoredKey},
     registry::{
-        InvalidFieldReason, KeyChange, Outcome, Rejection, State,
+        Format, InvalidFieldReason, KeyChange, Outcome, Rejection, State,
         txn::{KeyWrite, PutKey, ScanLimit, Txn, TxnPath},
     },
 };
@@ -91,6 +91,13 @@ impl Applier<'_> {
         Outcome::Compacted { changed }
     }
 
+    pub(super) fn erase_key_versions(&mut self, key: &[u8]) -> Outcome {
+        let state = &mut *self.state;
+        let current = state.keys.get(key).map(Arc::as_ref);
+        let changed = state.key_versions.erase(key, current, state.format.number);
+        Outcome::Compacted { changed }
+    }
+
     /// Deletes or unlocks the keys attached to a lease, and starts their lock delays. The changes are part of the
     /// current revision.
     pub(super) fn release_keys_of_lease(&mut self, id: LeaseId) {
@@ -153,6 +160,10 @@ impl State {
             // The lease has expired, but the expiry guard retains it. The guard protects instances, not keys.
             Some(Some(id)) if self.leases.kept_until(id).is_some() => return Err(Rejection::LeaseNotFound(id)),
             Some(Some(id)) => self.shared_lease_ttl(id).map(|_| Some(id))?,
+            // As in Consul, a put that knows nothing of a lock keeps it. Otherwise, a second session could acquire it.
+            Some(None) if put.attributes.is_none() && self.format.number >= Format::FIFTH => {
+                before.filter(|it| it.holder().is_some()).and_then(|it| it.lease_id)
+            }
             Some(None) => None,
             None => existing()?.lease_id,
         };

@@ -64,16 +64,21 @@ pub fn list_lost_services(request: &v1::ListLostServicesRequest) -> Result<ListL
 /// Returns the highest revision to list, and the read options.
 pub fn list_key_versions(request: &v1::ListKeyVersionsRequest) -> Result<(Revision, ReadOptions), FieldErrors> {
     Validator::run(|validator| {
-        if !(1..=KEY_MAX_BYTES).contains(&request.key.len()) {
-            validator.reject::<()>(
-                &Path::Root.field("key"),
-                format_args!("must have 1 to {KEY_MAX_BYTES} bytes"),
-            );
-        }
+        validator.versioned_key(&request.key);
         let revision = validator.non_negative(&Path::Root.field("max_revision"), request.max_revision);
         let revision = revision.map(|it| Revision(if it == 0 { u64::MAX } else { it }));
         revision.zip(validator.read_options(request.read))
     })
+}
+
+impl Validator {
+    pub(in crate::wire) fn versioned_key(&mut self, key: &[u8]) -> Option<()> {
+        if (1..=KEY_MAX_BYTES).contains(&key.len()) {
+            return Some(());
+        }
+        let description = format_args!("must have 1 to {KEY_MAX_BYTES} bytes");
+        self.reject(&Path::Root.field("key"), description)
+    }
 }
 
 pub fn list_keys_at(request: &v1::ListKeysAtRequest) -> Result<(KeysPoint, ReadOptions), FieldErrors> {

@@ -129,7 +129,7 @@ fn instance_changes() -> Vec<WriteRequest> {
     ]
 }
 
-fn write_keys(writes: impl IntoIterator<Item = Write>) -> WriteRequest {
+pub(super) fn write_keys(writes: impl IntoIterator<Item = Write>) -> WriteRequest {
     let success = writes.into_iter().map(|it| internal::KeyWrite { write: Some(it) });
     WriteRequest::Txn(internal::Txn {
         success: success.collect(),
@@ -137,7 +137,7 @@ fn write_keys(writes: impl IntoIterator<Item = Write>) -> WriteRequest {
     })
 }
 
-fn put((key, value, lease_id): (&str, &str, u8)) -> Write {
+pub(super) fn put((key, value, lease_id): (&str, &str, u8)) -> Write {
     Write::Put(internal::PutKey {
         key: key.into(),
         value: Some(value.into()),
