@@ -97,7 +97,7 @@ def test_limits(client):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a ZooKeeper write": "the token lacks the grant"})
 def test_stored_node_in_a_mount_needs_the_grant_for_its_service(harness, cluster):
     token = token_file(cluster, "agent", "--read", "*", "--write", "shop", "--write-keys", "/zookeeper/*")
-    with connect(Agent(harness, cluster.endpoints, "--keys", "--token-file", token).start()) as client:
+    with connect(Agent(harness, cluster.endpoints, "--keys", "--token-file", token, name="host2").start()) as client:
         client.create(f"/services/shop/{A}", makepath=True)
         with pytest.raises(NoAuthError):
             client.create(f"/services/bank/{A}", makepath=True)
