@@ -77,7 +77,7 @@ services:
     image: ${ROSTER_IMAGE:-roster:local}
     hostname: agent
     command: >-
-      agent --endpoints n1:7400,n2:7400,n3:7400 --address agent --data-dir /var/lib/roster --insecure
+      agent --endpoints http://n1:7400,n2:7400,n3:7400 --address agent --data-dir /var/lib/roster --insecure
       --consul 0.0.0.0:8500 --dns 0.0.0.0:8600 --redis 0.0.0.0:6379 --zookeeper 0.0.0.0:2181
       --config /etc/roster-mounts.toml --keys
     pull_policy: never

@@ -139,7 +139,8 @@ fn advice(error: &Error) -> Option<&'static str> {
         ErrorKind::Grpc(
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange | Code::ResourceExhausted,
             _,
-        ) => None,
+        )
+        | ErrorKind::TokenWithoutTls => None,
         ErrorKind::Grpc(..) => Some("check that this is the client port of a Roster node"),
         ErrorKind::Timeout(..) => Some("try again, or increase --timeout"),
         ErrorKind::ConnectionLost(..) | ErrorKind::PagesExpired(..) => Some("try again"),

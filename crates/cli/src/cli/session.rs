@@ -114,20 +114,12 @@ impl Session {
             }
             (None, None) => None,
         };
+        if options.token.is_some() {
+            let result = endpoints.check_for_token();
+            result.map_err(|error| Failure::Usage(error.to_string()))?;
+        }
         self.client = Client::new(endpoints, options);
         Ok(())
-    }
-
-    /// Stands in for the client library's warning, in the commands that have no log.
-    pub fn warn_of_exposed_token(&mut self) {
-        let endpoints = self.client.endpoints().as_slice();
-        if self.client.options().token.is_some()
-            && let Some(endpoint) = endpoints.iter().find(|it| it.is_remote_plain_text())
-        {
-            self.output.try_print_note(&format!(
-                "warning: sending a token in plain text to {endpoint}: use TLS"
-            ));
-        }
     }
 
     /// Fails with `message` if `--namespace` was given. Setting `ROSTER_NAMESPACE` isn't an error, because the variable
