@@ -58,7 +58,7 @@ def test_springs_requests_with_a_token_in_its_url(teams):
 
 
 def test_curator_keeps_its_lock_while_it_moves_to_another_agent(teams):
-    flags = (*teams.tls_flags(), *DNS)
+    flags = (*teams.tls_flags(), *DNS, "--zookeeper-acls-as-grants")
     agents = [teams.agent(*flags, name=name) for name in ("a", "b")]
     addresses = [agent.address("zookeeper") for agent in agents]
     secret = teams.token("curator", "red", "--write-keys", "/zookeeper/nodes/locks/orders/*")
@@ -86,7 +86,7 @@ def test_curator_keeps_its_lock_while_it_moves_to_another_agent(teams):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_migration_loses_no_instance(teams):
     agent, tls = teams.agent(), teams.tls_flags()
-    assert "the agent is open" in agent.process.output()
+    agent.restart_with("--anonymous", "write")
     service = {"Name": "red-consul", "Check": {"TTL": "1h", "Status": "passing"}}
     agent.consul(OLD_TOKEN, "PUT", "agent/service/register", service).json()
     session = agent.consul(OLD_TOKEN, "PUT", "session/create", {"TTL": "1h"}).json()["ID"]
@@ -98,7 +98,8 @@ def test_migration_loses_no_instance(teams):
     zookeeper.create("/services/red-zk/10.0.0.1:80", b'{"host": "10.0.0.1", "port": 80}', ephemeral=True)
 
     def instances():
-        return {key: it.create_revision for key, it in list_all(teams.cluster.nodes[0], select_all())[1].items()}
+        records = list_all(teams.cluster.nodes[0], select_all())[1]
+        return {key: it.create_revision for key, it in records.items() if it.key.service != "consul.nodes"}
 
     def anonymous_heartbeats(password):
         """Sends each program's usual call, and returns the protocols that have counted it as anonymous."""
@@ -126,5 +127,5 @@ def test_migration_loses_no_instance(teams):
     zookeeper.use_ssl, zookeeper.ca = True, str(teams.ca)
     agent.restart_with(*tls, *DNS)
     assert anonymous_heartbeats(teams.red) == set()
-    assert agent.consul(None, "GET", "catalog/services").status == 403
+    assert agent.consul(None, "GET", "catalog/nodes").status == 403
     assert instances() == before

@@ -60,7 +60,6 @@ def test_rejections_are_logged_without_secrets(teams, agent):
     fields = 'token="blue" from=127.0.0.1 protocol="consul" method="PUT /v1/agent/service/register"'
     eventually(lambda: f"audit: call rejected {fields}" in agent.process.output(), True)
     assert teams.blue not in agent.process.output()
-    assert "the agent is open" not in agent.process.output()
 
 
 def test_consul_session_passes_only_to_a_token_for_its_keys(teams, agent):
@@ -165,15 +164,14 @@ def test_zookeeper_recursive_watch_only_delivers_readable_paths(teams, agent):
 
 
 @pytest.mark.expected_logs({"rejecting a ZooKeeper request": "the test sends ACLs that the agent can't honour"})
-def test_zookeeper_accepts_only_the_callers_own_acl(teams, agent):
+def test_zookeeper_refuses_even_the_callers_own_acl(teams, agent):
     red = agent.kazoo(teams.red)
     red.ensure_path("/red")
-    for acl in (CREATOR_ALL_ACL, [make_digest_acl("app", teams.red, all=True)]):
-        red.set_acls(red.create("/red/own-", acl=acl, sequence=True), acl)
-    others = [make_digest_acl("app", teams.blue, all=True), make_digest_acl("app", teams.red, read=True)]
-    for entry in (*others, *READ_ACL_UNSAFE):
+    for entry in (*CREATOR_ALL_ACL, make_digest_acl("app", teams.red, all=True), *READ_ACL_UNSAFE):
         with pytest.raises(InvalidACLError):
-            red.create("/red/other", acl=[entry])
+            red.create("/red/own", acl=[entry])
+        with pytest.raises(InvalidACLError):
+            red.set_acls("/red", [entry])
 
 
 def has_lease(teams, session):

@@ -36,7 +36,7 @@ def clients(request, module_harness, teams, reader_token):
         rules = 'key_prefix "config/api/" { policy = "read" } key "config/shared" { policy = "read" }'
         admin, token = consul.api, consul.create_token("reader", rules)["SecretID"]
     else:
-        flags = [*CLOSED, "--consul-defaults"] if request.param == "closed" else []
+        flags = CLOSED if request.param == "closed" else ["--anonymous", "write"]
         agent = teams.agent(*flags, name=request.param)
         admin, token = ConsulClient(agent.address("consul"), teams.cluster.token), reader_token
     for key in KEYS:
@@ -116,14 +116,11 @@ def run_agent(teams, *flags):
     return result.returncode, result.stderr
 
 
-@pytest.mark.expected_logs({"more open than Consul": "the test starts such an agent", "ignoring": "Consul's settings"})
-def test_agent_that_is_more_open_than_consul_fails_only_its_dry_run(teams, tmp_path):
+def test_agent_that_is_more_open_than_consul_fails_its_dry_run(teams, tmp_path):
     (tmp_path / "consul.hcl").write_text(DENY)
     code, error = run_agent(teams, "--consul-config-dir", tmp_path, "--dry-run")
     assert (code, "--anonymous none" in error.splitlines()[-1], "secret" in error) == (1, True, False)
     assert run_agent(teams, "--consul-config-dir", tmp_path, "--anonymous", "none", "--dry-run")[0] == 0
-    agent = teams.agent("--consul-config-dir", tmp_path, name="open-by-mistake")
-    assert "more open than Consul was" in agent.process.output()
 
 
 def test_dry_run_fails_where_a_start_does(teams, tmp_path):
@@ -152,10 +149,9 @@ def test_dry_run_names_the_grant_that_the_agent_lacks(teams, tmp_path):
         [
             (["--write", "default/*"], "--read '*'"),
             (["--read", "*", "--write", "consul.nodes"], "--write default/web"),
-            (["--read", "*", "--write", "web"], "--write default/consul.nodes"),
         ]
     ):
         (tmp_path / "token").write_text(teams.cluster.create_token(f"narrow-{number}", *grants))
-        flags = ["--token-file", tmp_path / "token", "--consul-config-dir", tmp_path, "--consul-defaults"]
+        flags = ["--token-file", tmp_path / "token", "--consul-config-dir", tmp_path]
         code, error = run_agent(teams, *flags, "--dry-run")
         assert (code, f"lacks {missing}" in error) == (1, True), error

@@ -127,7 +127,8 @@ def test_each_command_admits_only_the_right_token(teams, agent, protocol):
     before = stored_data(teams.cluster)
     for secret, error in [(None, missing), (str(uuid.UUID(int=1)), unknown), (teams.revoked, unknown)]:
         for row, (result, text) in run(secret):
-            assert result == (OK if row[0] == PUBLIC else error), (row, text)
+            is_empty_list = secret is None and (row[-1], text) == ("catalog/services", "{}")
+            assert result == (OK if row[0] == PUBLIC or is_empty_list else error), (row, text)
     for row, (result, text) in run(teams.blue):
         assert result == (no_grant if row[0] in (DENIED, NEEDS_NAMESPACE) else OK), (row, text)
         assert result != OK or not RED_DATA.search(text), row

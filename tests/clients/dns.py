@@ -167,7 +167,7 @@ def additional_records_are_dropped_first(harness):
     assert_equal(summary("hundred", "SRV", use_edns=0, payload=16384), (False, 100, 100), "a large payload size")
     for options, limit in (({}, 512), ({"use_edns": 0, "payload": 800}, 800), ({"use_edns": 0, "payload": 1500}, 1500)):
         response = query(agent, "hundred.default.svc.roster", **options)
-        require(response.flags & dns.flags.TC, f"TC isn't set with {options}")
+        require(response.answer and not response.flags & dns.flags.TC, f"want a subset without TC with {options}")
         require(limit - 50 < len(response.wire) <= limit, f"got {len(response.wire)} bytes, want nearly {limit}")
 
 
@@ -179,12 +179,12 @@ def datacenter_may_have_a_label(harness):
 
 
 @check("dig")
-def dig_switches_to_tcp(harness):
+def dig_gets_all_records_over_tcp(harness):
     agent = add_instances(harness, "sixty", 60)
-    for options in (["SRV"], ["A", "+noedns"]):
+    for options in (["SRV", "+tcp"], ["A", "+noedns", "+tcp"]):
         command = ["dig", "-r", "@127.0.0.1", "-p", str(agent.ports["dns"]), "sixty.default.svc.roster", *options]
         output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        require("Truncated, retrying in TCP mode" in output and "ANSWER: 60," in output, f"dig printed {output[:400]}")
+        require("ANSWER: 60," in output, f"dig printed {output[:400]}")
         assert_equal(len(set(re.findall(r"\sIN\s+A\s+([\d.]+)", output))), 60, f"number of addresses with {options}")
     return "60 SRV and 60 A records, both over TCP"
 

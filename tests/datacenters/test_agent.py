@@ -156,7 +156,7 @@ def test_agent_leaves_a_node_with_a_stale_mirror(harness, new_sites):
 def test_imports_and_no_remotes_limit_remote_reads(harness, new_sites):
     sites = new_sites(secure=True, imports="web*").start()
     token = harness.new_dir("token") / "agent"
-    credentials = ["--ca", sites.east.cluster.client_ca, "--token-file", token]
+    credentials = ["--ca", sites.east.cluster.client_ca, "--token-file", token, "--anonymous", "write"]
     token.write_text(sites.east.cluster.create_token("agent", "--read", "w*"))
     api = start_agent(harness, sites, "--import", "w*", *credentials)
     assert api.read("wiki?dc=west") == api.read("db?dc=any") == 403

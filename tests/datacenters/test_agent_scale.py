@@ -36,7 +36,7 @@ def api(harness, request):
     site.add("db/a")
     token = site.cluster.root / "agent.token"
     token.write_text(site.cluster.create_token("agent", "--write", request.param))
-    flags = ["--import", "web*", "--ca", site.cluster.client_ca, "--token-file", token]
+    flags = ["--import", "web*", "--ca", site.cluster.client_ca, "--token-file", token, "--anonymous", "write"]
     yield RunningAgent(harness, site.cluster.endpoints, *flags, eureka=True)
     assert site.read("db", None)[1] == ["a"]
 

@@ -20,7 +20,9 @@ class Pod:
         self.directory = directory
         self.root = directory / "root"
         self.process = process
-        self.remaining = manifest["spec"].get("initContainers", []) + manifest["spec"]["containers"]
+        # All containers run as one user here, so no volume can change its owner, or needs to.
+        inits = [it for it in manifest["spec"].get("initContainers", []) if it.get("command", [""])[0] != "chown"]
+        self.remaining = inits + manifest["spec"]["containers"]
         self.phase = "Pending"
         self.restarts = 0
         self.has_started = False

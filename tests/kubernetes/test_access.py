@@ -21,8 +21,9 @@ CHART = "cluster/helm/roster"
 PODS = "*.roster-nodes.default.svc"
 FIRST_POD = "roster-0.roster-nodes.default.svc"
 OPEN_AGENTS = "agents: {enabled: true, tokenSecret: roster-agent}"
+KEPT_OPEN = "agents: {enabled: true, tokenSecret: roster-agent, insecure: true, anonymous: write}"
 TOKEN = '-H "Authorization: Bearer $(cat ops.token)"'
-AGENT = "roster-agent:8500/v1/catalog/services"
+AGENT = "roster-agent:8500/v1/catalog/nodes"
 
 
 def upgrade(terminal, flags="-f values.yaml", chart=CHART):
@@ -58,14 +59,14 @@ def install_release(terminal, pod_name):
         pytest.skip(f"needs the commit {RELEASE}")
     terminal.run(f"git -C '{REPO_ROOT}' archive --prefix=released/ {RELEASE}:{CHART} | tar -x")
     terminal.run(EXAMPLES["install"].replace(CHART, "./released").replace(PODS, pod_name))
-    terminal.follow("agent-token")
+    terminal.follow("agent-token", "agent-namespace")
     terminal.set_values(agents=OPEN_AGENTS)
     upgrade(terminal, chart="./released")
     terminal.roster("register web --id old --address 127.0.0.1 --port 80 --permanent")
 
 
 def test_new_install_is_closed_and_stays_so(terminal):
-    terminal.follow("install", "agent-token", "agent-certificate")
+    terminal.follow("install", "agent-token", "agent-namespace", "agent-certificate")
     assert peer_names(terminal) == [PODS]
     terminal.set_values(agents=OPEN_AGENTS)
     assert "set either agents.tlsSecret" in terminal.refused_upgrade("agents.enabled=true")
@@ -88,7 +89,7 @@ def test_new_install_is_closed_and_stays_so(terminal):
 
 
 def test_client_port_has_its_own_certificate_and_ca(terminal):
-    terminal.follow("install", "agent-token")
+    terminal.follow("install", "agent-token", "agent-namespace")
     terminal.run(f"""
         roster cert public 'port={PODS}' --client ops
         kubectl create secret generic port --from-file=public/port
@@ -96,7 +97,7 @@ def test_client_port_has_its_own_certificate_and_ca(terminal):
     """)
     terminal.set_values(agents=OPEN_AGENTS)
     upgrade(terminal, "-f values.yaml --set agents.insecure=true,tls.clientSecret=port,tls.clientCaSecret=clients")
-    assert status(terminal, f"http://{AGENT}") == 200
+    assert [status(terminal, f"{token} http://{AGENT}") for token in (TOKEN, "")] == [200, 403]
     flags = f"--resolve {FIRST_POD}:7400:{terminal.host.pod('roster-0').address} --cacert public/ca.crt"
     flags += " --cert public/clients/ops/tls.crt --key public/clients/ops/tls.key"
     terminal.run(f"curl -fsS {flags} https://{FIRST_POD}:7400/v1/services")
@@ -104,11 +105,14 @@ def test_client_port_has_its_own_certificate_and_ca(terminal):
 
 def test_upgrade_with_other_names_only_warns(terminal):
     install_release(terminal, FIRST_POD)
-    upgrade(terminal, "--reuse-values")
+    assert "set either agents.tlsSecret" in terminal.refused_upgrade("agents.enabled=true")
+    assert "set agents.anonymous" in terminal.refused_upgrade("agents.insecure=true")
+    terminal.set_values(agents=KEPT_OPEN)
+    upgrade(terminal)
     pods = set(terminal.host.pods)
     for flags in ("--reuse-values", "-f values.yaml"):
         notes = upgrade(terminal, flags)
-        assert all(value in notes for value in ("tls.peerName", "agents.tlsSecret", "networkPolicy.enabled"))
+        assert all(value in notes for value in ("tls.peerName", "networkPolicy.enabled"))
         assert (set(terminal.host.pods), policies(terminal)) == (pods, [])
         assert status(terminal, f"http://{AGENT}") == 200
 
@@ -120,6 +124,7 @@ def test_upgrade_with_other_names_only_warns(terminal):
 
 def test_upgrade_gets_the_peer_name_and_migrates_its_agents(terminal):
     install_release(terminal, PODS)
+    terminal.set_values(agents=KEPT_OPEN)
     assert "tls.peerName" not in upgrade(terminal)
     assert peer_names(terminal) == [PODS]
     eventually(lambda: status(terminal, f"http://{AGENT}"), 200, TIMEOUT_S)

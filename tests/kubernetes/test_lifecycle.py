@@ -105,7 +105,7 @@ def upgrade(terminal):
         remotes=EXAMPLES["remote-values"].replace("roster.west.example.com", "west.default.svc"),
     )
     register(terminal, "a", service="db")
-    terminal.follow("agent-token", "agent-certificate", "upgrade")
+    terminal.follow("agent-token", "agent-namespace", "agent-certificate", "upgrade")
     terminal.run("kubectl rollout status statefulset/roster-replica; kubectl rollout status daemonset/roster-agent")
     for name in VOTERS + REPLICAS:
         assert ":after-" in terminal.host.pod(name).manifest["spec"]["containers"][0]["image"]
@@ -194,6 +194,7 @@ def restore(terminal):
 
 
 def install_without_tls(terminal):
+    terminal.follow("agent-namespace")
     terminal.run("helm install plain cluster/helm/roster --set insecure=true,voters.count=1,agents.enabled=true --wait")
     register(terminal, "in-plain", pod="plain-0")
     assert "in-plain" in curl(terminal, "http://plain:7400/v1/services/web")

@@ -106,6 +106,15 @@ def test_agents_have_a_namespace_and_stay_on_two_replicas(count):
     assert ("--only-endpoints" in output) == (count == 2)
 
 
+def test_agents_keep_consuls_registrations_on_the_host():
+    def data_volumes(**agents):
+        return re.findall("{name: data, hostPath: (.*)}", render({"agents": AGENTS | agents}).stdout)
+
+    assert data_volumes() == ["{path: /var/lib/roster-agents/default/roster, type: DirectoryOrCreate}"]
+    assert data_volumes(hostPath="/srv") == ['{path: "/srv", type: Directory}']
+    assert data_volumes(protocols=["dns"]) == []
+
+
 def test_all_pods_can_listen_on_ipv6():
     values = {"agents": AGENTS, "replicas": {"count": 1}, "sync": {"enabled": True, "cluster": "a", "tokenSecret": "a"}}
     ipv4, ipv6 = (render(values | {"ipv6": is_on}).stdout for is_on in (False, True))

@@ -21,6 +21,8 @@ def provide(volume, objects, pod_directory):
         if not claim or "deletionTimestamp" in claim["metadata"]:
             return None
         directory = pod_directory.parent / claim["metadata"]["uid"]
+    elif host_path := volume.get("hostPath"):
+        directory = pod_directory.parent / "host" / host_path["path"].lstrip("/")
     elif "emptyDir" not in volume:
         sources = volume["projected"]["sources"] if "projected" in volume else [volume]
         if not all(project(source, objects, directory) for source in sources):

@@ -1,4 +1,4 @@
-"""`--consul-defaults`: the records of nodes, dead hosts, DNS and checks."""
+"""Consul's behaviour: the records of nodes, dead hosts, DNS and checks."""
 
 import dns.flags
 import dns.message
@@ -22,7 +22,7 @@ def cluster(harness):
 
 @pytest.fixture
 def agent(harness, cluster):
-    return Agent(harness, cluster.endpoints, "--consul-defaults", "--address", "127.0.0.7").start()
+    return Agent(harness, cluster.endpoints, "--address", "127.0.0.7").start()
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def test_node_without_services_is_visible(cluster, agent, reader):
     assert (reader.resolve("host1.node.consul"), members(reader)) == (["127.0.0.7"], {"host1": 1, "reader": 1})
     assert (list(reader.get("catalog/services")), list(records(cluster, "consul.nodes"))) == (
         ["consul"],
-        ["agent:host1"],
+        ["agent:host1", "agent:reader"],
     )
     seen = index(reader, "health/state/critical")
     api.put("agent/check/fail/disk")
@@ -59,7 +59,7 @@ def test_dead_host_stays_listed_as_critical(harness, cluster, agent, reader):
     def assert_listed():
         assert reader.ids("web") == ["web"] * 3
 
-    gone, reset = (Agent(harness, cluster.endpoints, "--consul-defaults", name=it).start() for it in ("gone", "reset"))
+    gone, reset = (Agent(harness, cluster.endpoints, name=it).start() for it in ("gone", "reset"))
     for host in agent, gone, reset:
         Api.of(host).register("web")
     eventually(lambda: (len(members(reader)), len(reader.ids("web"))), (4, 3))
@@ -89,7 +89,7 @@ def test_dns_answers_with_a_subset(agent, reader):
     for number in range(35):
         api.register("web", ID=f"web-{number}", Address=f"127.0.1.{number}")
     eventually(lambda: len(reader.ids("web")), 35)
-    assert (is_truncated(api), is_truncated(reader)) == (False, True)
+    assert (is_truncated(api), is_truncated(reader)) == (False, False)
 
 
 def test_checks_are_not_damped(agent):

@@ -103,7 +103,8 @@ def test_services_live_until_taken_over_or_expired(harness, consul, cluster, ros
 
     def statuses():
         _, instances = list_all(cluster.leader().node)
-        return sorted((it.key.service, pb.Instance.Status.Name(it.status)) for it in instances.values())
+        services = [it for it in instances.values() if it.key.service != "consul.nodes"]
+        return sorted((it.key.service, pb.Instance.Status.Name(it.status)) for it in services)
 
     register(consul, "web")
     register(consul, "gone")

@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import subprocess
+import tempfile
 import threading
 import time
 from pathlib import Path
@@ -23,12 +24,15 @@ from .stubs import pb
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0
+# Keeps the default data directories of agents out of the user's home.
+STATE_HOME = tempfile.TemporaryDirectory(prefix="roster-state-")
 
 
 def child_env(**extra) -> dict:
     """Returns the environment for a child process, with inherited ROSTER_* variables removed."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ROSTER_")}
-    return {**clean, "RUST_BACKTRACE": "1", **extra}
+    clean.pop("STATE_DIRECTORY", None)
+    return {**clean, "RUST_BACKTRACE": "1", "XDG_STATE_HOME": STATE_HOME.name, **extra}
 
 
 def run_cli(

@@ -22,7 +22,6 @@ ALWAYS_EXPECTED_LOGS = {
     "alarm raised kind=INSTANCES_KEPT": "several checks use an expiry guard",
     "alarm raised kind=OVERLOADED": "several checks flood a node",
     "lost: deadline has elapsed": "a busy machine delays an agent's connection",
-    "the agent is open": "most checks give an agent a token without closing it",
     "rejected a connection to the client port": "several checks try certificates that aren't trusted",
     "rejecting a Eureka request": "the checks see the status of each response",
     "rejecting a request for an unknown host": "the checks see the status of each response",

@@ -30,7 +30,8 @@ def agent_with_keys(harness: Harness, cluster: Cluster) -> Iterator[Agent]:
     """Runs an agent for all protocols, with the cluster's token and a copy of the directory `agent`, if it has one."""
     token_file = harness.new_dir("token") / "token"
     token_file.write_text(cluster.token)
-    agent = Agent(harness, cluster.endpoints, "--keys", "--token-file", token_file, name="host", eureka=True)
+    flags = ["--keys", "--token-file", token_file, "--anonymous", "write"]
+    agent = Agent(harness, cluster.endpoints, *flags, name="host", eureka=True)
     if (cluster.root / "agent").exists():
         shutil.copytree(cluster.root / "agent", agent.data_dir)
     with closing(agent):

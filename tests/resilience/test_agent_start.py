@@ -88,7 +88,7 @@ def test_newest_state_is_served_but_not_written_back(harness):
         consul.put(agent, f"agent/check/pass/{check}")
     consul.wait_for_statuses(cluster, "own", {"own:host1": "UP"})
     agent.close()
-    consul.wait_for("the record has expired", lambda: consul.statuses(cluster, "own"), {}, TIMEOUT_S)
+    consul.wait_for("the record has expired", lambda: consul.statuses(cluster, "own"), {"own:host1": "DOWN"}, TIMEOUT_S)
     cluster.proxy.isolate("n1", ["n2", "n3"])
     instance = {"address": "10.0.0.1"}
     consul.wait_for(
@@ -114,11 +114,11 @@ def test_newest_state_is_served_but_not_written_back(harness):
 
 
 @pytest.mark.full
-@pytest.mark.expected_logs({"callers without a token": "the agent is open"})
 def test_agent_of_a_secured_cluster_starts_from_a_restarted_node(harness, tmp_path):
     cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure")).start()
     survivor, token_file = cluster["n3"], tmp_path / "token"
     token_file.write_text(cluster.create_token("agent", "--write", "*"))
+    cluster.cli("auth", "anonymous", "read")
     register(survivor.node, new_instance("web", "a", address="10.0.0.1"), permanent=True)
     cluster.assert_same_state()
     for server in cluster.others("n3"):

@@ -74,7 +74,8 @@ def only_services_of_a_dead_agent_expire(harness):
         register(survivor, "during-election")
         wait_for("one instance expires", lambda: passing(survivor, "web"), ["web"], 3 * LEASE_TTL_S)
         expired_s = time.monotonic() - killed_at
-        assert_equal(instances(cluster, "web"), {"web:alive": before["web:alive"]}, "records")
+        assert_equal(statuses(cluster, "web"), {"web:alive": "UP", "web:dead": "DOWN"}, "statuses")
+        assert_equal(instances(cluster, "web")["web:alive"], before["web:alive"], "the survivor's record")
 
         victim.start()
         wait_for_statuses(cluster, "web", {"web:alive": "UP", "web:dead": "UP"})

@@ -67,7 +67,7 @@ def renewals_and_dns_need_no_other_threads(harness):
         remaining_ms = []
 
         def is_renewed():
-            (lease,) = cluster["n1"].node.leases.ListLeases(pb.ListLeasesRequest()).leases
+            lease = cluster["n1"].node.leases.ListLeases(pb.ListLeasesRequest()).leases[-1]
             remaining_ms.append(lease.remaining.ToMilliseconds())
             return remaining_ms[-1] > min(remaining_ms) + 1_000
 

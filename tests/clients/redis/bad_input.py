@@ -130,7 +130,7 @@ def connection_cannot_have_many_expensive_patterns(harness):
 def write_beyond_a_quota_leaves_no_lease(harness):
     with closing(harness.new_cluster("quota", size=1).start()) as cluster:
         cluster.cli("cluster", "settings", "default:instances=1")
-        with closing(Agent(harness, cluster.endpoints).start()) as agent:
+        with closing(Agent(harness, cluster.endpoints, protocols=["redis"]).start()) as agent:
             client = connect(agent)
             client.hset("service:first", A, value_of(A))
             with raises(ResponseError, "EVALSHA", "quota"):

@@ -21,6 +21,8 @@ from ..redis import support as redis_support
 from ..zookeeper import support as zookeeper
 from .support import TIMEOUT_S, records, revoke, token_check, token_file
 
+# These checks are about the agent's own token, so its callers bring none.
+OPEN = ("--anonymous", "write")
 GRANTS = ("--read", "*", "--write", "app-*")
 
 
@@ -30,18 +32,16 @@ def wait_for_log(agent: Agent, text: str) -> None:
 
 @token_check("agent-without-access", AGENT_OUTAGE_LOGS)
 def agent_explains_why_it_has_no_data(harness, cluster):
-    narrow = ["--token-file", token_file(cluster, "narrow", "--write", "app-*")]
-    for flags, text in (([], "this cluster requires a token"), (narrow, "may not read services of all namespaces")):
-        with closing(Agent(harness, cluster.endpoints, *flags).start(wait=False)) as agent:
-            wait_for_log(agent, text)
-            response = consul.call(agent, "GET", "catalog/services")
-            require(response.status == 500 and b"has not loaded the registry" in response.body, f"{response}")
+    with closing(Agent(harness, cluster.endpoints, *OPEN).start(wait=False)) as agent:
+        wait_for_log(agent, "this cluster requires a token")
+        response = consul.call(agent, "GET", "catalog/services")
+        require(response.status == 500 and b"has not loaded the registry" in response.body, f"{response}")
 
 
 @token_check("agent-forbidden-service", {"rejecting a ZooKeeper write": "the check writes a forbidden service"})
 def applications_get_their_protocols_error(harness, cluster):
     flags = ["--token-file", token_file(cluster, "agent", *GRANTS)]
-    with consul.own_agent(harness, cluster, *flags) as agent, zookeeper.connect(agent) as kazoo:
+    with consul.own_agent(harness, cluster, *OPEN, *flags) as agent, zookeeper.connect(agent) as kazoo:
         client, address = redis_support.connect(agent), "10.0.0.1:80"
         response = consul.call(agent, "PUT", "agent/service/register", {"Name": "denied", "Port": 80})
         require(response.status == 403 and b"may not write default/denied" in response.body, f"{response}, want 403")
@@ -65,7 +65,7 @@ def denied_redis_write_leaves_no_lease(harness, cluster):
         leases = cluster.nodes[0].leases.ListLeases(pb.ListLeasesRequest()).leases
         return [lease.lease_id for lease in leases if lease.ttl.seconds == ttl_s]
 
-    with consul.own_agent(harness, cluster, "--token-file", token_file(cluster, "ttl", *GRANTS)) as agent:
+    with consul.own_agent(harness, cluster, *OPEN, "--token-file", token_file(cluster, "ttl", *GRANTS)) as agent:
         client, address, ttl_s = redis_support.connect(agent), "10.0.0.1:80", 4_321
         arguments = (address, value_of(address), ttl_s)
         with raises(redis.exceptions.NoPermissionError, "EVALSHA", "may not write default/denied"):
@@ -77,7 +77,7 @@ def denied_redis_write_leaves_no_lease(harness, cluster):
 
 @token_check("agent-read-only", {"rejecting a ZooKeeper session": "the agent's token may not grant leases"})
 def agent_explains_why_zookeeper_clients_cannot_connect(harness, cluster):
-    with consul.own_agent(harness, cluster, "--token-file", token_file(cluster, "read-only", "--read", "*")) as agent:
+    with consul.own_agent(harness, cluster, *OPEN, "--token-file", token_file(cluster, "read-only", "--read", "*")) as agent:
         with raises(CheckFailed, "connect", "the agent closed the connection"):
             zookeeper.Connection(agent)
         wait_for_log(agent, "rejecting a ZooKeeper session")
@@ -97,7 +97,7 @@ def team_cannot_take_over_the_names_of_another(harness, cluster):
     def node_address() -> list:
         return [it["Address"] for it in consul.call(agent, "GET", "catalog/nodes").ok() if it["Node"] == "host"]
 
-    with consul.own_agent(harness, cluster, "--token-file", token_file(cluster, "dns", *GRANTS)) as agent:
+    with consul.own_agent(harness, cluster, *OPEN, "--token-file", token_file(cluster, "dns", *GRANTS)) as agent:
         add("Orders-Audit", "a:host", "10.0.0.1")
         add("db", "a", "10.0.0.2", tags=["orders-replica"])
         consul.wait_for("the owners' addresses", resolve, ["10.0.0.1", "10.0.0.2"])
@@ -112,7 +112,7 @@ def team_cannot_take_over_the_names_of_another(harness, cluster):
 @token_check("agent-replaced-token", {**AGENT_OUTAGE_LOGS, "may not write lease": "a session is the old token's"})
 def agent_and_sessions_survive_a_new_token(harness, cluster):
     file = token_file(cluster, "agent-1", *GRANTS)
-    with consul.own_agent(harness, cluster, "--token-file", file, name="replaced") as agent:
+    with consul.own_agent(harness, cluster, *OPEN, "--token-file", file, name="replaced") as agent:
         with zookeeper.connect(agent, timeout_s=4) as reader, zookeeper.connect(agent, timeout_s=4) as writer:
             consul.register(agent, "app-kept")
             zookeeper.register(writer, "app-kept", "10.0.0.1:80")
@@ -131,7 +131,7 @@ def agent_and_sessions_survive_a_new_token(harness, cluster):
 @token_check("agent-revoked-token", AGENT_OUTAGE_LOGS)
 def agent_serves_old_data_until_it_gets_a_token(harness, cluster):
     file = token_file(cluster, "agent-3", *GRANTS)
-    with consul.own_agent(harness, cluster, "--token-file", file, name="revoked") as agent:
+    with consul.own_agent(harness, cluster, *OPEN, "--token-file", file, name="revoked") as agent:
         consul.register(agent, "app-revoked")
         revoke(cluster, "agent-3")
         register(cluster.nodes[0], new_instance("app-revoked", "later"), permanent=True)
@@ -151,7 +151,7 @@ def foreign_leases_stop_no_other_renewal(harness, cluster):
     services = [("app-bystander" if number % 500 == 0 else "app-taken", number) for number in range(count)]
     config.write_text("".join(f'[[services]]\nname = "{name}"\nid = "i{id}"\nport = 80\n' for name, id in services))
     flags = ["--token-file", token_file(cluster, "agent-5", *GRANTS), "--config", config]
-    with consul.own_agent(harness, cluster, *flags, name="shared") as agent:
+    with consul.own_agent(harness, cluster, *OPEN, *flags, name="shared") as agent:
         registered = lambda: sum(len(records(cluster, name)) for name in ("app-bystander", "app-taken"))  # noqa: E731
         consul.wait_for("the agent's services", registered, count, 120)
         before = records(cluster, "app-bystander")

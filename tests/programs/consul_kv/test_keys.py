@@ -196,14 +196,14 @@ def test_keys_need_their_setting(harness, cluster):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"cannot read ZooKeeper's keys": "the agent has no grant for them"})
 def test_callers_token_decides(harness, tmp_path):
     cluster = lock_out_anonymous_callers(harness.new_cluster("tokens", size=1).start())
-    (tmp_path / "token").write_text(cluster.create_token("agent", "--read", "*", "--read-keys", "public/*"))
-    _, anonymous = start_agent(harness, cluster, "--token-file", tmp_path / "token")
     grants = ["--write-keys", "team/*", "--write-keys", "/consul/sessions/*"]
+    (tmp_path / "token").write_text(cluster.create_token("agent", "--read", "*", "--read-keys", "public/*", *grants))
+    _, anonymous = start_agent(harness, cluster, "--token-file", tmp_path / "token")
     team = Client(anonymous.address, cluster.create_token("team", *grants))
     session = team.session(TTL="10s")
     assert team.put(f"team/lock?acquire={session}") and team.call("PUT", f"session/renew/{session}").json()
     assert team.call("GET", "kv/public/a").status == 403
-    assert Client(anonymous.address, "an-old-consul-token").entry("public/a") is None
+    assert Client(anonymous.address, "an-old-consul-token").call("GET", "kv/public/a").status == 403
     for method, path in [("GET", "kv/team/lock"), ("DELETE", "kv/public/a"), ("PUT", f"session/destroy/{session}")]:
         assert anonymous.call(method, path).status == 403
     cluster.cli("auth", "token", "revoke", "team")

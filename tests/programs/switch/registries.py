@@ -88,7 +88,7 @@ class Switch:
 
     def __init__(self, harness, system, stack):
         self.cluster = start_cluster(harness, "target")
-        flags = ["--keys", *["--consul-defaults"] * (system == "consul")]
+        flags = ["--keys"]
         agent = Agent(harness, self.cluster.endpoints, *flags, eureka=True).start()
         earlier = len(harness._processes)
         if system == "etcd":

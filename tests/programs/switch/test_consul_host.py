@@ -23,7 +23,7 @@ class Host:
     def __init__(self, harness, server, cluster, *, has_data_dir=True):
         directory = harness.new_dir("host")
         flags = ["--consul-data-dir", directory / "data"] * has_data_dir
-        self.agent = Agent(harness, cluster.endpoints, "--consul-defaults", *flags)
+        self.agent = Agent(harness, cluster.endpoints, *flags)
         self.api = Api.of(self.agent)
         config = {
             "node_name": "host1",
@@ -186,7 +186,7 @@ def test_token_that_cannot_write_fails_at_the_start(harness, cluster):
     consul = Api(*start_consul(harness, more_flags=["-hcl", acl]), {"X-Consul-Token": "root"})
     policy = {"Name": "reader", "Rules": 'node_prefix "" { policy = "read" }'}
     until("Consul takes policies", lambda: consul.call("PUT", "acl/policy", policy).status == 200)
-    job = Import(harness, cluster, "consul", consul.client_address, "--copy-back")
+    job = Import(harness, cluster, "consul", consul.client_address, "--copy-back", "--drop-acls")
     job.env["CONSUL_HTTP_TOKEN"] = consul.call("PUT", "acl/token", {"Policies": [{"Name": "reader"}]}).ok()["SecretID"]
     assert "cannot write to Consul" in job.error("--follow")
     job.env["CONSUL_HTTP_TOKEN"] = "root"

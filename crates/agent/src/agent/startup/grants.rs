@@ -1,7 +1,7 @@
 //! Checks that the agent's own token covers what the agent does by itself.
 
 use crate::{
-    agent::{config::Config, error::StartError},
+    agent::{config::Config, consul_model::NODES_SERVICE, error::StartError},
     model::{Grant, InstanceKey, Role, ServicePattern},
     wire::{access::grant_from_proto, v1},
 };
@@ -27,7 +27,10 @@ pub(super) fn check(
              narrower --import"
         )));
     }
-    let mut services = instances.iter().map(|key| &key.service);
+    // An import knows a swapped host by the record of its node.
+    let is_swap = config.consul_data_dir.is_some();
+    let nodes = is_swap.then(|| NODES_SERVICE.parse().expect("the name is valid"));
+    let mut services = instances.iter().map(|key| &key.service).chain(&nodes);
     let namespace = &config.namespace;
     match services.find(|service| !allows(Role::Write, &|it| it.covers_service(Some(namespace), service))) {
         Some(service) => Err(StartError::Access(format!(
