@@ -79,9 +79,9 @@ stage_hardening() { pytest_alone tests/prove/security.py --only security-no-faul
 define_stage upgrade shipping suites 3 "the data of all releases, the upgrade from the last one, and a rollback"
 stage_upgrade() { build_last_release; pytest_side_by_side -m 'not timed' tests/releases; }
 
-define_stage packages shipping processes 4 "the tarball, the Debian package and the wheel, each in an empty container"
+define_stage packages shipping processes 6 "each package in an empty container, and each shipped setup without credentials"
 stage_packages() {
-  pytest_alone tests/install/test_packages.py || return
+  pytest_alone tests/install/test_packages.py tests/install/test_setups.py || return
   if [ "$RUN_BUILD" != portable ]; then
     say_error "SKIPPED: the portable binary needs --shipping"
   elif [ -z "$RUN_BINARY" ] && [ "$(getconf GNU_LIBC_VERSION | cut -d. -f2)" -gt 36 ]; then

@@ -137,10 +137,12 @@ def test_deb_sample_closes_the_agent(machine, packages):
     machine.wait_for("roster health --ready")
     machine.run(r"""
         roster auth token create agent --write '*' >/etc/roster-agent.token
-        sed -i -E 's/^# (ROSTER_TOKEN_FILE|AGENT_FLAGS)/\1/' /etc/roster-agent.env
+        roster auth token create ops --admin >/root/ops.token
+        roster auth anonymous none --token-file /root/ops.token
+        sed -i -E 's/^# (ROSTER_TOKEN_FILE)/\1/' /etc/roster-agent.env
         systemctl start roster-agent
     """)
-    url = "127.0.0.1:8500/v1/catalog/services"
+    url = "127.0.0.1:8500/v1/catalog/nodes"
     machine.wait_for(f'curl -f -H "X-Consul-Token: $(cat /etc/roster-agent.token)" {url}')
     assert machine.run(f"curl -s -o /dev/null -w '%{{http_code}}' {url}") == "403"
 

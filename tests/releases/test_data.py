@@ -39,7 +39,7 @@ from stored_data import (
 
 FIXTURES = sorted(str(path.relative_to(DATA)).removesuffix(".tar.xz") for path in DATA.glob("*/*.tar.xz"))
 
-PINNED_WARNING = "not ready: the pinned log format refuses writes"
+PINNED_WARNING = "not ready: an operator must take a step"
 
 pytestmark = [pytest.mark.expected_logs(UPGRADE_LOGS), pytest.mark.expected_logs(OUTAGE_LOGS)]
 
@@ -160,7 +160,7 @@ def test_cluster_and_agent_of_967fb615_open_without_migration(harness):
         node = cluster.leader().node
         assert_fences_and_leases_work(node, expected["contents"])
         assert_keys_tokens_and_drains_work(cluster, expected)
-        with running_agent(cluster) as url:
+        with running_agent(cluster, "--anonymous", "write") as url:
             records = poll("the agent registers", lambda: list_all(node, select_services("billing"))[1], 30)
             assert records["default", "billing", "billing:host"].address == "10.0.0.7"
             assert agent_services(url) == expected["agent"]

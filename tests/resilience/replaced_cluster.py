@@ -120,7 +120,6 @@ class Deployment(ExitStack):
         else:
             server.kill()
             shutil.rmtree(server.data_dir)
-            server.flags["cancel_future_watches"] = True
             # No client may see these writes happen.
             port, server.client_port = server.client_port, free_port()
             self._start_west()

@@ -10,7 +10,7 @@ image:
 tls:
   secret: ""  # with tls.crt, tls.key and ca.crt
   peerName: ""  # a DNS name that only the nodes' certificate has; by default, *.RELEASE-nodes.NAMESPACE.svc
-  anyPeerName: false  # let every certificate of the CA join as a node
+  anyPeerName: false  # let every certificate of the CA join as a node; only for a CA from `roster cert`
   clientSecret: ""  # another certificate for the client port, with tls.crt, tls.key and ca.crt
   clientCaSecret: ""  # with the ca.crt of client certificates
 insecure: false  # neither encrypt nor authenticate traffic
@@ -69,18 +69,18 @@ extraConfig: ""  # TOML for the nodes' configuration file, such as `log-json = t
 # One agent on each host. With `tls.secret`, set exactly one of their `tlsSecret` and `insecure`.
 agents:
   enabled: false
-  tokenSecret: ""  # with token; required with TLS
+  tokenSecret: ""  # with token; required with TLS. Redis' messages need the grant --write-keys /redis/message
   tlsSecret: ""  # with tls.crt and tls.key for the agents' ports, whose callers then need tokens
-  insecure: false  # let every pod that can reach an agent do all that its token allows
+  insecure: false  # serve plain text, so that the callers' tokens aren't encrypted
   tlsOptional: false  # also accept plain text, for a migration
-  anonymous: ""  # what callers without a token may do: write, read or none; by default, none with tlsSecret
+  anonymous: ""  # what callers without a token may do: write, read or none; by default, none with tlsSecret, else the cluster's
   dnsAllow: []  # patterns of the services that DNS shows; required if callers need tokens to read
   checkTlsSecret: ""  # for health checks, with ca.crt, or tls.crt and tls.key, or all three
   protocols: [consul, dns]  # also eureka, redis and zookeeper
   namespace: default  # the Roster namespace that they serve
   import: ""  # a pattern of services; by default, all
   remotes: true  # also load the remote datacenters
-  # A directory on each host that user 7400 owns. Without it, a new pod forgets its Consul registrations.
+  # A directory on each host for Consul's registrations, which user 7400 owns. By default, the chart creates one.
   hostPath: ""
   extraConfig: ""  # TOML for the agents' configuration file
   resources:

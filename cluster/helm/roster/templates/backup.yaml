@@ -27,7 +27,7 @@ spec:
               env:
                 - {name: DIRECTORY, value: /backups/{{ .Release.Name }}}
                 - {name: KEEP, value: {{ int $backup.keep | quote }}}
-                - {name: ROSTER_ENDPOINTS, value: {{ include "roster.addresses" (list . "voter" 7400) | quote }}}
+                - {name: ROSTER_ENDPOINTS, value: {{ include "roster.endpoints" (list . "voter") | quote }}}
                 {{- include "roster.clientEnv" (list . $backup) | indent 16 }}
               volumeMounts:
                 - {name: backups, mountPath: /backups}

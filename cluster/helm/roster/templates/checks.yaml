@@ -56,7 +56,7 @@
   {{- fail "cannot turn TLS on or off in a running cluster: save a backup, and restore it with the new values" }}
 {{- end }}
 
-{{- /* A node that has data ignores --restore. */}}
+{{- /* A node that has other data exits with --restore. */}}
 {{- if and .Values.restore (ne (get $running "roster/restore") "true") }}
   {{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
     {{- if regexMatch (printf "^data-%s(-replica)?-[0-9]+$" $name) .metadata.name }}
