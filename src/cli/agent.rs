@@ -58,7 +58,9 @@ impl AgentArgs {
             Some(path) => self.settings.with_file(path).map_err(Failure::Usage)?,
             None => self.settings,
         };
-        let settings = settings.with_default_data_dir().map_err(Failure::Usage)?;
+        let settings = settings
+            .with_default_data_dir(session.client.endpoints())
+            .map_err(Failure::Usage)?;
         let filter = telemetry::parse_filter(settings.log.as_deref().unwrap_or_default());
         let filter = filter.map_err(|error| Failure::Usage(format!("--log: {error}")))?;
         let namespace = session.namespace.as_deref().map(Namespace::parse).transpose();

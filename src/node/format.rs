@@ -101,6 +101,10 @@ async fn try_upgrade(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandida
     if active_format(node) >= node.raft().newest_format() {
         return None;
     }
+    // An upgrade that has skipped a step can still be rolled back.
+    if node.awaits_access_choice(node.state().access()) {
+        return None;
+    }
     let term = node.raft().leadership().borrow().lead?.term;
     let format_max = match node.hub().view().state.settings().format_max {
         0 => u32::MAX,

@@ -126,15 +126,13 @@ fn read_admin_hash(directory: &Path) -> Result<Option<SecretHash>, ConfigError> 
 /// be gone by the time of a restart.
 fn check_restored(path: &Path, config: &Config, storage: &NodeStorage) -> Result<(), ServerError> {
     let own = storage.data_dir.identity().map(|identity| identity.cluster_id);
-    let is_other = match (
-        own.zip(Backup::read_cluster_id(path)),
-        fs::read_to_string(storage.data_dir.restored_path()),
-    ) {
-        (None, Ok(_)) => false,
+    let is_other = match fs::read_to_string(storage.data_dir.restored_path()) {
+        Ok(restored) => path.exists() && restored != hash_of(path)?,
+        Err(_) if config.backup_to_load().is_some() => true,
         // Only the first node needs the file.
-        (None, Err(_)) => config.backup_to_load().is_some() && path.exists(),
-        (Some(_), Ok(restored)) => restored != hash_of(path)?,
-        (Some((own, backup)), Err(_)) => own == backup || !is_same_lineage(&own.to_string(), &backup.to_string()),
+        Err(_) => own
+            .zip(Backup::read_cluster_id(path))
+            .is_some_and(|(own, backup)| own == backup || !is_same_lineage(&own.to_string(), &backup.to_string())),
     };
     if is_other {
         let reason = "the backup was not restored, because this node has other data: to restore it, stop all nodes and \

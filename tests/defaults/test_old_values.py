@@ -75,3 +75,13 @@ def test_erased_values_are_gone_from_every_interface(cluster, etcd, tmp_path, cu
         assert b"leaked" not in (tmp_path / "backup").read_bytes()
         node.kill()
         cluster.start()
+
+
+def test_erasure_outlasts_later_versions(cluster, etcd):
+    key = b"config/password"
+    revision = etcd.call("Put", key=key, value=b"leaked").header.revision
+    etcd.call("Put", key=key, value=b"current")
+    cluster.cli("kv", "history", key.decode(), "--erase")
+    for number in range(50):
+        etcd.call("Put", key=key, value=b"%d" % number)
+    assert "compacted" in error_of(etcd.call, "Range", key=key, revision=revision)[1]

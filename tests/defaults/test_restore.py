@@ -22,9 +22,9 @@ def cluster(harness, tmp_path):
 
 
 def test_node_with_other_data_exits(cluster, tmp_path):
-    assert "move their data directories aside" in cluster["n1"].expect_start_failure(
-        NOT_RESTORED, restore=tmp_path / "first"
-    )
+    for name in "first", "misspelled":
+        error = cluster["n1"].expect_start_failure(NOT_RESTORED, restore=tmp_path / name)
+        assert "move their data directories aside" in error
     assert cluster.start().cli("kv", "get", "value") == "latest"
 
 
@@ -34,7 +34,9 @@ def test_restored_node_restarts_but_takes_no_other_backup(cluster, tmp_path):
     node.flags["restore"] = tmp_path / "first"
     cluster.start().cli("kv", "put", "later", "1")
     stop(node)
-    node.expect_start_failure(NOT_RESTORED, restore=tmp_path / "second")
+    (tmp_path / "damaged").write_bytes(b"no backup")
+    for name in "second", "damaged":
+        node.expect_start_failure(NOT_RESTORED, restore=tmp_path / name)
 
     for _ in "with the file", "without it":
         cluster.start()

@@ -8,6 +8,7 @@ import pytest
 from programs.consul_kv.client import start_agent
 from programs.etcd.client import Client as Etcd
 from prove.client import batch_register, expect_error, grant_lease, new_instance, register
+from prove.cluster import run_cli
 
 
 @pytest.fixture
@@ -41,6 +42,8 @@ def test_put_keeps_a_consul_lock(harness, cluster):
     holder, rival = consul.session(LockDelay="1ms"), consul.session()
     assert consul.put(f"leader?acquire={holder}", "first")
     cluster.cli("kv", "put", "leader", "edited")
+    leased = run_cli(cluster.binary, cluster.endpoints, "kv", "put", "leader", "leased", "--ttl", "60s")
+    assert "Consul lock" in leased.stderr
     assert consul.entry("leader")["Session"] == holder
     assert not consul.put(f"leader?acquire={rival}")
 

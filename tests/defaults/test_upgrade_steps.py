@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from access.certificates import root_ca
+from libraries.names import holds_for
 from libraries.support import TIMEOUT_S, eventually
 from prove.logs import MIXED_VERSION_LOGS, OPEN_CLUSTER_LOGS, REJECTED_CALL_LOGS
 from releases.last_release import release_binary
@@ -13,7 +14,7 @@ from .hosts import ADDRESS, Site
 from .test_anonymous_admins import STEP_LOGS
 
 NAME = "nodes.example.test"
-FORMAT_TIMEOUT_S = 180
+FORMAT_DELAY_S = 60
 LOGS = STEP_LOGS | OPEN_CLUSTER_LOGS | MIXED_VERSION_LOGS | REJECTED_CALL_LOGS
 LOGS |= {"upgrade is waiting for an unreachable member": "the test stops a node"}
 
@@ -54,6 +55,7 @@ def test_open_cluster_with_a_company_ca_is_upgraded(harness, tmp_path):
         # The other nodes serve the callers that the first one turns away.
         for number in range(5):
             site.cli("register", f"web/{number}", "--address", ADDRESS, "--port", "80", "--permanent")
+        assert "may do everything" in first.admin("auth", "status").stdout
 
         site.variables["ROSTER_TOKEN"] = site.cli("auth", "token", "create", "ops", "--admin")
         site.cli("auth", "anonymous", "none")
@@ -65,10 +67,23 @@ def test_open_cluster_with_a_company_ca_is_upgraded(harness, tmp_path):
         assert "log format 5" in site.run("kv", "history", "config/color", "--erase").stderr
 
         site.cli("cluster", "settings", "format-max=auto")
-        eventually(lambda: any("format upgraded format=5" in it.output() for it in site.nodes), True, FORMAT_TIMEOUT_S)
+        eventually(lambda: any("format upgraded format=5" in it.output() for it in site.nodes), True, 3 * FORMAT_DELAY_S)
         first.stop()
         first.start(*new).wait_ready()
         assert "blue" in first.admin("kv", "history", "config/color").stdout
         assert len(site.cli("resolve", "web").split()) == 5
         site.cli("kv", "history", "config/color", "--erase")
         assert "blue" not in site.cli("kv", "history", "config/color")
+
+
+def test_node_that_waits_for_a_step_can_be_rolled_back(harness):
+    with ExitStack() as cleanup:
+        site = Site(harness, cleanup, 1)
+        [node], flags = site.nodes, ("--tls", site.issue_certificates() / "n1")
+        node.start(*flags, binary=release_binary()).wait_ready()
+        assert node.admin("auth", "anonymous", "admin").returncode == 0
+        node.stop()
+        node.start(*flags)
+        holds_for(FORMAT_DELAY_S + 15, lambda: "format upgraded" in node.output(), False)
+        node.stop()
+        node.start(*flags, binary=release_binary()).wait_ready()

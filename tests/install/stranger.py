@@ -19,7 +19,7 @@ import grpc
 
 PROTO = Path(__file__).parents[2] / "proto"
 SERVICE, KEY = "payments", "config/password"
-TIMEOUT_S = 5
+TIMEOUT_S = 3
 HTTP_REQUESTS = [
     *(f"GET {path}" for path in ("/livez", "/readyz", "/metrics", "/v1/services", f"/v1/services/{SERVICE}")),
     *(f"GET /v1/{path}" for path in (f"keys/{KEY}", "instances", "leases", "cluster", "timeline", "catalog/services")),
@@ -52,7 +52,9 @@ def try_http(host, port, uses_tls, request):
         connection.request(method, path, body, {"Content-Type": "application/json"})
         response = connection.getresponse()
         status = {200: "served", 201: "served", 401: "refused", 403: "refused"}.get(response.status, "failed")
-        return status, response.read().decode(errors="replace")
+        text = response.read().decode(errors="replace")
+        # As in Consul, the list of services is empty instead of refused.
+        return "refused" if text.strip() == "{}" and request == "GET /v1/catalog/services" else status, text
 
 
 def try_bytes(host, port, uses_tls, request):
@@ -76,7 +78,7 @@ def try_grpc(channel, method):
 def try_dns(protocol, host, port):
     command = ["dig", f"@{host}", "-p", port, "+short", "+tries=1", "+time=1", f"+{'' if protocol == 'tcp' else 'no'}tcp"]
     result = subprocess.run([*command, f"{SERVICE}.service.consul"], capture_output=True, text=True, check=False)
-    return "served" if result.returncode == 0 and result.stdout.strip() else "failed", result.stdout
+    return "served" if re.search(r"^\d", result.stdout, re.MULTILINE) else "failed", result.stdout
 
 
 def grpc_methods():
@@ -110,7 +112,7 @@ def run(attempt):
 
 def main(pid, ca_file):
     ports = [(protocol, host.replace("0.0.0.0", "127.0.0.1"), port) for protocol, host, port in listening(pid)]
-    with ThreadPoolExecutor(8) as pool:
+    with ThreadPoolExecutor(32) as pool:
         results = pool.map(run, [it for port in ports for it in attempts(*port, Path(ca_file).read_bytes())])
         print(json.dumps(list(results)))
 

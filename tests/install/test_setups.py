@@ -95,7 +95,7 @@ def test_compose_file_with_tls_is_closed(shell, tmp_path):
 
 
 def test_chart_is_closed(terminal):  # noqa: F811
-    terminal.follow("install", "agent-token", "agent-certificate")
+    terminal.follow("install", "agent-namespace", "agent-token", "agent-certificate")
     terminal.set_values(agents=EXAMPLES["agent-values"].replace("count: 2", "count: 1"))
     terminal.run("helm upgrade roster cluster/helm/roster -f values.yaml --wait")
     terminal.run("kubectl rollout status daemonset/roster-agent")

@@ -281,6 +281,7 @@ fn invalid_field_reason() -> impl Strategy<Value = InvalidFieldReason> {
             InvalidFieldReason::BatchWithOwnLease,
             InvalidFieldReason::DuplicateKey,
             InvalidFieldReason::KeyNotFound,
+            InvalidFieldReason::KeyLocked,
             InvalidFieldReason::TooManyKeysExamined,
             InvalidFieldReason::EntryBusy,
         ]),

@@ -28,7 +28,7 @@ use crate::{
 
 /// The metadata key in which etcd's clients send their token.
 const ETCD_TOKEN_KEY: &str = "token";
-/// What a node says while it [awaits a choice](Node::awaits_access_choice).
+/// The message of a node while it [awaits a choice](Node::awaits_access_choice).
 pub(crate) const ACCESS_CHOICE_STEP: &str = "nobody has chosen what callers without a token may do: on a node, run \
     `roster auth token create NAME --admin --data-dir DIR` and `roster auth anonymous none --data-dir DIR`, or start \
     the nodes with --insecure to let everybody do everything";

@@ -199,7 +199,7 @@ pub(in crate::service) fn local_auth_status(node: &Node) -> v1::GetAuthStatusRes
     let tokens = tokens.map(|token| usage(token.name.to_string(), &User::Token(token.name.clone())));
     v1::GetAuthStatusResponse {
         header: Some(stale_header(node)),
-        anonymous: role_to_proto(node.anonymous_role(state.access())).into(),
+        anonymous: role_to_proto(state.access().anonymous()).into(),
         anonymous_callers: most_recent(anonymous.collect()),
         tokens: tokens.collect(),
         unreachable_members: Vec::new(),

@@ -961,6 +961,9 @@ impl NaiveModel {
             let mut attributes = put.attributes.clone().or(old_attributes).unwrap_or_default();
             let keeps_lock = self.format >= 5 && put.attributes.is_none() && attributes.holder.is_some();
             let new_lease = put.lease_id.filter(|id| id.is_some() || !keeps_lock).or(old_lease);
+            if keeps_lock && new_lease != old_lease {
+                return Err(invalid_field("lease_id"));
+            }
             if new_lease == Some(None) || (put.attributes.is_none() && new_lease != old_lease) {
                 attributes.holder = None;
             }

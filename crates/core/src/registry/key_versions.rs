@@ -187,7 +187,7 @@ impl KeyVersions {
                 let wall_ms = successor.and_then(|it| it.wall_ms).unwrap_or(wall_ms);
                 self.since = Moment { revision, wall_ms };
             }
-            self.edit(&key, |versions| drop(versions.pop_front()));
+            self.edit(&key, pop_oldest);
         }
         !is_rewrite
     }
@@ -256,9 +256,18 @@ impl KeyVersions {
 
 fn push(versions: &mut Versions, version: Arc<KeyVersion>) {
     if versions.len() == VERSIONS_PER_KEY_MAX {
-        versions.pop_front();
+        pop_oldest(versions);
     }
     versions.push_back(version);
+}
+
+/// An erasure outlasts the version that marks it, because the nodes' histories may still have the erased values.
+fn pop_oldest(versions: &mut Versions) {
+    if versions.pop_front().is_some_and(|it| it.follows_erasure)
+        && let Some(next) = versions.front_mut()
+    {
+        Arc::make_mut(next).follows_erasure = true;
+    }
 }
 
 /// Adds a key's current value if that is older than the setting, or its version was evicted.

@@ -89,6 +89,8 @@ pub enum InvalidFieldReason {
     BelowFormatInUse(u64),
     #[error("must exist if ignore_value or ignore_lease is set")]
     KeyNotFound,
+    #[error("would release the key's Consul lock; write without a lease to keep the lock, or delete the key first")]
+    KeyLocked,
     #[error("would make the stored keys larger than the max_total_key_bytes setting ({0})")]
     KeyQuotaExceeded(u64),
     #[error("would compare or delete more than {EXAMINED_KEYS_MAX} keys; use smaller ranges")]

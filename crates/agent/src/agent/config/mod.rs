@@ -49,6 +49,7 @@ pub struct Config {
     /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
+    pub(super) default_dir_endpoints: Option<Vec<String>>,
     pub(super) consul_config_dir: Option<PathBuf>,
     pub(super) consul_data_dir: Option<PathBuf>,
     /// True if the agent can have services of its own, and so is a node in Consul's catalog.
@@ -165,6 +166,7 @@ impl Settings {
             services_at_node,
             namespace,
             data_dir: self.data_dir,
+            default_dir_endpoints: self.default_dir_endpoints,
             consul_config_dir: self.consul_config_dir,
             consul_data_dir: self.consul_data_dir,
             has_own_node,

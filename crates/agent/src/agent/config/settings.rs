@@ -11,6 +11,7 @@ use roster_api::input::{
     address::{Address, Scheme},
     text_file,
 };
+use roster_client::Endpoints;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::{
@@ -152,6 +153,10 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_LOG_JSON", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub log_json: Option<bool>,
+    /// The cluster's endpoints, if `data_dir` is the default.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub default_dir_endpoints: Option<Vec<String>>,
     #[arg(skip)]
     pub mounts: Option<Vec<MountConfig>>,
     #[arg(skip)]
@@ -161,7 +166,7 @@ pub struct Settings {
 impl Settings {
     /// Gives an agent that accepts Consul's registrations a directory for them. Clients know an agent by its port, which
     /// also tells the agents of one host apart.
-    pub fn with_default_data_dir(mut self) -> Result<Self, String> {
+    pub fn with_default_data_dir(mut self, endpoints: &Endpoints) -> Result<Self, String> {
         let usual = self.all.then(|| Protocol::Consul.default_port());
         let port_of = |address: Option<SocketAddr>| address.map(|it| it.port());
         let port = port_of(self.consul).or(usual).or(port_of(self.consul_https));
@@ -169,6 +174,13 @@ impl Settings {
             let parent =
                 state_directory().ok_or("there is no home directory for Consul's registrations: pass --data-dir")?;
             self.data_dir = Some(parent.join(format!("agent-{port}")));
+            self.default_dir_endpoints = Some(
+                endpoints
+                    .as_slice()
+                    .iter()
+                    .map(|it| format!("{}:{}", it.host(), it.port()))
+                    .collect(),
+            );
         }
         Ok(self)
     }
@@ -192,6 +204,7 @@ impl Settings {
             name: self.name.or(file.name),
             address: self.address.or(file.address),
             data_dir: self.data_dir.or(file.data_dir),
+            default_dir_endpoints: None,
             consul_config_dir: self.consul_config_dir.or(file.consul_config_dir),
             consul_data_dir: self.consul_data_dir.or(file.consul_data_dir),
             client_tls: self.client_tls.or(file.client_tls),

@@ -281,7 +281,5 @@ pub(in crate::agent) fn agreed_node<'a>(entries: &[Entry<'a>]) -> Option<NodeRef
 /// Returns true if the agent of the entries' node is dead.
 pub(in crate::agent) fn has_failed(entries: &[Entry<'_>]) -> bool {
     let of_agent = entries.iter().filter(|it| it.annotation.is_some() && !it.is_external());
-    of_agent
-        .max_by_key(|it| (it.is_node(), !it.is_expired()))
-        .is_some_and(|it| it.is_expired())
+    of_agent.map(|it| it.is_expired()).min() == Some(true)
 }

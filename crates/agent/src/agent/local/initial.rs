@@ -1,6 +1,9 @@
 //! Combines the saved registrations with those of the files, when the agent starts.
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use roster_client::new_incarnation;
 use serde::{Deserialize, Serialize};
@@ -9,10 +12,13 @@ use super::{
     host::{Host, LocalService, start_checks},
     store::FILE,
 };
-use crate::agent::{
-    config::Config,
-    consul_model::{Inheritance, Registration, ServiceFiles},
-    error::StartError,
+use crate::{
+    agent::{
+        config::Config,
+        consul_model::{Inheritance, Registration, ServiceFiles},
+        error::StartError,
+    },
+    model::InstanceKey,
 };
 
 /// The contents of the store.
@@ -23,7 +29,64 @@ pub(super) struct SavedState<Hosts> {
     /// False in the files of 0.4.0 and earlier.
     #[serde(default)]
     pub(super) follows_cluster_by_default: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin: Option<Origin>,
     pub(super) hosts: Hosts,
+}
+
+/// The cluster and the namespace of the registrations in a default directory, which nobody has chosen for them.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Origin {
+    endpoints: Vec<String>,
+    namespace: String,
+}
+
+impl Origin {
+    pub(super) fn of(config: &Config) -> Option<Self> {
+        Some(Self {
+            endpoints: config.default_dir_endpoints.clone()?,
+            namespace: config.namespace.to_string(),
+        })
+    }
+
+    fn matches(&self, other: &Self) -> bool {
+        self.namespace == other.namespace && self.endpoints.iter().any(|it| other.endpoints.contains(it))
+    }
+}
+
+type Hosts = BTreeMap<String, Host>;
+
+/// Also returns the keys of the instances that weren't saved. Only those may stop a start for lack of a grant, because
+/// nobody can deregister a saved one while the agent is down.
+pub(super) fn load_hosts(
+    config: &Config,
+    saved: Option<SavedState<Hosts>>,
+    files: ServiceFiles,
+    inheritance: Inheritance,
+) -> Result<(Hosts, Vec<InstanceKey>), StartError> {
+    let keys = |hosts: &Hosts| {
+        let services = hosts
+            .iter()
+            .flat_map(|(name, host)| host.services.values().map(move |it| (name, it)));
+        BTreeSet::from_iter(services.map(|(name, it)| it.definition.key(&config.namespace, name)))
+    };
+    let saved = saved.unwrap_or_default();
+    let old = keys(&saved.hosts);
+    if let Some((origin, own)) = saved.origin.as_ref().zip(Origin::of(config))
+        && !old.is_empty()
+        && !origin.matches(&own)
+    {
+        let reason = format!(
+            "it contains registrations for the namespace {} at {}: to register them here, pass this directory as \
+             --data-dir, and otherwise another one",
+            origin.namespace,
+            origin.endpoints.join(",")
+        );
+        return Err(data_dir_error(config, io::Error::other(reason)));
+    }
+    let hosts = initial_hosts(config, saved, files, inheritance)?;
+    let added = keys(&hosts).difference(&old).cloned().collect();
+    Ok((hosts, added))
 }
 
 pub(super) fn data_dir_error(config: &Config, error: io::Error) -> StartError {
@@ -32,13 +95,13 @@ pub(super) fn data_dir_error(config: &Config, error: io::Error) -> StartError {
 }
 
 /// Services that came from a configuration file are replaced with the services that the file defines now.
-pub(super) fn initial_hosts(
+fn initial_hosts(
     config: &Config,
-    saved: Option<SavedState<BTreeMap<String, Host>>>,
+    saved: SavedState<Hosts>,
     files: ServiceFiles,
     inheritance: Inheritance,
 ) -> Result<BTreeMap<String, Host>, StartError> {
-    let SavedState { name, mut hosts, .. } = saved.unwrap_or_default();
+    let SavedState { name, mut hosts, .. } = saved;
     // The agent's name is part of each instance id. After a rename, existing drains and fencing would no longer
     // apply to its instances.
     if name != config.name && hosts.remove(&name).is_some_and(|own| !own.is_empty()) {

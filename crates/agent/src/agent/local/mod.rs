@@ -21,7 +21,7 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, RandomState},
     io,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 use self::{
     capacity::{Capacity, Reservation},
     host::{Registrant, start_checks},
-    initial::{SavedState, data_dir_error, initial_hosts},
+    initial::{Origin, SavedState, data_dir_error, load_hosts},
     store::Store,
 };
 pub(super) use self::{
@@ -89,9 +89,12 @@ pub(super) struct LocalState {
     has_own_node: bool,
     /// True if the agent keeps a record of its node, provided that its token allows it.
     lists_node: bool,
+    /// True once the agent knows that its token allows it.
+    renews_node: AtomicBool,
     /// Is cancelled once the agent has tried to write that record, or has no need to.
     first_listing: CancellationToken,
     hosts: Mutex<BTreeMap<String, Host>>,
+    origin: Option<Origin>,
     capacity: Capacity,
     dialers: Dialers,
     store: Option<Store>,
@@ -102,8 +105,8 @@ pub(super) struct LocalState {
 }
 
 impl LocalState {
-    /// Fails if [`Self::open`] would, unless another agent is using the directory. Changes nothing, and returns the keys
-    /// of the instances that the agent would register.
+    /// Fails if [`Self::open`] would, unless another agent is using the directory. Changes nothing, and returns the same
+    /// keys.
     pub(super) fn check(
         config: &Config,
         files: ServiceFiles,
@@ -111,8 +114,7 @@ impl LocalState {
     ) -> Result<Vec<InstanceKey>, StartError> {
         let saved = config.data_dir.as_deref().map(Store::inspect).transpose();
         let saved = saved.map_err(|error| data_dir_error(config, error))?;
-        let hosts = initial_hosts(config, saved, files, inheritance)?;
-        Ok(instance_keys(&config.namespace, &hosts))
+        Ok(load_hosts(config, saved, files, inheritance)?.1)
     }
 
     /// Returns true if the data directory was last used by a release whose agents were open by default.
@@ -124,18 +126,18 @@ impl LocalState {
         matches!(saved, Some(Ok(Some(state))) if !state.follows_cluster_by_default)
     }
 
-    /// Loads the saved services.
+    /// Loads the saved services. Also returns the keys of the instances that this start adds to them.
     pub(super) fn open(
         config: &Config,
         files: ServiceFiles,
         inheritance: Inheritance,
         backend: Arc<Backend>,
         dialers: Dialers,
-    ) -> Result<Self, StartError> {
+    ) -> Result<(Self, Vec<InstanceKey>), StartError> {
         let opened = config.data_dir.as_deref().map(Store::open).transpose();
         let (store, saved) = opened.map_err(|error| data_dir_error(config, error))?.unzip();
-        let hosts = initial_hosts(config, saved, files, inheritance)?;
-        Ok(Self {
+        let (hosts, added) = load_hosts(config, saved, files, inheritance)?;
+        let state = Self {
             backend,
             identity: Arc::clone(&config.identity),
             has_own_node: config.has_own_node,
@@ -144,7 +146,9 @@ impl LocalState {
                     .import
                     .0
                     .covers_service(Some(&config.namespace), &node::nodes_service()),
+            renews_node: AtomicBool::new(false),
             first_listing: CancellationToken::new(),
+            origin: Origin::of(config),
             namespace: config.namespace.clone(),
             hosts: Mutex::new(hosts),
             capacity: Capacity::default(),
@@ -152,11 +156,8 @@ impl LocalState {
             store,
             locks: std::array::from_fn(|_| AsyncMutex::default()),
             hasher: RandomState::new(),
-        })
-    }
-
-    pub(super) fn instance_keys(&self) -> Vec<InstanceKey> {
-        instance_keys(&self.namespace, &self.hosts.lock())
+        };
+        Ok((state, added))
     }
 
     /// Starts the probes of the loaded services, and saves them.
@@ -419,6 +420,7 @@ impl LocalState {
             serde_json::to_vec(&SavedState {
                 name: self.identity.node().name.clone(),
                 follows_cluster_by_default: true,
+                origin: self.origin.clone(),
                 hosts: &*self.hosts.lock(),
             })
         };
@@ -433,14 +435,6 @@ impl LocalState {
         }
         result
     }
-}
-
-fn instance_keys(namespace: &Namespace, hosts: &BTreeMap<String, Host>) -> Vec<InstanceKey> {
-    let mut keys = Vec::new();
-    for (name, host) in hosts {
-        keys.extend(host.services.values().map(|it| it.definition.key(namespace, name)));
-    }
-    keys
 }
 
 /// Returns the incarnation for a registration. Reuses the current incarnation if the agent already owns the record.

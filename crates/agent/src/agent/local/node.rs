@@ -1,8 +1,8 @@
 //! Keeps the record of the agent's own node (docs/design/leases.md).
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Check, CheckStatus, Host, LocalState, host::TTL};
 use crate::{
@@ -12,13 +12,23 @@ use crate::{
         error::{Error, Result},
     },
     health_check::{Health, apply_health},
-    model::{Grant, LeaseId, LeaseMode, Role, ServiceName, annotations::LINGER},
+    model::{Grant, InstanceSpec, LeaseId, LeaseMode, Role, ServiceName, annotations::LINGER},
     throttle::Throttle,
     wire::{instance::spec_from_proto, v1},
 };
 
 const INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The pause before a write is repeated that a missing grant or another agent has undone.
+const FUTILE_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// The outcome of earlier attempts to list the node.
+struct Listing {
+    denial: Option<Denial>,
+    written: Option<InstanceSpec>,
+    /// Limits the writes over the record of another agent.
+    rewrites: Throttle,
+}
 
 pub(super) fn nodes_service() -> ServiceName {
     NODES_SERVICE.parse().expect("the name is valid")
@@ -27,12 +37,24 @@ pub(super) fn nodes_service() -> ServiceName {
 impl LocalState {
     pub(super) async fn keep_node_listed(&self) -> Infallible {
         let warnings = Throttle::new(Duration::from_secs(30));
-        let mut denial = None;
+        let mut listing = Listing {
+            denial: None,
+            written: None,
+            rewrites: Throttle::new(FUTILE_RETRY_DELAY),
+        };
+        let mut cleans_from = Instant::now();
         loop {
             let snapshot = self.backend.wait_until_loaded().await;
-            let written = self.write_node(&snapshot, &mut denial).await;
+            let mut result = self.write_node(&snapshot, &mut listing).await;
             self.first_listing.cancel();
-            let result = written.and(self.remove_leftovers(&snapshot).await);
+            if cleans_from <= Instant::now()
+                && let Err(error) = self.remove_leftovers(&snapshot).await
+            {
+                if !error.is_temporary() && !error.is_conflict() {
+                    cleans_from = Instant::now() + FUTILE_RETRY_DELAY;
+                }
+                result = result.and(Err(error));
+            }
             drop(snapshot);
             // The view reports an outage, and the nodes report full disks.
             let error = result.err().filter(|error| !error.is_conflict());
@@ -65,11 +87,16 @@ impl LocalState {
             );
         }
         *denial = (!is_allowed).then_some(next);
+        self.renews_node.store(is_allowed, Ordering::Relaxed);
         Ok(is_allowed)
     }
 
     pub(super) fn node_lease(&self) -> Option<LeaseId> {
-        let snapshot = self.backend.loaded_snapshot().ok().filter(|_| self.lists_node)?;
+        let snapshot = self
+            .backend
+            .loaded_snapshot()
+            .ok()
+            .filter(|_| self.renews_node.load(Ordering::Relaxed))?;
         self.live_node(&snapshot)?.instance.lease_id()
     }
 
@@ -89,23 +116,35 @@ impl LocalState {
             .filter(|entry| entry.instance.lease.is_some_and(|(_, ttl)| ttl == TTL))
     }
 
-    async fn write_node(&self, snapshot: &Snapshot, denial: &mut Option<Denial>) -> Result<()> {
+    async fn write_node(&self, snapshot: &Snapshot, listing: &mut Listing) -> Result<()> {
         if !self.lists_node {
             return Ok(());
         }
         let current = self.live_node(snapshot);
+        if current.is_some() && !self.renews_node.load(Ordering::Relaxed) {
+            self.may_list_node(&mut listing.denial).await?;
+        }
         let Some(record) = self.with_host(&self.identity.node().name, |host| self.plan_node(host, current)) else {
             return Ok(());
         };
         let spec = spec_from_proto(record).map_err(|errors| Error::Invalid(errors.to_string()))?;
         if current.is_some_and(|it| it.instance.spec.annotations == spec.annotations)
-            || !self.may_list_node(denial).await?
+            || !self.may_list_node(&mut listing.denial).await?
         {
             return Ok(());
         }
+        let versions = current.zip(listing.written.as_ref());
+        if versions.is_some_and(|(it, own)| it.instance.spec.annotations != own.annotations)
+            && !listing.rewrites.allow()
+        {
+            let name = &self.identity.node().name;
+            return Err(Error::Invalid(format!("another agent is named {name}: pass --name")));
+        }
         self.backend
             .put(&Access::OF_AGENT, snapshot, &spec, LeaseMode::Dedicated { ttl: TTL })
-            .await
+            .await?;
+        listing.written = Some(spec);
+        Ok(())
     }
 
     /// Returns the node's record, unless `current` will do. As for a service, a new output alone isn't worth a write.

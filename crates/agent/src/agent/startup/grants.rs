@@ -6,7 +6,7 @@ use crate::{
     wire::{access::grant_from_proto, v1},
 };
 
-/// `instances` are those that the agent registers when it starts.
+/// `instances` are those that this start adds to the saved ones.
 pub(super) fn check(
     config: &Config,
     grants: Option<&[v1::Grant]>,
@@ -35,7 +35,7 @@ pub(super) fn check(
     match services.find(|service| !allows(Role::Write, &|it| it.covers_service(Some(namespace), service))) {
         Some(service) => Err(StartError::Access(format!(
             "the agent's token lacks --write {namespace}/{service}: grant that, or remove the service from the \
-             agent's configuration or data directory"
+             agent's configuration"
         ))),
         None => Ok(()),
     }

@@ -65,8 +65,9 @@ impl Agent {
         let backend = Arc::new(Backend::new(&config, client.clone()));
         let addresses = listeners.iter().map(|listener| listener.address).collect();
         let dialers = Dialers::new(&config, addresses, inputs.check_credentials);
-        let local = LocalState::open(&config, inputs.files, inputs.inheritance, Arc::clone(&backend), dialers)?;
-        grants::check(&config, grants, &local.instance_keys())?;
+        let (local, instances) =
+            LocalState::open(&config, inputs.files, inputs.inheritance, Arc::clone(&backend), dialers)?;
+        grants::check(&config, grants, &instances)?;
         local.start().await;
         let threads = listeners
             .iter()

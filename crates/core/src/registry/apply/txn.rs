@@ -156,17 +156,21 @@ impl State {
     fn plan_put(&self, put: &PutKey, revision: Revision) -> Result<KeyChange, Rejection> {
         let before = self.keys.get(&put.key);
         let existing = || before.ok_or_else(|| Rejection::invalid_field("key", InvalidFieldReason::KeyNotFound));
+        // As in Consul, a put that knows nothing of a lock keeps it. Otherwise, a second session could acquire it.
+        let keeps_lock = put.attributes.is_none() && self.format.number >= Format::FIFTH;
+        let session = before
+            .filter(|it| keeps_lock && it.holder().is_some())
+            .and_then(|it| it.lease_id);
         let lease_id = match put.lease_id {
             // The lease has expired, but the expiry guard retains it. The guard protects instances, not keys.
             Some(Some(id)) if self.leases.kept_until(id).is_some() => return Err(Rejection::LeaseNotFound(id)),
             Some(Some(id)) => self.shared_lease_ttl(id).map(|_| Some(id))?,
-            // As in Consul, a put that knows nothing of a lock keeps it. Otherwise, a second session could acquire it.
-            Some(None) if put.attributes.is_none() && self.format.number >= Format::FIFTH => {
-                before.filter(|it| it.holder().is_some()).and_then(|it| it.lease_id)
-            }
-            Some(None) => None,
+            Some(None) => session,
             None => existing()?.lease_id,
         };
+        if session.is_some() && lease_id != session {
+            return Err(Rejection::invalid_field("lease_id", InvalidFieldReason::KeyLocked));
+        }
         let value = match &put.value {
             Some(value) => value.clone(),
             None => existing()?.value.clone(),
