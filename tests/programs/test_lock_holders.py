@@ -43,8 +43,8 @@ class SlowCluster:
         self.delay_file.write_text(str(sync_ms))
 
 
-def start_agent(harness, endpoints, name):
-    return Agent(harness, endpoints, "--keys", "--only-endpoints", name=name).start()
+def start_agent(harness, endpoints, name, *flags):
+    return Agent(harness, endpoints, "--keys", "--only-endpoints", *flags, name=name).start()
 
 
 def assert_stays(condition, seconds):
@@ -135,7 +135,8 @@ def test_kazoo_stays_connected_with_slow_syncs(harness):
 
 def test_key_is_written_although_commits_outlast_the_first_attempts(harness):
     slow = SlowCluster(harness, 1)
-    client = Client(start_agent(harness, slow.cluster.endpoints, "a").address("consul"))
+    # Without a record of its node, the agent has no renewal behind which the put would wait.
+    client = Client(start_agent(harness, slow.cluster.endpoints, "a", "--import", "web").address("consul"))
     assert client.put("key", "fast")
     slow.slow_down(2_400)
     assert client.put("key", "slow")
