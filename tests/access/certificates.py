@@ -43,7 +43,8 @@ class Certificate:
         addresses: Sequence[str] = (),
     ) -> Certificate:
         """Issues a certificate with the common name `name`, for the DNS names `hosts`, `addresses` and loopback."""
-        names = ",".join([*(f"DNS:{it}" for it in (*hosts, "localhost")), *(f"IP:{it}" for it in (*addresses, "127.0.0.1"))])
+        own = [f"DNS:{host}" for host in hosts] + [f"IP:{address}" for address in addresses]
+        names = ",".join([*own, "DNS:localhost", "IP:127.0.0.1"])
         return _create(self.path.parent, name, self, days, (f"subjectAltName={names}", f"extendedKeyUsage={usage}"))
 
     def mount(self, directory: Path, trusted: Sequence[Certificate] | None = None) -> Path:

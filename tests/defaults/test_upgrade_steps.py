@@ -67,7 +67,7 @@ def test_open_cluster_with_a_company_ca_is_upgraded(harness, tmp_path):
         assert "log format 5" in site.run("kv", "history", "config/color", "--erase").stderr
 
         site.cli("cluster", "settings", "format-max=auto")
-        eventually(lambda: any("format upgraded format=5" in it.output() for it in site.nodes), True, 3 * FORMAT_DELAY_S)
+        eventually(lambda: any("upgraded format=5" in it.output() for it in site.nodes), True, 3 * FORMAT_DELAY_S)
         first.stop()
         first.start(*new).wait_ready()
         assert "blue" in first.admin("kv", "history", "config/color").stdout

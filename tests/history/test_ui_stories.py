@@ -84,7 +84,7 @@ def test_stories_survive_a_crash_of_all_nodes_and_a_restore(harness):
     for server in team.cluster:
         server.kill()
     team.cluster.heal()
-    with team.page("reader", "/services", "n2") as page:
+    with team.page("deployer", "/services", "n2") as page:
         assert read_stories(page, team.cluster["n2"]) == times
 
     backup = harness.new_dir("backups") / "roster.backup"

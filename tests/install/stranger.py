@@ -1,13 +1,14 @@
 """Tries every port of a process without credentials, and prints all that it got. Usage: stranger.py PID CA_FILE
 
-It runs in the network namespace of that process, and speaks each protocol to each port, with and without TLS. The output
-is a JSON list of [request, status, response]. The status is `served`, `refused` for a lack of credentials, or `failed`.
+It runs in the network namespace of that process, and speaks each protocol to each port, with and without TLS. It
+prints a JSON list of [request, status, response]. The status is `served`, `failed`, or `refused` for want of a token.
 """
 
 import json
 import re
 import socket
 import ssl
+import struct
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -28,7 +29,7 @@ HTTP_REQUESTS = [
     *("PUT /v1/agent/service/register", "POST /v3/kv/range", "POST /roster.v1.Registry/List", "GET /eureka/apps"),
 ]
 # The session of a new ZooKeeper client, and the children of the root.
-ZOOKEEPER = bytes.fromhex(f"0000002c{'00' * 12}00002710{'00' * 8}00000010{'00' * 16}0000000e0000000100000008000000012f00")
+ZOOKEEPER = struct.pack(">iiqiqi16s", 44, 0, 0, 10_000, 0, 16, b"") + struct.pack(">iiii1s?", 14, 1, 8, 1, b"/", False)
 REDIS = b"KEYS *\r\nSET intruder 1\r\nQUIT\r\n"
 
 
@@ -76,7 +77,7 @@ def try_grpc(channel, method):
 
 
 def try_dns(protocol, host, port):
-    command = ["dig", f"@{host}", "-p", port, "+short", "+tries=1", "+time=1", f"+{'' if protocol == 'tcp' else 'no'}tcp"]
+    command = ["dig", f"@{host}", "-p", port, "+short", "+tries=1", "+time=1", "+tcp" if protocol == "tcp" else "+notcp"]
     result = subprocess.run([*command, f"{SERVICE}.service.consul"], capture_output=True, text=True, check=False)
     return "served" if re.search(r"^\d", result.stdout, re.MULTILINE) else "failed", result.stdout
 

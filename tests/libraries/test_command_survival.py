@@ -97,7 +97,8 @@ def test_agent_follows_the_hosts_address(harness, tmp_path):
     with moving_host(harness) as network:
 
         def wait_for_address(address):
-            network.wait_until_serving({"configured:h": address, "registered:h": address, "fixed:h": OLD})
+            moving = dict.fromkeys(("agent:h", "configured:h", "registered:h"), address)
+            network.wait_until_serving(moving | {"fixed:h": OLD})
             eventually(
                 lambda: [node["Address"] for node in consul(network, "catalog/nodes") if node["Node"] == "h"], [address]
             )

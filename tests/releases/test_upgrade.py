@@ -27,7 +27,9 @@ KEPT_ENTRIES = 100
 CALL_PAUSE_S = 0.3
 TIMEOUT_S = 60
 
-pytestmark = [pytest.mark.full, pytest.mark.expected_logs(UPGRADE_LOGS | NO_QUORUM_LOGS)]
+OLD_AGENT_LOGS = {"the agent is open": "an agent of the last release lends its token to all callers"}
+
+pytestmark = [pytest.mark.full, pytest.mark.expected_logs(UPGRADE_LOGS | NO_QUORUM_LOGS | OLD_AGENT_LOGS)]
 
 
 def snapshot_index(server):

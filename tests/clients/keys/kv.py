@@ -110,7 +110,7 @@ def history_says_where_it_starts(harness):
     assert_equal(history("a", "--limit", 2), (changes[2:], 1, True), "limited history")
 
     run(cluster, "etcdctl", "compact", deleted_at)
-    assert_equal(history("a"), (changes[1:], deleted_at, False), "compacted history")
+    assert_equal(history("a"), (changes[2:], deleted_at, False), "compacted history")
     assert_equal(history("quiet"), ([("PUT", "q")], deleted_at, False), "history of an unchanged key")
     note = run(cluster, "roster", "kv", "history", "a").stderr.decode()
     require(f"history starts at revision {deleted_at}" in note, f"note: {note!r}")

@@ -123,11 +123,13 @@ impl MountConfig {
         file.expect("the defaults are valid").into_values().flatten().collect()
     }
 
+    pub(super) const BUILT_IN_PATH: &str = "/roster/{namespace}/{service}/{id}";
+
     /// Returns the etcd mount that always exists.
     pub(super) fn built_in() -> Self {
         Self {
             adapter: Some(Adapter::Etcd),
-            path: "/roster/{namespace}/{service}/{id}".into(),
+            path: Self::BUILT_IN_PATH.into(),
             value: Some(ValueConfig::Text("{instance}".into())),
             ..Self::default()
         }

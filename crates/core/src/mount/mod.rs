@@ -39,7 +39,7 @@ use crate::{
     wire::text::{parse_duration, truncate},
 };
 
-/// The service whose instances stand for Consul's nodes. No mount shows it, because nothing can be called there.
+/// The service whose instances stand for Consul's nodes. Only the built-in mount shows it, because nothing can be called there.
 pub const NODES_SERVICE: &str = "consul.nodes";
 pub const PATH_MAX_BYTES: usize = 1 << 10;
 /// The maximum length of a path with `{url}`, which lists all methods of an interface.
@@ -291,7 +291,8 @@ impl Mount {
 
     fn render_path(&self, spec: &InstanceSpec) -> Option<String> {
         let is_in_namespace = self.namespace.as_ref().is_none_or(|name| *name == spec.key.namespace);
-        let is_excluded = spec.key.service.as_str() == NODES_SERVICE
+        let is_excluded = (spec.key.service.as_str() == NODES_SERVICE
+            && self.config.path != MountConfig::BUILT_IN_PATH)
             || (self.config.only_own && self.value.annotations.kept_value(spec).is_none())
             || (self.hides_interfaces && spec.annotations.get(url::ANNOTATION).is_some());
         if !is_in_namespace || is_excluded || (spec.ports.is_empty() && self.has(Placeholder::Port)) {

@@ -20,7 +20,8 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Allows for a slow link, over which the agent must still learn that the cluster was closed.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The age up to which a node's answer may raise the role. A node authorizes writes with rules of this age.
 const RULES_MAX_AGE: Duration = Duration::from_secs(5);
 
