@@ -77,7 +77,8 @@ def try_grpc(channel, method):
 
 
 def try_dns(protocol, host, port):
-    command = ["dig", f"@{host}", "-p", port, "+short", "+tries=1", "+time=1", "+tcp" if protocol == "tcp" else "+notcp"]
+    transport = "+tcp" if protocol == "tcp" else "+notcp"
+    command = ["dig", f"@{host}", "-p", port, "+short", "+tries=1", "+time=1", transport]
     result = subprocess.run([*command, f"{SERVICE}.service.consul"], capture_output=True, text=True, check=False)
     return "served" if re.search(r"^\d", result.stdout, re.MULTILINE) else "failed", result.stdout
 

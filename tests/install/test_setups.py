@@ -28,7 +28,8 @@ from .test_packages import machine, packages  # noqa: F401 - fixtures
 ADDRESS, VALUE = "10.9.8.7", "hunter2"
 REGISTER = f"register {stranger.SERVICE} --address {ADDRESS} --port 443 --permanent"
 OPEN_REQUESTS = {"GET /livez", "GET /readyz", "GET /metrics"}
-LOGS = OUTAGE_LOGS | REJECTED_CALL_LOGS | {"rejected a connection": "the stranger has no certificate"}
+LOGS = OUTAGE_LOGS | REJECTED_CALL_LOGS
+LOGS |= dict.fromkeys(("rejected a connection", "rejecting a DNS query"), "the stranger has no credentials")
 
 pytestmark = [pytest.mark.full, pytest.mark.expected_logs(LOGS)]
 
