@@ -69,7 +69,7 @@ def agent_marks_a_hung_server_down(harness):
             process.spawn([sys.executable, "-m", "clients.greeter", name, port], cwd=harness.repo_root / "tests")
             stack.callback(process.kill)
             probe = {"GRPC": f"127.0.0.1:{port}", "Interval": f"{AGENT_INTERVAL_S}s", "Timeout": f"{PROBE_TIMEOUT_S}s"}
-            register(agent, "agent", ID=name, Port=port, Check=probe)
+            register(agent, "agent", ID=name, Port=port, Check=probe | {"FailuresBeforeCritical": FALL})
         ids = [f"{name}:{agent.name}" for name in greeters]
         mesh.wait_for_statuses("agent", **dict.fromkeys(ids, "UP"))
         caller = mesh.start_xds_caller("agent", timeout_s=CALL_TIMEOUT_S)
