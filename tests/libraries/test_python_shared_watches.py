@@ -42,18 +42,18 @@ class Calls:
 def calls(monkeypatch):
     calls, stream = Calls(), Node.stream
 
-    async def record(node, method, request, timeout_s, receive, metadata=None):
+    async def record(node, method, request, receive, timeout_s=None, metadata=None):
         name = method.name.partition("/")[2]
 
         def count(response):
             calls.received[name] += 1
-            return receive(response)
+            receive(response)
 
         calls.started[name] += 1
         calls.open[name] += 1
         calls.metadata.append((name, metadata or {}))
         try:
-            await stream(node, method, request, timeout_s, count, metadata)
+            await stream(node, method, request, count, timeout_s, metadata)
         finally:
             calls.open[name] -= 1
 

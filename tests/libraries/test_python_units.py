@@ -14,7 +14,7 @@ from prove.runner import REPO_ROOT
 from roster import _api as pb
 from roster._balancer import Balancer
 from roster._cache import ListCache
-from roster._clock import backoff, patience
+from roster._clock import backoff
 from roster._config import load_config
 from roster._credentials import read_token
 from roster._shutdown import Shutdown
@@ -155,10 +155,6 @@ def test_error_names_utf_16(tmp_path, option):
 def test_backoff_is_short_after_a_long_outage():
     assert [backoff(failures, 3) > 0 for failures in range(1, 7)] == [False, False, True] * 2
     assert backoff(3_000_000, 3) <= 1
-
-
-def test_patience_grows_once_all_nodes_were_slow():
-    assert [patience(timeouts, 3) for timeouts in (0, 2, 3, 6, 1000)] == [2, 2, 4, 8, 32]
 
 
 def test_steps_after_a_timeout_are_short(monkeypatch):

@@ -20,9 +20,3 @@ def backoff(failures: int, node_count: int, limit_s: float = 1.0) -> float:
     if rest or not rounds:
         return 0.0
     return min(_BACKOFF_MIN_S * 2.0 ** min(rounds - 1, 10), limit_s) * jitter.uniform(0.5, 1.0)
-
-
-def patience(timeouts: int, node_count: int) -> float:
-    """Returns how long to wait for a node. The time doubles whenever all nodes have been too slow, because the cause is
-    then more likely a slow disk, a slow link or a large response than a hung node."""
-    return 2.0 * 2.0 ** min(timeouts // node_count, 4)

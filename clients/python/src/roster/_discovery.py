@@ -166,12 +166,13 @@ class Worker:
         self, settled: asyncio.Event, timeout_s: float, limit_s: float, has_cache: bool
     ) -> StaleList | None:
         """Waits for the outcome of the linearizable list. Returns a stale list if one arrives first."""
+        started_at = now()
         with suppress(TimeoutError), use_session(self._config) as session:
             async with asyncio.timeout(timeout_s):
                 await wait_for(settled, limit_s / 2)
                 if not self._has_outcome():
                     read = partial(read_list, self._selector, timeout_s)
-                    reading = spawn(read_stale(session.nodes, read, limit_s, has_cache))
+                    reading = spawn(read_stale(session.nodes, read, started_at, limit_s, has_cache))
                     try:
                         while not reading.done() and not self._has_outcome():
                             await asyncio.wait([reading], timeout=_RACE_INTERVAL_S)

@@ -25,7 +25,3 @@ class NoInstanceError(Error, LookupError):
 
 class UnreachableError(UnavailableError):
     """The connection to a node has failed."""
-
-
-class SlowNodeError(UnavailableError):
-    """A node hasn't responded in time, or its state is outdated."""

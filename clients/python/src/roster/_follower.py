@@ -6,22 +6,19 @@ from collections.abc import Callable
 
 from . import _api as pb
 from ._age import reported_age
-from ._clock import backoff, now, patience
-from ._datacenter import latest
-from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
+from ._clock import now
+from ._datacenter import latest, names_datacenter
+from ._errors import Error, RejectedError, UnavailableError
 from ._instance import Instance, from_record
 from ._node import LIST, Node
 from ._nodes import Nodes
+from ._patience import LATE_S, Patience
 from ._shared_watches import SharedWatches
 from ._tasks import log
 from ._view import View
 
 PAGE_SIZE = 5000
-# Resuming a watch is cheap, so an outdated node gets less patience than a silent one.
-_NODE_AGE_MAX_S = 8.0
-# A stream is healthy while its messages are at most this far apart, and this old.
-_HEALTHY_DELAY_S = 1.5
-# A stream must be healthy for this long before earlier failures are forgotten.
+# A watch must last this long before earlier failures are forgotten.
 _STABLE_S = 2.0
 
 
@@ -40,9 +37,10 @@ class Follower:
         self._current_at = -math.inf
         self._step: list[pb.WatchResponse] = []
         self._failures = 0
-        self._timeouts = 0
-        self._received_at = 0.0
-        self._healthy_since = 0.0
+        self._opened_at = self._received_at = 0.0
+        # The outage of a datacenter says nothing about the nodes.
+        self._age_patience = Patience() if names_datacenter(selector) else nodes.patience
+        self._age_limit_s = 0.0
 
     async def load(self, on_error: Callable[[Error], None]) -> None:
         """Reads all pages of the latest list. Keeps trying until it succeeds or is rejected."""
@@ -100,20 +98,21 @@ class Follower:
                     rejection = error.reason
                     log.warning("cannot watch %s; keeping the last list: %s", self._selector.services.names[0], error)
                 self._failures += 1
-                self._timeouts += isinstance(error, SlowNodeError)
+                self._nodes.record_error(error, is_late=now() - self._received_at > LATE_S)
                 self._nodes.fail_over(node, error)
-            await asyncio.sleep(backoff(self._failures, len(self._nodes)))
+                await asyncio.sleep(self._nodes.pause_s(self._failures, error))
 
     async def _watch_on(self, node: Node) -> None:
         request = pb.WatchRequest(selector=self._selector, after=self._position)
         # `_receive` checks the age, with a limit that changes while the stream is open.
         request.max_age.FromSeconds(0)
         self._step = []
-        self._healthy_since = self._received_at = now()
+        self._opened_at = self._received_at = now()
+        self._age_limit_s = self._age_patience.age_limit_s(now())
         resume = pb.ResumeWatch(create=pb.CreateWatch(watch=request))
         # With this age, a node tells whether the cluster's disks have been rolled back.
         resume.position_age.FromMilliseconds(int((now() - self._positioned_at) * 1000))
-        await self._watches.watch(node, resume, self._patience(), self._receive)
+        await self._watches.watch(node, resume, self._nodes.patience.seconds(now()), self._receive)
 
     def _switch_to(self, datacenter: str) -> None:
         if self._datacenter not in (None, datacenter):
@@ -140,7 +139,7 @@ class Follower:
             if sent_at is not None and message.header.HasField("age"):
                 self._confirm(sent_at - message.header.age.ToNanoseconds() / 1e9)
         self._check_health(message.header)
-        return self._patience()
+        return self._nodes.patience.seconds(now())
 
     def _apply_step(self) -> None:
         step, self._step = self._step, []
@@ -155,19 +154,20 @@ class Follower:
         self._view.replace(self._instances)
 
     def _check_health(self, header: pb.Header) -> None:
-        age_s = reported_age(header)
+        time, patience, age_s = now(), self._age_patience, reported_age(header)
+        waited_s, self._received_at = time - self._received_at, time
         # Leaving in the middle of a large step would start it again on the next node.
-        if not self._step and age_s > min(self._patience(), _NODE_AGE_MAX_S):
-            raise SlowNodeError(f"the state of node {header.node} is outdated")
-        time = now()
-        if self._step or max(age_s, time - self._received_at) > _HEALTHY_DELAY_S:
-            self._healthy_since = time
-        self._received_at = time
-        if time - self._healthy_since >= _STABLE_S:
-            self._failures = self._timeouts = 0
-
-    def _patience(self) -> float:
-        return patience(self._timeouts, len(self._nodes))
+        if not self._step and age_s > self._age_limit_s and time - self._opened_at >= self._age_limit_s / 2:
+            patience.on_timeout(time)
+            raise UnavailableError(f"the state of node {header.node} is outdated")
+        patience.on_response(time, is_late=max(age_s, waited_s) > LATE_S)
+        if patience is not self._nodes.patience:
+            self._nodes.patience.on_response(time, is_late=waited_s > LATE_S)
+        # An old state raises the patience. That must not extend the stay on a node that is cut off.
+        if age_s <= LATE_S:
+            self._age_limit_s = patience.age_limit_s(time)
+            if time - self._opened_at >= _STABLE_S:
+                self._failures = 0
 
     def _confirm(self, current_at: float) -> None:
         self._current_at = max(self._current_at, current_at)

@@ -10,7 +10,7 @@ from grpclib.protocol import H2Protocol
 
 from ._resolver import Name
 from ._tasks import log, spawn
-from ._tcp_channel import TcpChannel
+from ._tcp_channel import CONNECT_TIMEOUT_S, TcpChannel
 
 _LOOKUP_INTERVAL_S = 0.5
 # The time for an address to accept the connection, if there are others to try.
@@ -31,14 +31,11 @@ class NamedChannel(TcpChannel):
         self._stop_following()
         super().close()
 
-    async def _open(self) -> H2Protocol:
+    async def _create_connection(self) -> H2Protocol:
         opened_at = time.monotonic()
         address, connection = await self._connect()
         self._name.connected = address
-        server_name = self._name.host if self._ssl else None
-        _, protocol = await self._loop.create_connection(
-            self._protocol_factory, sock=connection, ssl=self._ssl, server_hostname=server_name
-        )
+        protocol = await self._start_protocol(connection)
         self._stop_following()
         self._follower = spawn(self._follow_name(protocol, address, opened_at))
         return protocol
@@ -47,23 +44,10 @@ class NamedChannel(TcpChannel):
         *others, last = await self._name.resolve()
         for address in others:
             try:
-                async with asyncio.timeout(_ATTEMPT_TIMEOUT_S):
-                    return address, await self._connect_to(address)
+                return address, await self._connect_to(address, _ATTEMPT_TIMEOUT_S)
             except OSError as error:
                 log.debug("cannot connect to %s at %s: %r", self._name.host, address, error)
-        return last, await self._connect_to(last)
-
-    async def _connect_to(self, address: str) -> socket.socket:
-        # asyncio only sets TCP_NODELAY if the socket names its protocol.
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        connection = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-        try:
-            connection.setblocking(False)
-            await self._loop.sock_connect(connection, (address, self._port))
-        except BaseException:
-            connection.close()
-            raise
-        return connection
+        return last, await self._connect_to(last, CONNECT_TIMEOUT_S)
 
     async def _follow_name(self, protocol: H2Protocol, address: str, opened_at: float) -> None:
         while self._connected:

@@ -1,6 +1,7 @@
 """Calls one node. Only this module and its channels speak gRPC."""
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -9,16 +10,17 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
-from grpclib.client import Channel, Stream
+from grpclib.client import Stream
 from grpclib.const import Cardinality, Status
 from grpclib.encoding.base import StatusDetailsCodecBase
 from grpclib.encoding.proto import ProtoCodec
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from . import _api as pb
+from ._channel import NodeChannel
 from ._credentials import Token, Trust
 from ._endpoints import Endpoint
-from ._errors import Error, RejectedError, SlowNodeError, UnavailableError, UnreachableError
+from ._errors import Error, RejectedError, UnavailableError, UnreachableError
 from ._known_cluster import KnownCluster
 from ._named_channel import NamedChannel
 from ._resolver import find_name
@@ -29,6 +31,7 @@ Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
 ETCD = "etcdserverpb"
+OVERLOADED = "OVERLOADED"
 
 _ETCD_PERMANENT = {
     Status.INVALID_ARGUMENT,
@@ -51,16 +54,17 @@ class Method(Generic[Request, Response]):
     response: type[Response]
     cardinality: Cardinality = Cardinality.UNARY_UNARY
     package: str = "roster.v1"
+    is_write: bool = False
 
 
-REGISTER = Method("Registry/Register", pb.RegisterRequest, pb.RegisterResponse)
-UPDATE = Method("Registry/Update", pb.UpdateRequest, pb.UpdateResponse)
-DEREGISTER = Method("Registry/Deregister", pb.DeregisterRequest, pb.DeregisterResponse)
+REGISTER = Method("Registry/Register", pb.RegisterRequest, pb.RegisterResponse, is_write=True)
+UPDATE = Method("Registry/Update", pb.UpdateRequest, pb.UpdateResponse, is_write=True)
+DEREGISTER = Method("Registry/Deregister", pb.DeregisterRequest, pb.DeregisterResponse, is_write=True)
 GET = Method("Registry/Get", pb.GetRequest, pb.GetResponse)
 LIST = Method("Registry/List", pb.ListRequest, pb.ListResponse)
 WATCH_MANY = Method("Registry/WatchMany", pb.WatchManyRequest, pb.WatchResponse, Cardinality.STREAM_STREAM)
 COUNT_WATCHERS = Method("Registry/CountWatchers", pb.CountWatchersRequest, pb.CountWatchersResponse)
-RENEW = Method("Leases/Renew", pb.RenewRequest, pb.RenewResponse)
+RENEW = Method("Leases/Renew", pb.RenewRequest, pb.RenewResponse, is_write=True)
 LIST_MEMBERS = Method("Cluster/ListMembers", pb.ListMembersRequest, pb.ListMembersResponse)
 
 
@@ -107,18 +111,20 @@ class Node:
         tls: Trust | None,
         token: Token,
         known_cluster: KnownCluster,
+        is_only_node: Callable[[], bool],
         cluster_id: str = "",
     ) -> None:
         self.endpoint = endpoint
         self.name = None if endpoint.scheme == "unix" else find_name(endpoint.host)
         self._known_cluster = known_cluster
+        self._is_only_node = is_only_node
         self._check_until = 0.0
         # Set for a learned member, whose address may later belong to an unrelated cluster.
         self.cluster_id = cluster_id
         self._tls = tls if endpoint.scheme == "https" else None
         self._token = token
-        self._channel: Channel | None = None
-        self._calls: Counter[Channel] = Counter()
+        self._channel: NodeChannel | None = None
+        self._calls: Counter[NodeChannel] = Counter()
         # Increases whenever the client gives up a connection.
         self.generation = 0
 
@@ -134,12 +140,7 @@ class Node:
         metadata: dict[str, str] | None = None,
     ) -> Response:
         responses: list[Response] = []
-
-        def receive(response: Response) -> float:
-            responses.append(response)
-            return timeout_s
-
-        await self.stream(method, request, timeout_s, receive, metadata)
+        await self.stream(method, request, responses.append, timeout_s, metadata)
         if not responses:
             raise UnavailableError(f"{self.endpoint} ended the call without a response")
         return responses[0]
@@ -148,15 +149,15 @@ class Node:
         self,
         method: Method[Request, Response],
         request: Request | Callable[[], Awaitable[Request]],
-        timeout_s: float,
-        receive: Callable[[Response], float],
+        receive: Callable[[Response], None],
+        timeout_s: float | None = None,
         metadata: dict[str, str] | None = None,
     ) -> None:
-        """Passes each response to `receive`, which returns the timeout for the next one. For a stream of requests,
-        `request` is a function that waits for the next one."""
+        """Passes each response to `receive`. For a stream of requests, `request` is a function that waits for the next
+        one. The timeout covers the whole call, and is sent to the node."""
         # grpclib reports a lost connection by cancelling the task and replacing the exception, which can swallow a real
         # cancellation. A separate task protects the caller from that.
-        task = spawn(self._exchange(method, request, timeout_s, receive, dict(metadata or {})))
+        task = spawn(self._exchange(method, request, receive, timeout_s, dict(metadata or {})))
         ignore_result(task)
         try:
             await asyncio.wait([task])
@@ -171,12 +172,18 @@ class Node:
         if channel is not None:
             self._close_if_unused(channel)
 
-    def give_up(self, generation: int, timeout_s: float) -> SlowNodeError:
-        """Handles the timeout of a call that has started in `generation`, and returns its error."""
-        # The connection may be dead without a reset, and TCP would take minutes to notice.
-        if generation == self.generation:
-            self.disconnect()
-        return SlowNodeError(f"no response from {self.endpoint} within {timeout_s:.3g} s")
+    def give_up(self, generation: int, since: float) -> UnavailableError:
+        """Handles the timeout of a wait in `generation`, and returns its error. `since` is from `time.monotonic`."""
+        if generation == self.generation and self._channel is not None and self._channel.probe_if_silent(since):
+            self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
+            # A single endpoint may be a load balancer, where only a new connection leads to another node.
+            if self._is_only_node():
+                self.disconnect()
+        return UnavailableError(f"no response from {self.endpoint} within {time.monotonic() - since:.1f} s")
+
+    def receiving_at(self) -> float:
+        """Returns the last time at which a part of an incomplete message arrived, or negative infinity."""
+        return -math.inf if self._channel is None else self._channel.receiving_at()
 
     def error_of(self, status: pb.Status, sent_secret: str | None) -> Error:
         """Returns the error for a status within a stream, as if a call had ended with it."""
@@ -187,23 +194,25 @@ class Node:
         self,
         method: Method[Request, Response],
         request: Request | Callable[[], Awaitable[Request]],
-        timeout_s: float,
-        receive: Callable[[Response], float],
+        receive: Callable[[Response], None],
+        timeout_s: float | None,
         metadata: dict[str, str],
     ) -> None:
         channel = self._channel = self._channel or self._new_channel()
-        generation = self.generation
+        generation, started_at = self.generation, time.monotonic()
         secret = self._token.secret()
         if secret:
             metadata["authorization"] = f"Bearer {secret}"
         if cluster_id := self.cluster_id or self._known_cluster.expected_at(self.name):
             metadata["roster-cluster-id"] = cluster_id
         path = f"/{method.package}.{method.name}"
-        stream = channel.request(path, method.cardinality, method.request, method.response, metadata=metadata)
+        stream = channel.request(
+            path, method.cardinality, method.request, method.response, timeout=timeout_s, metadata=metadata
+        )
         self._calls[channel] += 1
         sender = None
         try:
-            async with asyncio.timeout(timeout_s) as timeout, stream:
+            async with stream:
                 if callable(request):
                     await stream.send_request()
                     # If sending fails, receiving reports why.
@@ -213,8 +222,7 @@ class Node:
                     await stream.send_message(request, end=True)
                 async for response in stream:
                     self._report_cluster(response)
-                    timeout_s = receive(response)
-                    timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+                    receive(response)
                 if sender is not None:
                     sender.cancel()
                     await _end_requests(stream)
@@ -223,7 +231,7 @@ class Node:
         except GRPCError as error:
             raise self._on_status(error, secret, method.package) from None
         except TimeoutError:
-            raise self.give_up(generation, timeout_s) from None
+            raise self.give_up(generation, started_at) from None
         except OSError as error:
             raise UnreachableError(f"cannot connect to {self.endpoint}: {str(error) or 'connection closed'}") from None
         except Exception as error:
@@ -246,15 +254,15 @@ class Node:
     def _is_in_doubt(self) -> bool:
         return time.monotonic() < self._check_until or self._known_cluster.is_in_doubt
 
-    def _new_channel(self) -> Channel:
+    def _new_channel(self) -> NodeChannel:
         codecs: dict[str, Any] = {"codec": ProtoCodec(), "status_details_codec": _ReasonCodec()}
         if self.endpoint.scheme == "unix":
-            return Channel(path=self.endpoint.host, **codecs)
+            return NodeChannel(path=self.endpoint.host, **codecs)
         if self.name is not None:
             return NamedChannel(self.name, self.endpoint.port, self._is_in_doubt, trust=self._tls, **codecs)
         return TcpChannel(self.endpoint.host, self.endpoint.port, trust=self._tls, **codecs)
 
-    def _close_if_unused(self, channel: Channel) -> None:
+    def _close_if_unused(self, channel: NodeChannel) -> None:
         if channel is not self._channel and not self._calls[channel]:
             del self._calls[channel]
             channel.close()
@@ -268,8 +276,10 @@ class Node:
     def _classify(self, error: GRPCError, sent_secret: str | None, package: str) -> Error:
         info: pb.ErrorInfo | None = error.details
         if info is None:
+            if package == ETCD and error.message == _ETCD_OVERLOADED:
+                return UnavailableError(f"{OVERLOADED}: {error.message}", OVERLOADED)
             # etcd's errors have no reason, so the code takes its place.
-            if package == ETCD and error.status in _ETCD_PERMANENT and error.message != _ETCD_OVERLOADED:
+            if package == ETCD and error.status in _ETCD_PERMANENT:
                 return RejectedError(f"{error.status.name}: {error.message}", error.status.name)
             # A proxy can end a call with any code.
             kind = RejectedError if error.status in _DENIED else UnavailableError

@@ -1,25 +1,29 @@
 """Chooses a node, fails over to the next one, and learns the cluster's members."""
 
 import asyncio
+import math
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 
 from . import _api as pb
-from ._clock import backoff, jitter, patience
+from ._channel import SILENCE_MAX_S
+from ._clock import backoff, jitter, now
 from ._config import Config
 from ._credentials import Token, Trust
 from ._endpoints import ENDPOINTS_MAX, Endpoint, parse_endpoint
-from ._errors import Error, SlowNodeError, UnavailableError
+from ._errors import Error, UnavailableError
 from ._known_cluster import KnownCluster
-from ._node import LIST_MEMBERS, Method, Node, Request, Response
+from ._node import LIST_MEMBERS, OVERLOADED, Method, Node, Request, Response
+from ._patience import LATE_S, MIN_S, Patience
 from ._tasks import log, wait_for
 
 _MEMBERS_INTERVAL_S = 30.0
 # Short-lived programs exit during this delay, so they never ask for the members.
 _MEMBERS_DELAY_S = 1.0
-_MEMBERS_TIMEOUT_S = 2.0
+# A node fails a call a tenth of its timeout before the deadline, and at most this long.
+_DEADLINE_MARGIN_MAX_S = 0.1
 
 
 class Nodes:
@@ -29,9 +33,12 @@ class Nodes:
         self._token = Token(config.token, config.token_file)
         self._tls = Trust(config.ca) if any(it.scheme == "https" for it in config.endpoints) else None
         self._known_cluster = KnownCluster()
-        self._nodes = [Node(endpoint, self._tls, self._token, self._known_cluster) for endpoint in config.endpoints]
+        self._nodes = [self._new_node(endpoint) for endpoint in config.endpoints]
         self._failed_over = asyncio.Event()
         self.current = jitter.choice(self._nodes)
+        self.patience = Patience()
+        # The last time at which a write, a renewal or OVERLOADED showed that the cluster works.
+        self.working_at = -math.inf
         self._prefetch_names()
 
     def __len__(self) -> int:
@@ -45,7 +52,23 @@ class Nodes:
         if node is self.current:
             log.debug("failing over to the next node: %s", error)
             self.current = self._nodes[(self._nodes.index(node) + 1) % len(self)]
-            self._failed_over.set()
+            # Busy nodes don't suggest that the members have changed.
+            if self.patience.seconds(now()) == MIN_S:
+                self._failed_over.set()
+
+    def record_error(self, error: Error, is_late: bool) -> None:
+        """Adjusts the patience. A quick failure says nothing about the speed of the nodes."""
+        if error.reason == OVERLOADED:
+            self.working_at = now()
+        if not isinstance(error, UnavailableError):
+            self.patience.on_response(now(), is_late)
+        elif is_late or error.reason == OVERLOADED:
+            self.patience.on_timeout(now())
+
+    def pause_s(self, failures: int, error: Error) -> float:
+        """Returns the delay of a call or a watch after consecutive failures, of which `error` is the last."""
+        pause_max_s = self.patience.pause_max_s(now()) if error.reason == OVERLOADED else 0.0
+        return max(backoff(failures, len(self)), jitter.uniform(0, pause_max_s))
 
     def no_response(self) -> UnavailableError:
         """Returns the cause of a timeout that has come before any attempt has failed."""
@@ -62,21 +85,57 @@ class Nodes:
         request: Request,
         on_error: Callable[[Error], None] = lambda _: None,
         has_succeeded: bool = False,
+        deadline: float = math.inf,
     ) -> Response:
-        """Repeats a call until it succeeds or is rejected. Reports each temporary error to `on_error`."""
-        failures = timeouts = 0
-        while True:
+        """Repeats a call until it succeeds or is rejected. Reports each temporary error to `on_error`.
+
+        Raises `UnavailableError` at the deadline, which is on a clock that includes suspends, so that no write is
+        repeated after the cluster has forgotten its request id.
+        """
+        failures = 0
+        cause: Error = self.no_response()
+        while (remaining_s := deadline - now()) > 0:
             node = self.current
             try:
-                return await node.call(method, request, patience(timeouts, len(self)))
+                return await self.attempt(node, method, request, min(self.patience.seconds(now()), remaining_s))
             except Error as error:
                 if not self.is_temporary(error, has_succeeded):
                     raise
+                is_last = deadline - now() <= min(remaining_s / 10, _DEADLINE_MARGIN_MAX_S)
+                # An attempt that the deadline has cut short says less than an earlier one.
+                if not (failures and is_last):
+                    cause = error
                 failures += 1
-                timeouts += isinstance(error, SlowNodeError)
                 self.fail_over(node, error)
                 on_error(error)
-            await asyncio.sleep(backoff(failures, len(self)))
+            if is_last:
+                break
+            await asyncio.sleep(min(self.pause_s(failures, cause), deadline - now()))
+        raise UnavailableError(f"timed out: {cause}", cause.reason)
+
+    async def attempt(
+        self,
+        node: Node,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        late_s: float = LATE_S,
+        metadata: dict[str, str] | None = None,
+    ) -> Response:
+        """Calls one node, and adjusts the patience to the outcome."""
+        late_at = now() + late_s
+        try:
+            response = await node.call(method, request, timeout_s, metadata)
+        except Error as error:
+            self.record_error(error, now() > late_at)
+            raise
+        if not _is_unconfirmed(response):
+            self.patience.on_response(now(), now() > late_at)
+            if method.is_write:
+                self.working_at = now()
+        elif now() > late_at:
+            self.patience.on_timeout(now())
+        return response
 
     async def local_address(self) -> str:
         """Returns the local IP address that is used to reach the first routable node."""
@@ -112,6 +171,9 @@ class Nodes:
                     log.debug("cannot list the members: %s", error)
             await wait_for(self._failed_over, _MEMBERS_INTERVAL_S)
 
+    def _new_node(self, endpoint: Endpoint, cluster_id: str = "") -> Node:
+        return Node(endpoint, self._tls, self._token, self._known_cluster, lambda: len(self) == 1, cluster_id)
+
     def _prefetch_names(self) -> None:
         """Looks up all host names in the background, so that a failover doesn't depend on DNS."""
         for node in self._nodes:
@@ -119,8 +181,7 @@ class Nodes:
                 node.name.refresh()
 
     async def _update_members(self, source: Node) -> None:
-        request = pb.ListMembersRequest(local=True)
-        response = await source.call(LIST_MEMBERS, request, _MEMBERS_TIMEOUT_S)
+        response = await source.call(LIST_MEMBERS, pb.ListMembersRequest(local=True), self.patience.seconds(now()))
         # The members of the wrong cluster would keep the client there after DNS has been corrected.
         if self._known_cluster.is_in_doubt and any(node.name for node in self._nodes if not node.cluster_id):
             return
@@ -139,21 +200,28 @@ class Nodes:
                 node.disconnect()
         if self.current not in self._nodes:
             self.current = self._nodes[0]
-        for endpoint in members:
-            # An advertised address must not turn TLS off, or point to a local socket.
-            if endpoint.scheme != source.endpoint.scheme or any(node.endpoint == endpoint for node in self._nodes):
-                continue
-            node = Node(endpoint, self._tls, self._token, self._known_cluster, cluster_id)
-            try:
-                # The name may not resolve on this host, or may point to another cluster.
-                await node.call(LIST_MEMBERS, request, _MEMBERS_TIMEOUT_S)
-                self._nodes.append(node)
-                log.debug("learned a member: %s", endpoint)
-            except Error as error:
-                log.debug("ignoring a member: %s", error)
-            finally:
-                node.disconnect()
+        unknown = set(members) - {node.endpoint for node in self._nodes}
+        # An advertised address must not turn TLS off, or point to a local socket.
+        candidates = [self._new_node(it, cluster_id) for it in unknown if it.scheme == source.endpoint.scheme]
+        await asyncio.gather(*map(self._add_if_reachable, candidates))
+
+    async def _add_if_reachable(self, node: Node) -> None:
+        """The name of a member may not resolve on this host, or may point to another cluster."""
+        try:
+            # The connection ends with this call, so the call must outlast a slow handshake.
+            await node.call(LIST_MEMBERS, pb.ListMembersRequest(local=True), SILENCE_MAX_S)
+            self._nodes.append(node)
+            log.debug("learned a member: %s", node.endpoint)
+        except Error as error:
+            log.debug("ignoring a member: %s", error)
+        finally:
+            node.disconnect()
 
     def disconnect(self) -> None:
         for node in self._nodes:
             node.disconnect()
+
+
+def _is_unconfirmed(response: object) -> bool:
+    results = response.results if isinstance(response, pb.RenewResponse) else []
+    return any(result.outcome == pb.RenewResult.UNCONFIRMED for result in results)

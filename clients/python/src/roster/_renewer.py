@@ -13,9 +13,10 @@ from dataclasses import dataclass
 
 from . import _api as pb
 from ._clock import backoff, now
-from ._errors import Error, RejectedError, SlowNodeError, UnavailableError
+from ._errors import Error, RejectedError, UnavailableError
 from ._node import RENEW, Node
 from ._nodes import Nodes
+from ._patience import renewal_late_s
 from ._tasks import log, spawn, wait_for
 
 _BATCH_MAX = 10_000
@@ -24,7 +25,7 @@ _SLEEP_MAX_S = 1.0
 _EXPIRY_MARGIN_S = 0.1
 _CLOCK_DRIFT = 0.01
 # Lets a node hold a renewal for 2 % of its TTL, so that many share a log entry. A retry is too urgent for that.
-BACKGROUND = {"roster-background": "true"}
+_BACKGROUND = {"roster-background": "true"}
 
 
 @dataclass(eq=False)
@@ -45,13 +46,11 @@ class Lease:
         return not self.has_ended and now() < self.sent_at + self.ttl_s * (1 - _CLOCK_DRIFT) - _EXPIRY_MARGIN_S
 
 
-def _response_timeout(ttl_s: float, is_slow: bool) -> float:
-    """Returns the time that a node takes to confirm a renewal or to give up, plus an allowance for the network."""
-    network_s = min(0.25, ttl_s / 10)
-    if is_slow:
-        return min(5.0, ttl_s / 2) + network_s
-    node_s = min(2.0, ttl_s / 4)
-    return node_s + max(node_s / 2, network_s)
+async def send_renewal(nodes: Nodes, node: Node, ids: list[int], ttl_s: float, is_urgent: bool) -> pb.RenewResponse:
+    request = pb.RenewRequest(lease_ids=ids)
+    timeout_s = nodes.patience.renewal_timeout_s(now(), ttl_s)
+    metadata = None if is_urgent else _BACKGROUND
+    return await nodes.attempt(node, RENEW, request, timeout_s, renewal_late_s(ttl_s), metadata)
 
 
 class Renewer:
@@ -90,7 +89,6 @@ class _Group:
         self._nodes = renewer.nodes
         self._ttl_s = ttl_s
         self._added = asyncio.Event()
-        self._is_slow = False
         self.task = spawn(self._run())
 
     def add(self, lease: Lease) -> None:
@@ -107,7 +105,6 @@ class _Group:
                 failures = 0
             except Error as error:
                 failures += 1
-                self._is_slow = isinstance(error, SlowNodeError)
                 self._nodes.fail_over(node, error)
                 if isinstance(error, RejectedError) and failures == 1:
                     log.warning("cannot renew leases: %s", error)
@@ -129,10 +126,9 @@ class _Group:
 
     async def _renew(self, node: Node, batch: list[Lease], is_retry: bool) -> None:
         sent_at = now()
-        request = pb.RenewRequest(lease_ids=[lease.id for lease in batch])
-        metadata = None if is_retry or not all(lease.is_valid() for lease in batch) else BACKGROUND
+        is_urgent = is_retry or not all(lease.is_valid() for lease in batch)
         try:
-            response = await node.call(RENEW, request, _response_timeout(self._ttl_s, self._is_slow), metadata)
+            response = await send_renewal(self._nodes, node, [lease.id for lease in batch], self._ttl_s, is_urgent)
         except RejectedError as error:
             if error.reason == "NOT_ALLOWED" and len(batch) > 1:
                 self._separate(batch)
@@ -142,7 +138,6 @@ class _Group:
             for lease in batch:
                 self._end(lease, error)
             return
-        self._is_slow = now() - sent_at > _response_timeout(self._ttl_s, is_slow=False) / 2
         results = {result.lease_id: result for result in response.results}
         is_confirmed = True
         for lease in batch:

@@ -6,7 +6,7 @@ which the node has sent it.
 
 import asyncio
 import itertools
-import math
+import time
 from collections.abc import Callable
 
 from . import _api as pb
@@ -43,12 +43,13 @@ class SharedWatches:
 class _Watch:
     """Ends with the first error of its receiver, its stream or its timer."""
 
-    def __init__(self, timeout_s: float, receive: Receive, timeout_error: Callable[[float], Error]) -> None:
+    def __init__(self, node: Node, generation: int, timeout_s: float, receive: Receive) -> None:
         self._loop = asyncio.get_running_loop()
         self.error: asyncio.Future[Error] = self._loop.create_future()
+        self._node = node
+        self._generation = generation
         self._receive = receive
-        self._timeout_error = timeout_error
-        self._timer = self._loop.call_later(timeout_s, self._time_out, timeout_s)
+        self._start_timer(time.monotonic(), timeout_s)
 
     def deliver(self, message: pb.WatchResponse, sent_at: float | None) -> None:
         if self.error.done():
@@ -59,7 +60,7 @@ class _Watch:
             self.fail(error)
         else:
             self._timer.cancel()
-            self._timer = self._loop.call_later(timeout_s, self._time_out, timeout_s)
+            self._start_timer(time.monotonic(), timeout_s)
 
     def fail(self, error: Error) -> None:
         if not self.error.done():
@@ -68,9 +69,15 @@ class _Watch:
     def close(self) -> None:
         self._timer.cancel()
 
-    def _time_out(self, timeout_s: float) -> None:
-        if not self.error.done():
-            self.fail(self._timeout_error(timeout_s))
+    def _start_timer(self, since: float, timeout_s: float) -> None:
+        self._timer = self._loop.call_later(since + timeout_s - time.monotonic(), self._time_out, since, timeout_s)
+
+    def _time_out(self, since: float, timeout_s: float) -> None:
+        # On a slow link, a large message can take longer than any timeout.
+        if (receiving_at := self._node.receiving_at()) > since:
+            self._start_timer(receiving_at, timeout_s)
+        elif not self.error.done():
+            self.fail(self._node.give_up(self._generation, since))
 
 
 class _Stream:
@@ -102,7 +109,7 @@ class _Stream:
 
     async def watch(self, request: pb.ResumeWatch, timeout_s: float, receive: Receive) -> None:
         watch_id = request.create.watch_id = next(self._ids)
-        watch = self._watches[watch_id] = _Watch(timeout_s, receive, self._on_timeout)
+        watch = self._watches[watch_id] = _Watch(self.node, self._generation, timeout_s, receive)
         self._open_ids.add(watch_id)
         self._requests.put_nowait(pb.WatchManyRequest(resume=request))
         try:
@@ -115,7 +122,7 @@ class _Stream:
     async def _run(self) -> None:
         error: Error = UnavailableError(f"{self.node.endpoint} closed the watch")
         try:
-            await self.node.stream(WATCH_MANY, self._next_request, math.inf, self._dispatch)
+            await self.node.stream(WATCH_MANY, self._next_request, self._dispatch)
         except Error as cause:
             error = cause
         for watch in self._watches.values():
@@ -125,12 +132,12 @@ class _Stream:
         request = await self._requests.get()
         return pb.WatchManyRequest(share_progress=self._clock.request(now())) if request is None else request
 
-    def _dispatch(self, message: pb.WatchResponse) -> float:
+    def _dispatch(self, message: pb.WatchResponse) -> None:
         if message.kind == pb.WatchResponse.CANCELED:
             self._open_ids.discard(message.watch_id)
             if watch := self._watches.get(message.watch_id):
                 watch.fail(self.node.error_of(message.status, self._secret))
-            return math.inf
+            return
         received_at = now()
         sent_at = self._clock.read(message.clock, received_at)
         if self._clock.restart_if_behind(message.clock, received_at):
@@ -138,7 +145,3 @@ class _Stream:
         for watch_id in message.watch_ids or [message.watch_id]:
             if watch := self._watches.get(watch_id):
                 watch.deliver(message, sent_at)
-        return math.inf
-
-    def _on_timeout(self, timeout_s: float) -> Error:
-        return self.node.give_up(self._generation, timeout_s)

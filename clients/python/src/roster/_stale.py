@@ -46,12 +46,17 @@ def current_at(sent_at: float, header: pb.Header) -> float | None:
     return sent_at - age_s if math.isfinite(age_s) else None
 
 
-async def read_stale(nodes: Nodes, read: Callable[[Node], Awaitable[S]], limit_s: float, has_cache: bool) -> S | None:
+async def read_stale(
+    nodes: Nodes, read: Callable[[Node], Awaitable[S]], started_at: float, limit_s: float, has_cache: bool
+) -> S | None:
     """Returns the newest usable result for a caller that waits for `limit_s`. Asks all nodes at once, because most of
-    them may hang. With a cache to fall back on, it asks each node only once."""
+    them may hang. With a cache to fall back on, it asks each node only once.
+
+    A cluster that has worked after `started_at` is merely busy, so it gets no further reads.
+    """
 
     async def ask(node: Node) -> S | None:
-        while True:
+        while nodes.working_at < started_at:
             try:
                 stale = await read(node)
                 # A node that doesn't know its age may have just started with an empty disk.
@@ -59,9 +64,11 @@ async def read_stale(nodes: Nodes, read: Callable[[Node], Awaitable[S]], limit_s
                     return stale
             except Error as error:
                 log.debug("cannot read a node's stale state: %s", error)
+                nodes.record_error(error, is_late=False)
             if has_cache:
-                return None
+                break
             await asyncio.sleep(_RETRY_DELAY_S)
+        return None
 
     pending = {spawn(ask(node)) for node in nodes}
     try:

@@ -5,7 +5,6 @@ broken stream need no handling of their own. While a watch is quiet, regular rea
 """
 
 import asyncio
-import math
 from collections.abc import Callable
 
 from .. import _api as pb
@@ -54,16 +53,15 @@ def _version(read: pb.EtcdRangeResponse) -> tuple[int, int]:
 
 
 async def _watch(node: Node, key: bytes, start_revision: int, woken: asyncio.Event) -> None:
-    def receive(response: pb.EtcdWatchResponse) -> float:
+    def receive(response: pb.EtcdWatchResponse) -> None:
         if response.events or response.compact_revision:
             woken.set()
         elif response.canceled:
             raise Error(f"{node.endpoint} canceled the watch: {response.cancel_reason}")
-        return math.inf
 
     request = pb.EtcdWatchRequest(create_request=pb.EtcdWatchCreateRequest(key=key, start_revision=start_revision))
     try:
-        await node.stream(WATCH, request, math.inf, receive)
+        await node.stream(WATCH, request, receive)
     except Error as error:
         log.debug("cannot watch a key: %s", error)
     await asyncio.sleep(_REOPEN_DELAY_S * jitter.uniform(0.5, 1.0))

@@ -47,7 +47,7 @@ async def read_first(
     latest.add_done_callback(lambda _: settled.set())
     try:
         await wait_for(settled, timeout_s / 2)
-        stale = None if latest.done() else await _race(latest, nodes, key, timeout_s, has_cache=cached is not None)
+        stale = None if latest.done() else await _race(latest, nodes, key, sent_at, timeout_s, cached is not None)
         if stale is None:
             await settled.wait()
         cause: Error = errors[-1] if errors else nodes.no_response()
@@ -72,10 +72,15 @@ async def read_first(
 
 
 async def _race(
-    latest: asyncio.Task[pb.EtcdRangeResponse], nodes: Nodes, key: bytes, timeout_s: float, has_cache: bool
+    latest: asyncio.Task[pb.EtcdRangeResponse],
+    nodes: Nodes,
+    key: bytes,
+    sent_at: float,
+    timeout_s: float,
+    has_cache: bool,
 ) -> _StaleValue | None:
     """Returns a stale value if one arrives before the linearizable read has ended."""
-    reading = spawn(read_stale(nodes, partial(_read_value, key, timeout_s), timeout_s, has_cache))
+    reading = spawn(read_stale(nodes, partial(_read_value, key, timeout_s), sent_at, timeout_s, has_cache))
     try:
         await asyncio.wait([latest, reading], return_when=asyncio.FIRST_COMPLETED)
         return reading.result() if reading.done() else None

@@ -6,9 +6,8 @@ from collections.abc import Callable
 
 from .. import _api as pb
 from .._clock import backoff, now
-from .._errors import Error, SlowNodeError, UnavailableError
-from .._node import RENEW
-from .._renewer import _CLOCK_DRIFT, _EXPIRY_MARGIN_S, _SLEEP_MAX_S, BACKGROUND, _response_timeout
+from .._errors import Error, UnavailableError
+from .._renewer import _CLOCK_DRIFT, _EXPIRY_MARGIN_S, _SLEEP_MAX_S, send_renewal
 from .client import KeyClient
 from .errors import LockLostError
 from .methods import GRANT_LEASE
@@ -46,27 +45,22 @@ class LockLease:
     async def keep_alive(self, client: KeyClient, before_extending: Callable[[], None]) -> None:
         """Renews the lease, and returns once it has ended. Raises an error if it can't be renewed any more."""
         failures = 0
-        is_slow = False
-        request = pb.RenewRequest(lease_ids=[self.id])
         while True:
             await self.wait_until_remaining(self.ttl_s * 2 / 3)
             node = client.nodes.current
             sent_at = now()
-            metadata = None if failures else BACKGROUND
             try:
-                response = await node.call(RENEW, request, _response_timeout(self.ttl_s, is_slow), metadata)
+                response = await send_renewal(client.nodes, node, [self.id], self.ttl_s, is_urgent=failures > 0)
                 if not self._is_renewed(response):
                     return
             except Error as error:
                 if not client.nodes.is_temporary(error, has_succeeded=True):
                     raise
                 failures += 1
-                is_slow = isinstance(error, SlowNodeError)
                 client.nodes.fail_over(node, error)
                 await asyncio.sleep(backoff(failures, len(client.nodes), min(1.0, self.ttl_s / 10)))
             else:
                 failures = 0
-                is_slow = now() - sent_at > _response_timeout(self.ttl_s, is_slow=False) / 2
                 before_extending()
                 self._sent_at = sent_at
 
