@@ -34,7 +34,7 @@ func (all *nodes) detectAddress(ctx context.Context) (string, error) {
 }
 
 func (n *node) sourceAddress(ctx context.Context) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
+	ctx, cancel := context.WithTimeout(ctx, patienceMin)
 	defer cancel()
 	addresses, err := n.addresses(ctx)
 	// Services more often listen on IPv4 only than on IPv6 only.

@@ -14,18 +14,14 @@ import (
 
 const (
 	// An address has this long to accept a connection if there are others to try.
-	addressTimeout = 500 * time.Millisecond
-	// Newer versions of net/http let a dial outlive its request, so it needs a limit of its own.
-	dialTimeout        = 30 * time.Second
+	addressTimeout     = 500 * time.Millisecond
 	followNameInterval = 500 * time.Millisecond
 	// A connection follows its host name for this long after an error. This exceeds every backoff.
 	followAfterError = 3 * time.Second
 )
 
 // dial opens a connection to the node, with TLS if it needs that.
-func (n *node) dial(ctx context.Context, _, _ string) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
-	defer cancel()
+func (n *node) dial(ctx context.Context) (net.Conn, error) {
 	conn, err := n.connect(ctx)
 	if err != nil {
 		return nil, err
@@ -63,7 +59,8 @@ func (n *node) connect(ctx context.Context) (conn net.Conn, err error) {
 	}
 	addresses, err := n.addresses(ctx)
 	for i, address := range addresses {
-		var dialer net.Dialer
+		// The kernel accepts connections even for a busy node, so this needs less time than the handshake.
+		dialer := net.Dialer{Timeout: n.all.patience.at(now())}
 		if i < len(addresses)-1 {
 			dialer.Timeout = addressTimeout
 		}
@@ -83,9 +80,7 @@ func (n *node) connect(ctx context.Context) (conn net.Conn, err error) {
 
 // checkCluster fails unless a new connection leads to the expected cluster, so that no write reaches another one.
 func (n *node) checkCluster(ctx context.Context, conn net.Conn, expected string) error {
-	deadline, _ := ctx.Deadline()
-	conn.SetDeadline(deadline)
-	defer conn.SetDeadline(time.Time{})
+	defer closeOnCancel(ctx, conn)()
 	message, err := n.newRequest(ctx, listMembers, n.all.credentials.token(0), n.needsAddressAsHost.Load())
 	if err != nil {
 		return err

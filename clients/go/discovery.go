@@ -51,7 +51,7 @@ func (c *Client) Discover(ctx context.Context, service string, options DiscoverO
 	}
 	start := newStartup(d, observe.From(ctx))
 	_, listed := d.view.read()
-	follower := &follower{nodes: c.nodes, selector: d.selector, view: d.view, turn: c.turns.join(), onError: start.onError}
+	follower := &follower{nodes: c.nodes, selector: d.selector, view: d.view, turn: c.turns.join(), start: start}
 	tasks := []func(context.Context){follower.run}
 	if options.CacheFile != "" {
 		var cache *cacheFile

@@ -5,14 +5,8 @@ import (
 	"time"
 )
 
-const (
-	// An outdated node gets less patience than a silent one.
-	nodeAgeMax = 8 * time.Second
-	// A stream is healthy while its messages are at most this far apart, and this old.
-	healthyDelay = 1500 * time.Millisecond
-	// A stream must be healthy for this long before earlier failures are forgotten.
-	stableTime = 2 * time.Second
-)
+// A watch must work for this long before earlier failures are forgotten.
+const stableTime = 2 * time.Second
 
 // event is a message of a watch.
 type event struct {
@@ -40,55 +34,68 @@ func (e *event) isStep() bool { return e.Kind == "SNAPSHOT" || e.Kind == "CHANGE
 
 // follower keeps a view up to date, on one node after another.
 //
-// It lists before each watch, because only a linearizable list shows which cluster and history are the current ones.
+// It resumes a watch from its position. Only if a node has another history does it list again, because only a
+// linearizable list shows which cluster and history are the current ones.
 type follower struct {
 	nodes    *nodes
 	selector selector
 	view     *view
 	turn     turn
-	onError  func(err error, failures int)
+	start    *startup
 
 	list         *listing
-	positionedAt time.Time
-	tried        attempts
+	positionedAt time.Time // The time at which the position first arrived.
+	failures     int
+	// The outage of a datacenter says nothing about the nodes, so the age of its watch has a patience of its own.
+	datacenterPatience patience
 }
 
 // run even retries rejections, because the alternative is a frozen list.
 func (f *follower) run(ctx context.Context) {
-	for {
-		n, err := f.loadInTurn(ctx)
+	for needsList := true; ; {
+		var err error
+		n := f.nodes.current()
+		if needsList {
+			n, err = f.loadInTurn(ctx)
+		}
 		if err == nil {
-			err = f.watch(ctx, n)
+			err = f.watch(ctx, n, needsList)
+			needsList = Reason(err) == "OTHER_CLUSTER" || Reason(err) == "REVISION_IN_FUTURE"
 		}
 		if ctx.Err() != nil {
 			return
 		}
-		f.tried.add(err)
-		f.onError(err, f.tried.failures)
+		f.failures++
+		f.start.onError(err, f.failures)
 		f.nodes.failOver(n)
-		sleep(ctx, f.tried.backoff(f.nodes.count(), backoffMax), nil)
+		sleep(ctx, f.nodes.sharePause(f.nodes.pause(f.failures, err)), nil)
 	}
 }
 
-func (f *follower) patience() time.Duration { return f.tried.patience(f.nodes.count()) }
-
-// loadInTurn chooses the node after the wait, because the previous follower may have failed over. The first list has a
-// caller with a deadline, so it doesn't wait.
+// loadInTurn chooses the node after the wait, because the previous follower may have failed over.
 func (f *follower) loadInTurn(ctx context.Context) (*node, error) {
-	if f.list != nil {
-		select {
-		case f.turn <- struct{}{}:
-			defer func() { <-f.turn }()
-		case <-ctx.Done():
-			return nil, ctx.Err()
-		}
+	var urgent <-chan struct{}
+	if f.list == nil {
+		urgent = f.start.urgent
+	}
+	select {
+	case f.turn <- struct{}{}:
+		defer func() { <-f.turn }()
+	case <-urgent:
+	case <-ctx.Done():
+		return nil, ctx.Err()
 	}
 	n := f.nodes.current()
-	return n, f.load(ctx, n)
+	err := f.load(ctx, n)
+	if err != nil && ctx.Err() == nil {
+		// This must precede the next follower's turn.
+		f.nodes.failOver(n)
+	}
+	return n, err
 }
 
 func (f *follower) load(ctx context.Context, n *node) error {
-	list, err := f.selector.list(ctx, n, false, f.patience())
+	list, err := f.selector.list(ctx, n, false)
 	if err != nil {
 		return err
 	}
@@ -113,22 +120,23 @@ func (f *follower) load(ctx context.Context, n *node) error {
 // stream is the state of one watch.
 type stream struct {
 	*follower
-	node                               *node
-	step                               []*event
-	openedAt, receivedAt, healthySince time.Time
+	node     *node
+	step     []*event
+	openedAt time.Time
 }
 
-func (f *follower) watch(ctx context.Context, n *node) error {
+func (f *follower) watch(ctx context.Context, n *node, hasListed bool) error {
 	s := &stream{follower: f, node: n, openedAt: now()}
 	receive := func(message *event) error {
 		if message.Reset.Reason == "OTHER_CLUSTER" && message.Datacenter == "" {
-			// Only a linearizable list shows which cluster is the current one.
-			return newError(unavailable, "%s belongs to another cluster", n.endpoint)
+			err := newError(unavailable, "%s belongs to another cluster", n.endpoint)
+			err.reason = message.Reset.Reason
+			return err
 		}
 		s.receive(message)
-		return s.checkHealth(message.Header)
+		return s.checkAge(message.Header)
 	}
-	return n.shared.watch(ctx, f.selector.message(), newCursor(f.list.position, f.positionedAt), f.patience, receive)
+	return n.shared.watch(ctx, f.selector.message(), newCursor(f.list.position, f.positionedAt), hasListed, receive)
 }
 
 func (s *stream) receive(message *event) {
@@ -142,7 +150,10 @@ func (s *stream) receive(message *event) {
 		}
 	}
 	if len(s.step) == 0 && message.Position != nil {
-		s.list.position, s.positionedAt = *message.Position, now()
+		// A message may have waited unread, so one that repeats the position must not make it look recent.
+		if message.isStep() || *message.Position != s.list.position {
+			s.list.position, s.positionedAt = *message.Position, now()
+		}
 		if message.currentAt.After(s.list.currentAt) {
 			s.list.currentAt = message.currentAt
 			s.view.confirm(message.currentAt)
@@ -172,20 +183,23 @@ func (s *stream) applyStep() {
 	s.view.replace(newSnapshot(s.list, true))
 }
 
-func (s *stream) checkHealth(h header) error {
+func (s *stream) checkAge(h header) error {
 	age, known := h.age()
-	limit := lesser(s.patience(), nodeAgeMax)
-	// Leaving within a step would waste it. If all nodes have an old mirror, leaving at once would list without a pause.
-	mayLeave := len(s.step) == 0 && since(s.openedAt) >= limit/2
+	patience := &s.nodes.patience
+	if s.selector.Datacenter != "" {
+		patience = &s.datacenterPatience
+	}
+	watchedFor := since(s.openedAt)
+	limit := ageLimit(patience.forWait(now().Add(-lesser(age, watchedFor)), now()))
+	// Leaving within a step would waste it. If all nodes are old, leaving at once would reconnect without a pause.
+	mayLeave := len(s.step) == 0 && watchedFor >= limit/2
 	if mayLeave && (!known || age > limit) {
+		patience.onTimeout(now())
 		return newError(slow, "the state of %s is outdated", s.node.endpoint)
 	}
-	if len(s.step) > 0 || !known || age > healthyDelay || since(s.receivedAt) > healthyDelay {
-		s.healthySince = now()
-	}
-	s.receivedAt = now()
-	if since(s.healthySince) >= stableTime {
-		s.tried = attempts{}
+	patience.onResponse(now(), !known || age > lateAfter)
+	if watchedFor >= stableTime {
+		s.failures = 0
 	}
 	return nil
 }

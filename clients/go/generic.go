@@ -37,6 +37,12 @@ func filter[T any](items []T, keep func(T) bool) (kept []T) {
 	return kept
 }
 
+func pop[T any](items *[]T) T {
+	last := (*items)[len(*items)-1]
+	*items = (*items)[:len(*items)-1]
+	return last
+}
+
 func sortedKeys[T any](items map[string]T) []string {
 	keys := make([]string, 0, len(items))
 	for key := range items {

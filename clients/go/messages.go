@@ -18,6 +18,7 @@ type request struct {
 	method, path string
 	header       http.Header
 	body         any
+	onSend       func() // If set, it runs just before the request is written to a connection.
 }
 
 // rpc returns the request for a unary method, such as "Registry/List".

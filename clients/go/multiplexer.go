@@ -4,8 +4,6 @@ import (
 	"context"
 	"sync"
 	"time"
-
-	"roster.invalid/roster/internal/choose"
 )
 
 const (
@@ -14,7 +12,7 @@ const (
 	selectorUnitBytes = 1024
 
 	// New subscriptions within this time share a stream.
-	openingInterval = 10 * time.Millisecond
+	openingDelay = 20 * time.Millisecond
 	// A merge waits until the subscriptions haven't changed for quietTime, but no longer than mergeDelayMax.
 	quietTime     = 250 * time.Millisecond
 	mergeDelayMax = 5 * time.Second
@@ -39,10 +37,10 @@ type multiplexer struct {
 	mu         sync.Mutex
 	hasRoom    sync.Cond // Signals that a subscription has read its messages, or has ended.
 	isRunning  bool
+	lists      int             // The number of lists in progress on the node.
 	waiting    []*subscription // Those that have no stream yet.
 	streams    []*sharedStream
-	mayOpenAt  time.Time
-	changedAt  time.Time // The last start or end of a subscription.
+	changedAt  time.Time // The last start or end of a subscription, or end of a list.
 	untidyAt   time.Time // The time since which a merge is needed, or zero.
 	mayMergeAt time.Time
 	merges     int // The number of merges since none was needed.
@@ -54,6 +52,20 @@ func newMultiplexer(n *node) *multiplexer {
 	m := &multiplexer{node: n, wake: make(chan struct{}, 1)}
 	m.hasRoom.L = &m.mu
 	return m
+}
+
+// expectSubscription delays new streams until done is called at the end of a list.
+func (m *multiplexer) expectSubscription() (done func()) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.lists++
+	return func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.lists--
+		m.changedAt = now()
+		notify(m.wake)
+	}
 }
 
 func (m *multiplexer) subscribe(sub *subscription) {
@@ -97,15 +109,32 @@ func (m *multiplexer) run() {
 func (m *multiplexer) plan() time.Duration {
 	isHandingOver := m.expireReplacements()
 	switch {
-	case len(m.waiting) > 0 && now().Before(m.mayOpenAt):
-		return -since(m.mayOpenAt)
 	case len(m.waiting) > 0:
+		if delay := m.untilOpening(); delay > 0 {
+			return delay
+		}
 		m.openForWaiting()
 		return 0
 	case isHandingOver:
 		return quietTime
 	}
 	return m.planMerge()
+}
+
+// untilOpening returns the time for which the waiting subscriptions wait for others. Each stream uses up a connection,
+// so the discoveries of a program's start share one. A watch that resumes is already late, and hardly waits.
+func (m *multiplexer) untilOpening() time.Duration {
+	waited := since(m.waiting[0].startedAt)
+	for _, sub := range m.waiting {
+		if !sub.hasListed {
+			return openingDelay - waited
+		}
+	}
+	remaining := m.node.all.patience.at(now())/2 - waited
+	if m.lists > 0 {
+		return remaining
+	}
+	return lesser(remaining, openingDelay-since(m.changedAt))
 }
 
 // expireReplacements gives up those that take too long, and reports whether others remain.
@@ -131,9 +160,12 @@ func (m *multiplexer) openForWaiting() {
 	}
 	subs := cloneSlice(m.waiting[:count])
 	m.waiting = cloneSlice(m.waiting[count:])
+	for _, sub := range subs {
+		sub.startedAt = now()
+		notify(sub.wake)
+	}
 	settled := filter(m.streams, (*sharedStream).isSettled)
 	m.open(subs, chooseAbsorbed(m.describe(settled), size))
-	m.mayOpenAt = now().Add(openingInterval)
 }
 
 func (m *multiplexer) planMerge() time.Duration {
@@ -165,9 +197,8 @@ func (m *multiplexer) planMerge() time.Duration {
 	}
 	m.open(nil, sources)
 	// If a merge is still needed after this one, the node has probably refused it.
-	backoff := lesser(quietTime<<lesser(m.merges, 10), mergeBackoffMax) / 2
-	backoff += time.Duration(choose.Below(int(backoff/time.Millisecond))) * time.Millisecond
-	m.mayMergeAt = now().Add(backoff + time.Duration(size)*mergePausePerWatch)
+	half := lesser(quietTime<<lesser(m.merges, 10), mergeBackoffMax) / 2
+	m.mayMergeAt = now().Add(half + randomPart(half) + time.Duration(size)*mergePausePerWatch)
 	m.untidyAt, m.merges = time.Time{}, m.merges+1
 	return 0
 }

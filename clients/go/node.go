@@ -5,30 +5,30 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"strings"
 	"sync/atomic"
 	"time"
 )
 
 const (
-	messageMaxBytes    = 64 << 20
-	errorMaxBytes      = 1 << 20
-	idleConnectionsMax = 16
-	idleTimeout        = 90 * time.Second
+	messageMaxBytes = 64 << 20
+	errorMaxBytes   = 1 << 20
 )
 
 var acceptEvents = http.Header{"Accept": {"text/event-stream"}}
 
-// node calls one node over HTTP/1.1. Each call has a connection to itself, which a timeout closes.
+// node calls one node over HTTP/1.1. Each call has a connection to itself.
 type node struct {
 	all       *nodes
 	endpoint  endpoint
 	name      *hostName // Nil unless the endpoint has a host name.
 	clusterID string    // Set for a learned member, whose address may later belong to an unrelated cluster.
-	transport *http.Transport
+	pool      *pool
 	shared    *multiplexer
 
 	failedAt           atomic.Pointer[time.Time]
@@ -40,29 +40,46 @@ func newNode(all *nodes, at endpoint, clusterID string) *node {
 	if at.scheme != "unix" && net.ParseIP(at.host) == nil {
 		n.name = &hostName{host: at.host}
 	}
-	n.transport = &http.Transport{
-		DialContext:         n.dial,
-		DialTLSContext:      n.dial,
-		MaxIdleConnsPerHost: idleConnectionsMax,
-		IdleConnTimeout:     idleTimeout,
-	}
-	n.shared = newMultiplexer(n)
+	n.pool, n.shared = newPool(all.ctx, n.dial), newMultiplexer(n)
 	return n
 }
 
-// call makes one attempt of a unary call.
+// attempt makes one attempt of a unary call with the client's patience, and adjusts that.
+func (n *node) attempt(ctx context.Context, req request, result response) error {
+	sentAt := now()
+	err := n.call(ctx, req, n.all.patience.at(sentAt), result)
+	n.all.observe(ctx, err, since(sentAt) > lateAfter)
+	return err
+}
+
+// call waits for the response to a unary request. If it gives up, the request runs on to save its connection.
 func (n *node) call(ctx context.Context, req request, timeout time.Duration, result response) error {
 	attempt, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	body, err := n.open(attempt, req)
-	if err == nil {
-		defer body.Close()
-		var data []byte
-		if data, err = io.ReadAll(io.LimitReader(body, messageMaxBytes)); err == nil {
-			err = n.decode(data, result)
+	var data []byte
+	done := make(chan error, 1)
+	go func() {
+		body, err := n.open(attempt, req)
+		if err == nil {
+			data, err = io.ReadAll(io.LimitReader(body, messageMaxBytes))
+			body.Close()
 		}
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		if err == nil {
+			return n.decode(data, result)
+		}
+		if attempt.Err() == nil {
+			return n.explain(err)
+		}
+	case <-attempt.Done():
 	}
-	return n.explain(ctx, attempt, timeout, err)
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	return n.giveUp(timeout)
 }
 
 type observedReader struct {
@@ -138,11 +155,10 @@ func (n *node) open(ctx context.Context, req request) (io.ReadCloser, error) {
 }
 
 func (n *node) send(ctx context.Context, req request, token string, byAddress bool) (io.ReadCloser, error) {
-	message, err := n.newRequest(ctx, req, token, byAddress)
-	if err != nil {
-		return nil, err
+	response, err := n.roundTrip(ctx, req, token, byAddress)
+	for err == errClosedWhileIdle {
+		response, err = n.roundTrip(ctx, req, token, byAddress)
 	}
-	response, err := n.transport.RoundTrip(message)
 	if err != nil {
 		return nil, err
 	}
@@ -157,6 +173,22 @@ func (n *node) send(ctx context.Context, req request, token string, byAddress bo
 	return nil, n.parseError(response.StatusCode, data, token)
 }
 
+func (n *node) roundTrip(ctx context.Context, req request, token string, byAddress bool) (*http.Response, error) {
+	conn, err := n.pool.take(ctx)
+	if err != nil {
+		return nil, err
+	}
+	message, err := n.newRequest(ctx, req, token, byAddress)
+	if err != nil {
+		n.pool.release(conn, true)
+		return nil, err
+	}
+	if req.onSend != nil {
+		req.onSend()
+	}
+	return conn.roundTrip(message)
+}
+
 func (n *node) newRequest(ctx context.Context, req request, token string, byAddress bool) (*http.Request, error) {
 	var body bytes.Buffer
 	if req.body != nil {
@@ -168,8 +200,14 @@ func (n *node) newRequest(ctx context.Context, req request, token string, byAddr
 	if err != nil {
 		return nil, err
 	}
-	// An empty key isn't sent, but lets net/http repeat a request if the node has closed an idle connection.
-	message.Header = http.Header{"Content-Type": {"application/json"}, "Idempotency-Key": nil}
+	message.Header.Set("Content-Type", "application/json")
+	if deadline, ok := ctx.Deadline(); ok {
+		leftMs := time.Until(deadline).Milliseconds()
+		if leftMs < 1 {
+			leftMs = 1
+		}
+		message.Header.Set("Connect-Timeout-Ms", fmt.Sprint(leftMs))
+	}
 	for name, values := range req.header {
 		message.Header[name] = values
 	}
@@ -202,7 +240,10 @@ func (n *node) parseError(status int, data []byte, sentToken string) error {
 		return err
 	}
 	err := newError(rejected, "%s: %s", body.Reason, body.Message)
-	err.reason = body.Reason
+	if err.reason = body.Reason; err.reason == "OVERLOADED" {
+		n.all.patience.onTimeout(failedAt)
+		n.all.markWorking()
+	}
 	err.incarnation, _ = body.Details.Metadata.Incarnation.Int64()
 	hasNewToken := isAboutToken(err) && n.all.credentials.token(0) != sentToken
 	if contains(temporaryCodes, strings.ToUpper(body.Code)) || body.Reason == "FORMAT_NOT_ACTIVE" || hasNewToken {
@@ -217,20 +258,23 @@ func isAboutToken(err error) bool {
 	return Reason(err) == "TOKEN_INVALID" || Reason(err) == "NOT_ALLOWED"
 }
 
-// explain converts an error of net/http.
-func (n *node) explain(ctx, attempt context.Context, timeout time.Duration, err error) error {
-	if _, isConverted := err.(*callError); err == nil || isConverted {
+// explain converts the error of a connection.
+func (n *node) explain(err error) error {
+	if _, isConverted := err.(*callError); isConverted {
 		return err
 	}
-	if ctx.Err() == nil && attempt.Err() != nil {
-		return n.giveUp(timeout)
+	kind := unreachable
+	if os.IsTimeout(err) {
+		kind = slow
 	}
-	return newError(unreachable, "connection to %s failed: %w", n.endpoint, err)
+	return newError(kind, "connection to %s failed: %w", n.endpoint, err)
 }
 
 // giveUp returns the error for a node that has been silent for too long.
 func (n *node) giveUp(timeout time.Duration) error {
-	// The idle connections may be dead too, and TCP would take minutes to notice.
-	n.transport.CloseIdleConnections()
+	// A single endpoint may be a load balancer, where only a new connection leads to another node.
+	if n.all.count() == 1 {
+		n.pool.disconnect()
+	}
 	return newError(slow, "no response from %s within %s", n.endpoint, timeout)
 }

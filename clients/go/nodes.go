@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"roster.invalid/roster/internal/choose"
@@ -24,12 +25,15 @@ type nodes struct {
 	logf        func(format string, args ...any)
 	configured  []*node
 	known       knownCluster
+	patience    patience
+	workedAt    atomic.Pointer[time.Time]
 	failedOver  chan struct{}
 	learning    sync.Once
 
 	mu       sync.Mutex
 	members  []*node // The configured nodes, followed by the learned ones. It is replaced, never changed.
 	selected *node
+	resumeAt time.Time // The end of the followers' current pause.
 }
 
 func newNodes(ctx context.Context, endpoints []endpoint, credentials *credentials, logf func(string, ...any)) *nodes {
@@ -77,14 +81,60 @@ func (all *nodes) failOver(failed *node) {
 	for i, n := range all.members {
 		if n == failed && n == all.selected {
 			all.selected = all.members[(i+1)%len(all.members)]
-			notify(all.failedOver)
+			// Slowness is no sign that the members have changed.
+			if all.patience.at(now()) == patienceMin {
+				notify(all.failedOver)
+			}
 		}
 	}
 }
 
+// observe adjusts the patience to the result of a wait, unless the caller has ended it.
+func (all *nodes) observe(ctx context.Context, err error, isLate bool) {
+	switch {
+	case ctx.Err() != nil:
+	case !isTemporary(err):
+		all.patience.onResponse(now(), isLate)
+	case isLate:
+		all.patience.onTimeout(now())
+	}
+}
+
+// markWorking records a sign that the cluster has a quorum or is only busy, so that a stale list would only add load.
+func (all *nodes) markWorking() {
+	at := now()
+	all.workedAt.Store(&at)
+}
+
+func (all *nodes) hasWorkedSince(t time.Time) bool {
+	at := all.workedAt.Load()
+	return at != nil && at.After(t)
+}
+
+// pause returns the delay before the next attempt of a call or a watch.
+func (all *nodes) pause(failures int, err error) time.Duration {
+	if limit := pauseMax(all.patience.at(now())); limit > 0 && Reason(err) == "OVERLOADED" {
+		return randomPart(limit)
+	}
+	return backoff(failures, all.count(), backoffMax)
+}
+
+// sharePause makes followers that fail together return together, so that they need only one stream.
+func (all *nodes) sharePause(pause time.Duration) time.Duration {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	if pause == 0 {
+		return 0
+	}
+	if all.resumeAt.Before(now()) {
+		all.resumeAt = now().Add(pause)
+	}
+	return -since(all.resumeAt)
+}
+
 func (all *nodes) disconnect() {
 	for _, n := range all.list() {
-		n.transport.CloseIdleConnections()
+		n.pool.disconnect()
 	}
 }
 
@@ -107,11 +157,10 @@ func (all *nodes) isCorrectable(err error) bool {
 
 // call repeats a call on one node after another, for as long as shouldRetry accepts its errors.
 func (all *nodes) call(ctx context.Context, req request, result response, shouldRetry func(error) bool) error {
-	var tried attempts
 	var last error
-	for {
+	for failures := 1; ; failures++ {
 		n := all.current()
-		err := n.call(ctx, req, tried.patience(all.count()), result)
+		err := n.attempt(ctx, req, result)
 		if err != nil && ctx.Err() != nil {
 			return gaveUp(ctx.Err(), all.cause(last))
 		}
@@ -119,9 +168,8 @@ func (all *nodes) call(ctx context.Context, req request, result response, should
 			return err
 		}
 		last = moreUseful(last, err)
-		tried.add(err)
 		all.failOver(n)
-		sleep(ctx, tried.backoff(all.count(), backoffMax), nil)
+		sleep(ctx, all.pause(failures, err), nil)
 	}
 }
 
@@ -150,7 +198,7 @@ func (all *nodes) updateMembers(source *node) {
 		envelope
 		Members []struct{ ClientAddress string }
 	}
-	if source.endpoint.scheme == "unix" || source.call(all.ctx, listMembers, attemptTimeout, &result) != nil {
+	if source.endpoint.scheme == "unix" || source.attempt(all.ctx, listMembers, &result) != nil {
 		return
 	}
 	for _, n := range all.configured {
@@ -175,7 +223,7 @@ func (all *nodes) updateMembers(source *node) {
 	defer all.mu.Unlock()
 	for _, n := range all.members {
 		if !contains(members, n) {
-			n.transport.CloseIdleConnections()
+			n.pool.disconnect()
 		}
 	}
 	all.members = members
@@ -190,8 +238,9 @@ func (all *nodes) reachableMember(at endpoint, clusterID string) *node {
 		return n
 	}
 	n := newNode(all, at, clusterID)
-	defer n.transport.CloseIdleConnections()
-	if n.call(all.ctx, listMembers, attemptTimeout, &envelope{}) != nil {
+	defer n.pool.disconnect()
+	// An address that this host can't reach must not raise the patience.
+	if n.call(all.ctx, listMembers, all.patience.at(now()), &envelope{}) != nil {
 		return nil
 	}
 	return n

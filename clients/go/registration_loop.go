@@ -155,7 +155,8 @@ func (r *Registration) register(ctx context.Context, incarnation int64, conditio
 	// Unlike the RPC, the REST route returns the details of FENCED as JSON.
 	key := wanted.Key
 	path := fmt.Sprintf("/v1/services/%s/%s?namespace=%s&ttl=%dms", key.Service, key.ID, key.Namespace, r.ttl.Milliseconds())
-	req := request{http.MethodPut, path + condition, http.Header{"Idempotency-Key": {newRequestID()}}, wanted}
+	req := request{method: http.MethodPut, path: path + condition, body: wanted}
+	req.header = http.Header{"Idempotency-Key": {newRequestID()}}
 	var result struct {
 		envelope
 		Instance record
@@ -165,6 +166,7 @@ func (r *Registration) register(ctx context.Context, incarnation int64, conditio
 	if err := r.client.nodes.call(ctx, req, &result, r.shouldRetry); err != nil {
 		return nil, err
 	}
+	r.client.nodes.markWorking()
 	l := &lease{id: result.Instance.LeaseID, clusterID: result.Header.ClusterID, ttl: r.ttl, ended: make(chan error, 1)}
 	l.sentAt.Store(&sentAt)
 
@@ -231,6 +233,9 @@ func (r *Registration) sendChanges(ctx context.Context, l *lease) error {
 			if err != nil && Reason(err) != "INVALID_FIELD" {
 				return err
 			}
+			if err == nil {
+				r.client.nodes.markWorking()
+			}
 			r.mu.Lock()
 			r.err = nil
 			r.finishChanges(1, result.Header.Revision, err)
@@ -268,6 +273,9 @@ func (r *Registration) deregister(sent *record, failure string, timeout time.Dur
 		body["failure"] = failure
 	}
 	err := r.client.nodes.call(ctx, rpc("Registry/Deregister", body), &envelope{}, shouldRetry)
+	if err == nil {
+		r.client.nodes.markWorking()
+	}
 	if Reason(err) == "FENCED" {
 		return nil
 	}

@@ -86,8 +86,7 @@ func (r *renewer) separate(batch []*lease) {
 }
 
 func (r *renewer) run(key groupKey) {
-	var tried attempts
-	isSlow := false
+	failures := 0
 	for r.ctx.Err() == nil {
 		batch, dueIn, exists := r.nextBatch(key)
 		if !exists {
@@ -100,19 +99,19 @@ func (r *renewer) run(key groupKey) {
 		}
 		n, sentAt := r.nodes.current(), now()
 		// A node may delay a background renewal briefly, to commit it with others.
-		isBackground := tried.failures == 0 && -dueIn < key.ttl/6
-		err := r.renew(n, batch, renewalTimeout(key.ttl, isSlow), isBackground)
+		isBackground := failures == 0 && -dueIn < key.ttl/6
+		err := r.renew(n, batch, renewalTimeout(r.nodes.patience.at(sentAt), key.ttl), isBackground)
+		r.nodes.observe(r.ctx, err, since(sentAt) > renewalLateAfter(key.ttl))
 		if err == nil {
-			tried, isSlow = attempts{}, since(sentAt) > renewalTimeout(key.ttl, false)/2
+			failures = 0
 			continue
 		}
-		if !isTemporary(err) && tried.failures == 0 {
+		if !isTemporary(err) && failures == 0 {
 			r.nodes.logf("roster: cannot renew leases: %v", err)
 		}
-		isSlow = details(err).kind == slow
-		tried.add(err)
+		failures++
 		r.nodes.failOver(n)
-		sleep(r.ctx, tried.backoff(r.nodes.count(), lesser(backoffMax, key.ttl/10)), nil)
+		sleep(r.ctx, backoff(failures, r.nodes.count(), lesser(backoffMax, key.ttl/10)), nil)
 	}
 }
 
@@ -133,14 +132,6 @@ func (r *renewer) nextBatch(key groupKey) (batch []*lease, dueIn time.Duration, 
 		}
 	}
 	return batch, dueIn, true
-}
-
-// renewalTimeout is the time that a node takes to confirm a renewal or to give up, plus some for the network.
-func renewalTimeout(ttl time.Duration, isSlow bool) time.Duration {
-	if isSlow {
-		return lesser(5*time.Second, ttl/2) + lesser(250*time.Millisecond, ttl/10)
-	}
-	return lesser(2*time.Second, ttl/4) * 3 / 2
 }
 
 type renewal struct {
@@ -191,6 +182,7 @@ func (r *renewer) renew(n *node, batch []*lease, timeout time.Duration, isBackgr
 			r.end(l, nil)
 		default:
 			l.sentAt.Store(&sentAt)
+			r.nodes.markWorking()
 		}
 	}
 	return err

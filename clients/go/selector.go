@@ -86,11 +86,12 @@ type listing struct {
 }
 
 // list reads all pages from one node.
-func (s selector) list(ctx context.Context, n *node, stale bool, timeout time.Duration) (*listing, error) {
+func (s selector) list(ctx context.Context, n *node, stale bool) (*listing, error) {
+	defer n.shared.expectSubscription()()
 	var all *listing
 	for token, sentAt := "", now(); all == nil || token != ""; {
 		var next page
-		err := n.call(ctx, s.listRequest(stale, token), timeout, &next)
+		err := n.attempt(ctx, s.listRequest(stale, token), &next)
 		if errors.Is(err, ErrRejected) && token != "" {
 			// The page has expired, so a new list can succeed.
 			err = newError(unavailable, "cannot continue the list: %v", err)

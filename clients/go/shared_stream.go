@@ -4,13 +4,9 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
-	"net/http/httptrace"
 	"sync/atomic"
 	"time"
-
-	"roster.invalid/roster/internal/choose"
 )
 
 // sharedStream is an event stream with a fixed set of watches. The multiplexer's mutex guards the fields after readAt.
@@ -41,7 +37,7 @@ type sharedWatch struct {
 func newSharedStream(m *multiplexer, subs []*subscription) (*sharedStream, request) {
 	openedAt := now()
 	s := &sharedStream{mux: m, openedAt: openedAt, watches: map[integer]*sharedWatch{}, running: len(subs)}
-	s.jitter = time.Duration(choose.Below(int(clockRestartJitter/time.Millisecond))) * time.Millisecond
+	s.jitter = randomPart(clockRestartJitter)
 	s.readAt.Store(&openedAt)
 	requests := []object{{"shareProgress": object{"seq": fmt.Sprint(clockSeq)}}}
 	for i, sub := range subs {
@@ -54,7 +50,7 @@ func newSharedStream(m *multiplexer, subs []*subscription) (*sharedStream, reque
 		s.watches[w.id] = w
 		requests = append(requests, w.resumeRequest())
 	}
-	return s, request{http.MethodPost, "/v1/watches", acceptEvents, object{"requests": requests}}
+	return s, request{http.MethodPost, "/v1/watches", acceptEvents, object{"requests": requests}, s.startClock}
 }
 
 func (w *sharedWatch) resumeRequest() object {
@@ -91,13 +87,19 @@ func (w *sharedWatch) fail(err error) {
 }
 
 func (s *sharedStream) run(ctx context.Context, req request) {
-	m := s.mux
-	body, err := m.node.open(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: s.startClock}), req)
+	m, waitingSince := s.mux, s.openedAt
+	receive := func(message *event) error {
+		m.node.all.observe(ctx, nil, since(waitingSince) > lateAfter)
+		defer func() { waitingSince = now() }()
+		return s.receive(message)
+	}
+	body, err := m.node.open(ctx, req)
 	if err == nil {
-		err = s.read(body)
+		err = m.node.readEvents(observedReader{body, s.onRead}, receive, s.onCanceled)
 		body.Close()
 	}
-	err = m.node.explain(ctx, ctx, 0, err)
+	err = m.node.explain(err)
+	m.node.all.observe(ctx, err, since(waitingSince) > lateAfter)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, w := range s.watches {
@@ -106,15 +108,11 @@ func (s *sharedStream) run(ctx context.Context, req request) {
 	m.hasRoom.Broadcast()
 }
 
-// startClock runs just before the request is written, and again if net/http repeats it.
-func (s *sharedStream) startClock(httptrace.GotConnInfo) {
+// startClock runs just before the request is written, and again if it is repeated.
+func (s *sharedStream) startClock() {
 	s.mux.mu.Lock()
 	defer s.mux.mu.Unlock()
 	s.clock.requestedAt = now()
-}
-
-func (s *sharedStream) read(body io.Reader) error {
-	return s.mux.node.readEvents(observedReader{body, s.onRead}, s.receive, s.onCanceled)
 }
 
 func (s *sharedStream) onRead() {

@@ -119,10 +119,8 @@ func TestBurstOfDiscoveriesEndsOnOneStream(t *testing.T) {
 	Eventually(t, "[]", openStreams(proxy))
 }
 
-func TestDiscoveriesTakeTurnsToListAgain(t *testing.T) {
+func TestConcurrentDiscoveriesTakeTurnsToList(t *testing.T) {
 	proxy := NewProxy(t)
-	discoveries := discoverMany(t, proxy, 16)
-	Eventually(t, "[16]", openStreams(proxy))
 	var running atomic.Int32
 	proxy.Intercept(func(path string, _ *string) int {
 		if strings.HasSuffix(path, "/List") {
@@ -130,15 +128,30 @@ func TestDiscoveriesTakeTurnsToListAgain(t *testing.T) {
 				t.Errorf("%d lists run at once", count)
 			}
 			// A slow node lets the lists overlap.
-			time.Sleep(50 * time.Millisecond)
+			time.Sleep(20 * time.Millisecond)
 			running.Add(-1)
 		}
 		return 0
 	})
+	results := make(chan error)
+	for i := 0; i < 16; i++ {
+		go func() { results <- errorOf(proxy.Client.Discover(ctx, "web", roster.DiscoverOptions{})) }()
+	}
+	for i := 0; i < 16; i++ {
+		Check(t, <-results)
+	}
+	Eventually(t, "[16]", openStreams(proxy))
+}
+
+func TestWatchesResumeWithoutAList(t *testing.T) {
+	proxy := NewProxy(t)
+	discoveries := discoverMany(t, proxy, 16)
+	Eventually(t, "[16]", openStreams(proxy))
 	proxy.Disconnect()
 	Register(t, proxy.Direct, roster.RegisterOptions{Port: 1})
 	waitForInstances(t, discoveries, 1)
 	Eventually(t, "[16]", openStreams(proxy))
+	checkLists(t, proxy, 16)
 }
 
 func TestFurtherStreamCarriesWatchesBeyondTheLimit(t *testing.T) {
@@ -211,15 +224,11 @@ func TestCanceledWatchAffectsOnlyItsDiscovery(t *testing.T) {
 		t.Fatal(err)
 	}
 	if broken != nil {
-		Eventually(t, true, func() bool { return len(proxy.Requests("/List")) >= 4 })
+		Eventually(t, true, func() bool { return len(proxy.Requests(sharedPath)) >= 4 })
 	}
 	Register(t, proxy.Direct, roster.RegisterOptions{Port: 1})
 	waitForInstances(t, healthy, 1)
-	for _, req := range proxy.Requests("/List")[1:] {
-		if !strings.Contains(req.Body, "broken") {
-			t.Errorf("the other discovery has started again: %s", req.Body)
-		}
-	}
+	checkLists(t, proxy, 2)
 }
 
 func TestLateClockIsRestarted(t *testing.T) {

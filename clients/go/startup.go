@@ -25,6 +25,7 @@ type startup struct {
 	cachedAt  time.Time
 	rejection chan error
 	outage    chan struct{} // With a cached list, signals that the follower has failed on each node.
+	urgent    chan struct{} // Closed after half of the time, when the follower must not wait for its turn.
 
 	mu           sync.Mutex
 	lastErr      error
@@ -34,7 +35,9 @@ type startup struct {
 }
 
 func newStartup(d *Discovery, observer observe.Func) *startup {
-	return &startup{Discovery: d, observer: observer, rejection: make(chan error, 1), outage: make(chan struct{}, 1)}
+	s := &startup{Discovery: d, observer: observer, rejection: make(chan error, 1)}
+	s.outage, s.urgent = make(chan struct{}, 1), make(chan struct{})
+	return s
 }
 
 // onError receives the follower's errors. A rejection fails the start, and is logged after that.
@@ -76,6 +79,8 @@ func (s *startup) wait(ctx context.Context, listed, stopped <-chan struct{}) err
 		ctx, cancel = context.WithTimeout(ctx, cachedStartTimeout)
 		defer cancel()
 	}
+	deadline, _ := ctx.Deadline()
+	defer time.AfterFunc(time.Until(deadline)/2, func() { close(s.urgent) }).Stop()
 	fallback := make(chan *listing, 1)
 	go s.findFallback(ctx, fallback)
 	var stale *listing
@@ -107,14 +112,19 @@ func (s *startup) wait(ctx context.Context, listed, stopped <-chan struct{}) err
 func (s *startup) findFallback(ctx context.Context, fallback chan<- *listing) {
 	deadline, _ := ctx.Deadline()
 	// The delay outlasts an election, so that a program sees its own registration.
-	if !sleep(ctx, lesser(time.Until(deadline), defaultTimeout)/2, s.outage) {
-		return
+	delay := lesser(time.Until(deadline), defaultTimeout) / 2
+	for isBusy := true; isBusy; {
+		startedAt := now()
+		if !sleep(ctx, delay, s.outage) {
+			return
+		}
+		isBusy = s.client.nodes.hasWorkedSince(startedAt)
 	}
 	// Some nodes may hang, so all are asked at once.
 	nodes := s.client.nodes.list()
 	results := make(chan *listing, len(nodes))
 	for _, n := range nodes {
-		go func(n *node) { results <- s.staleList(ctx, n, deadline) }(n)
+		go func(n *node) { results <- s.staleList(ctx, n) }(n)
 	}
 	fallback <- newestList(results, len(nodes), deadline)
 }
@@ -140,9 +150,9 @@ func newestList(results <-chan *listing, count int, deadline time.Time) *listing
 }
 
 // staleList keeps asking a node until ctx ends, but only once if there is a cached list.
-func (s *startup) staleList(ctx context.Context, n *node, deadline time.Time) *listing {
+func (s *startup) staleList(ctx context.Context, n *node) *listing {
 	for {
-		list, err := s.selector.list(ctx, n, true, time.Until(deadline))
+		list, err := s.selector.list(ctx, n, true)
 		if err == nil && s.isUsable(list) {
 			return list
 		}

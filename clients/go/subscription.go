@@ -13,9 +13,10 @@ const unreadMessagesMax = 16
 // multiplexer's mutex guards the fields after wake.
 type subscription struct {
 	selector  json.RawMessage
-	startedAt time.Time
+	hasListed bool // Set unless the follower resumes after a failure.
 	wake      chan struct{}
 
+	startedAt   time.Time // The start of the wait for a stream, and then of that for its first message.
 	start       cursor
 	current     *sharedWatch // Nil until a stream has been opened, and after the end.
 	replacement *sharedWatch // Takes over once it is aligned with current.
@@ -24,12 +25,12 @@ type subscription struct {
 }
 
 // watch passes the messages after a position to receive, until that fails or the node is silent for too long.
-func (m *multiplexer) watch(ctx context.Context, selector object, start cursor, patience func() time.Duration, receive func(*event) error) error {
+func (m *multiplexer) watch(ctx context.Context, selector object, start cursor, hasListed bool, receive func(*event) error) error {
 	encoded, err := json.Marshal(selector)
 	if err != nil {
 		return err
 	}
-	sub := &subscription{selector: encoded, startedAt: now(), wake: make(chan struct{}, 1), start: start}
+	sub := &subscription{selector: encoded, hasListed: hasListed, startedAt: now(), wake: make(chan struct{}, 1), start: start}
 	m.subscribe(sub)
 	defer m.unsubscribe(sub)
 	for ctx.Err() == nil {
@@ -39,12 +40,14 @@ func (m *multiplexer) watch(ctx context.Context, selector object, start cursor, 
 				return err
 			}
 		}
-		remaining := patience() - since(aliveAt)
+		limit := m.node.all.patience.forWait(aliveAt, now())
+		remaining := limit - since(aliveAt)
 		switch {
 		case failure != nil:
 			return failure
 		case len(messages) == 0 && remaining <= 0:
-			return m.node.giveUp(patience())
+			m.node.all.patience.onTimeout(now())
+			return m.node.giveUp(limit)
 		}
 		sleep(ctx, remaining, sub.wake)
 	}
@@ -60,12 +63,12 @@ func (m *multiplexer) take(sub *subscription) (messages []*event, aliveAt time.T
 		m.hasRoom.Broadcast()
 	}
 	w := sub.current
-	if w != nil && w.stream.isBlocked {
-		return messages, now(), nil
+	if w == nil || w.stream.isBlocked {
+		return messages, now(), sub.err
 	}
 	// Any byte of the stream counts, because a message may wait behind the large ones of other watches. But the
 	// progress of others doesn't excuse a watch that has never opened.
-	if w != nil && (w.isOpen || !w.stream.isIdle) {
+	if w.isOpen || !w.stream.isIdle {
 		return messages, *w.stream.readAt.Load(), sub.err
 	}
 	return messages, sub.startedAt, sub.err

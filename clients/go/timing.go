@@ -9,7 +9,6 @@ import (
 
 const (
 	defaultTimeout = 10 * time.Second
-	attemptTimeout = 2 * time.Second
 	backoffMin     = 50 * time.Millisecond
 	backoffMax     = time.Second
 )
@@ -43,29 +42,17 @@ func notify(wake chan<- struct{}) {
 	}
 }
 
-// attempts counts consecutive failures.
-type attempts struct{ failures, timeouts int }
-
-func (a *attempts) add(err error) {
-	a.failures++
-	if details(err).kind == slow {
-		a.timeouts++
-	}
-}
-
-// backoff returns the delay before the next attempt. Each node is tried once before there is a delay.
-func (a *attempts) backoff(nodes int, limit time.Duration) time.Duration {
-	if a.failures == 0 || a.failures%nodes != 0 {
+// backoff returns the delay after some consecutive failures. Each node is tried once before there is a delay.
+func backoff(failures, nodes int, limit time.Duration) time.Duration {
+	if failures%nodes != 0 {
 		return 0
 	}
-	half := lesser(backoffMin<<lesser(a.failures/nodes-1, 10), limit) / 2
-	return half + time.Duration(choose.Below(int(half)))
+	half := lesser(backoffMin<<lesser(failures/nodes-1, 10), limit) / 2
+	return half + randomPart(half)
 }
 
-// patience returns the time to wait for a node. It doubles whenever all nodes have been too slow, because the cause
-// is then more likely a slow disk or link than a hung node.
-func (a *attempts) patience(nodes int) time.Duration {
-	return attemptTimeout << lesser(a.timeouts/nodes, 4)
+func randomPart(duration time.Duration) time.Duration {
+	return time.Duration(choose.Below(int(duration/time.Millisecond)+1)) * time.Millisecond
 }
 
 func isClosed(done <-chan struct{}) bool {

@@ -2,11 +2,11 @@ package roster
 
 import "sync"
 
-// A larger group needs fewer connections, and a smaller one fewer round trips to recover.
+// A larger group needs fewer connections, and a smaller one fewer round trips to start.
 const followersPerTurn = 8
 
-// turn lets one follower of a group at a time list again. The followers of a stream fail together, and each list needs
-// a connection. Without turns, the clients of a node that has stalled would keep it too busy to renew their leases.
+// turn lets one follower of a group at a time list, because each concurrent list needs a connection. Followers often
+// start together, and those of a stream find together that the cluster has been replaced.
 type turn chan struct{}
 
 // turns divides a client's followers into groups.

@@ -35,7 +35,9 @@ def test_sources_pass_gofmt_and_vet(tmp_path):
 
 def test_go_tests_pass_with_the_race_detector(cluster, tmp_path):
     options = ["-race", "-vet=off", "-v", "-bench=.", "-benchtime=1x"]
-    output = with_grpc(tmp_path)("test", *options, "./...", ROSTER_TEST_ENDPOINTS=cluster.endpoints)
+    vectors = REPO_ROOT / "tests/libraries/patience.json"
+    variables = {"ROSTER_TEST_ENDPOINTS": cluster.endpoints, "ROSTER_TEST_PATIENCE": str(vectors)}
+    output = with_grpc(tmp_path)("test", *options, "./...", **variables)
     assert "--- PASS" in output and "--- SKIP" not in output, output
 
 
