@@ -1,17 +1,24 @@
 //! Pins the registry's state for paginated lists.
 //!
 //! A page token contains the id of a pin. Later pages are read from the pinned state, so all pages show the same
-//! revision. Unused pins expire. If there are too many pins, the node finds the access token with the most pins, and
-//! evicts that token's oldest pin. If the pins retain too much memory, the oldest pins are evicted.
+//! revision. Lists that start from the same state share a pin. Unused pins expire. If there are too many pins, the node
+//! finds the access token with the most, and evicts the one that this token has used least recently. If the pins retain
+//! too much memory, the oldest pins are evicted.
 
-use std::{cmp::Reverse, collections::VecDeque, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{model::SecretHash, registry::State};
 
-const PINS_MAX: usize = 64;
+/// More than the log entries that are applied while a page waits for its turn. With fewer, the lists of a fleet would
+/// evict each other, and start again without end.
+const PINS_MAX: usize = 4_096;
 /// The time for which a state is retained for a paginated list. Reading a page restarts the timeout.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on the estimated memory that pinned states retain. This memory consists of old records that are no longer
@@ -35,27 +42,37 @@ struct Inner {
 struct Pin {
     id: u64,
     owner: Option<SecretHash>,
-    state: State,
+    state: Box<State>,
     expires_at: Instant,
+    /// True once a second list has used the pin. The end of one list then says nothing about the others.
+    is_shared: bool,
 }
 
 impl Pins {
     /// Pins a state and returns the pin's id, which other callers can't guess. `owner` identifies the caller's token.
     pub fn pin(&self, state: State, owner: Option<SecretHash>) -> u64 {
-        let state = state.trim_for_listing();
-        let mut inner = self.0.lock();
+        let pins = &mut self.0.lock().pins;
         let (id, expires_at) = (rand::random(), Instant::now() + PIN_TIMEOUT);
-        inner.pins.push_back(Pin {
+        // Renewals create no revision, but they advance the clock.
+        let version = |state: &State| (state.revision(), state.clock());
+        let is_same = |pin: &&mut Pin| pin.owner == owner && version(&pin.state) == version(&state);
+        if let Some(pin) = pins.iter_mut().rev().find(is_same) {
+            (pin.expires_at, pin.is_shared) = (expires_at, true);
+            return pin.id;
+        }
+        if pins.len() >= PINS_MAX {
+            let mut counts = BTreeMap::<_, usize>::new();
+            pins.iter().for_each(|pin| *counts.entry(pin.owner).or_default() += 1);
+            let order = |index: &usize| (Reverse(counts[&pins[*index].owner]), pins[*index].expires_at);
+            pins.remove((0..PINS_MAX).min_by_key(order).expect("PINS_MAX is greater than 0"));
+        }
+        pins.push_back(Pin {
             id,
             owner,
-            state,
+            state: Box::new(state.trim_for_listing()),
             expires_at,
+            is_shared: false,
         });
-        if inner.pins.len() > PINS_MAX {
-            let count = |owner| inner.pins.iter().filter(|pin| pin.owner == owner).count();
-            let evicted = (0..PINS_MAX).min_by_key(|index| Reverse(count(inner.pins[*index].owner)));
-            inner.pins.remove(evicted.expect("PINS_MAX is greater than 0"));
-        }
         id
     }
 
@@ -65,11 +82,11 @@ impl Pins {
         let mut inner = self.0.lock();
         let pin = inner.pins.iter_mut().find(|pin| pin.id == id && pin.expires_at > now)?;
         pin.expires_at = now + PIN_TIMEOUT;
-        Some(pin.state.clone())
+        Some(State::clone(&pin.state))
     }
 
     pub fn unpin(&self, id: u64) {
-        self.0.lock().pins.retain(|pin| pin.id != id);
+        self.0.lock().pins.retain(|pin| pin.id != id || pin.is_shared);
     }
 
     /// Periodically drops the pins that have expired or exceed the memory limit. Never returns.
@@ -98,7 +115,7 @@ impl Pins {
 mod tests {
     use super::*;
     use crate::{
-        model::{InstanceSpec, LeaseMode, Text},
+        model::{InstanceSpec, LeaseMode, Revision, Text},
         registry::fixture::{RegistryHarness, spec},
     };
 
@@ -123,10 +140,36 @@ mod tests {
         pins.0.lock().pins.len()
     }
 
+    fn state_at(revision: usize) -> State {
+        let mut state = State::default();
+        state.set_mirrored_revision(Revision::from_i64(revision.try_into().unwrap()));
+        state
+    }
+
+    #[test]
+    fn lists_of_one_state_never_evict_each_other() {
+        let pins = Pins::default();
+        let ids = Vec::from_iter((0..2 * PINS_MAX).map(|_| pins.pin(state_at(1), None)));
+        for id in ids {
+            assert!(pins.get(id).is_some());
+            pins.unpin(id);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn list_in_progress_outlasts_abandoned_ones() {
+        let pins = Pins::default();
+        let ids = Vec::from_iter((0..PINS_MAX).map(|revision| pins.pin(state_at(revision), None)));
+        tokio::time::advance(EVICT_INTERVAL).await;
+        pins.get(ids[0]).unwrap();
+        pins.pin(state_at(PINS_MAX), None);
+        assert!(pins.get(ids[0]).is_some() && pins.get(ids[1]).is_none());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn unused_pins_expire() {
         let pins = Pins::default();
-        let (first, second) = (pins.pin(State::default(), None), pins.pin(State::default(), None));
+        let (first, second) = (pins.pin(state_at(1), None), pins.pin(state_at(2), None));
         assert_eq!(run_eviction(&pins, PIN_TIMEOUT / 2, &State::default()).await, 2);
         assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
         assert_eq!(
@@ -140,11 +183,11 @@ mod tests {
     #[test]
     fn token_with_many_lists_only_evicts_its_own() {
         let pins = Pins::default();
-        let pin = |secret: &str| pins.pin(State::default(), Some(SecretHash::of(secret.as_bytes())));
-        let (quiet, flood) = (pin("quiet"), Vec::from_iter((0..2 * PINS_MAX).map(|_| pin("flooder"))));
+        let pin = |secret: &str, revision| pins.pin(state_at(revision), Some(SecretHash::of(secret.as_bytes())));
+        let quiet = pin("quiet", 0);
+        let flood = Vec::from_iter((0..PINS_MAX + 10).map(|revision| pin("flooder", revision)));
         assert!(pins.get(quiet).is_some());
-        let kept = flood.iter().position(|id| pins.get(*id).is_some());
-        assert_eq!(kept, Some(PINS_MAX + 1));
+        assert_eq!(flood.iter().position(|id| pins.get(*id).is_some()), Some(11));
     }
 
     #[tokio::test(start_paused = true)]
@@ -153,7 +196,7 @@ mod tests {
         let oldest = pins.pin(write_records(&mut harness, 200, 1), None);
         let state = write_records(&mut harness, 200, 2);
         pins.pin(state.clone(), None);
-        pins.pin(state.clone(), None);
+        pins.pin(state.clone(), Some(SecretHash::of(b"other")));
         assert_eq!(run_eviction(&pins, 2 * EVICT_INTERVAL, &state).await, 3);
 
         let state = write_records(&mut harness, 200, 3);

@@ -370,6 +370,7 @@ impl Proposer {
             .raft
             .last_quorum_ack()
             .map_or(Duration::ZERO, |ack| now.saturating_sub(ack.elapsed()));
+        lead.clock.set_slowed(self.raft.has_backlog());
         lead.clock.step(now, ack);
         self.status
             .clock_running

@@ -39,12 +39,13 @@ const HEADERS_MAX_BYTES: u32 = 16 << 10;
 /// The size of an HTTP/1 connection's buffer, which limits the URL and the headers of a request.
 const HTTP1_BUFFER_MAX_BYTES: usize = 64 << 10;
 /// The maximum number of streams that a client may reset before they are accepted. Mitigates HTTP/2 rapid reset
-/// attacks.
-const PENDING_RESETS_MAX: usize = 20;
+/// attacks, but lets all of a client's calls time out during a pause of the node.
+const PENDING_RESETS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize;
 /// The timeout for receiving the headers of an HTTP/1 request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// A busy client or node needs this long, and would only get busier by connecting again.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 const TCP_USER_TIMEOUT_MS: u32 = 300_000;
 const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

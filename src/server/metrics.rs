@@ -240,6 +240,7 @@ fn add_leases(page: &mut Page, node: &Node) {
     add_gauges(page, [
         ("leases", "Active leases", node.state().lease_count() as u64),
         ("lease_clock_running", "1 if the lease clock is running, as far as this node knows", is_running.into()),
+        ("renewal_backlog", "1 while renewals can't get into this node or, on the leader, into any; lease time is then slowed", node.raft().has_backlog().into()),
     ]);
     let renewals = node.renewal_counts();
     page.counters("renewals", "Lease renewals that this node's clients have sent", [

@@ -298,7 +298,7 @@ impl RunningNode {
 /// Starts the tasks that watch a node for problems until it stops.
 fn spawn_monitors(tasks: &TaskTracker, node: &Node, sources: metrics::Sources, config: &Config, raft_runtime: &Handle) {
     tasks.spawn_on(
-        watchdog::monitor(node.clone(), sources.storage.fatal.clone()),
+        watchdog::monitor(node.clone(), Handle::current(), sources.storage.fatal.clone()),
         raft_runtime,
     );
     tasks.spawn(disk::monitor(node.clone(), sources.storage.clone()));

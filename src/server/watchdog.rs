@@ -3,10 +3,18 @@
 //! Raft runs on a separate runtime. If only the API runtime stalls, the node keeps sending heartbeats and remains the
 //! leader, but can't propose entries. The watchdog runs on the Raft runtime so that it keeps running during such a
 //! stall.
+//!
+//! A runtime that is only busy is left alone, because the next leader would be just as busy. Its backlog slows lease
+//! time instead (docs/design/overload.md).
 
 use std::time::Duration;
 
-use tokio::{task::JoinHandle, time::Instant};
+use roster_runtime::tls::handshake::CLIENT_THREADS;
+use tokio::{
+    runtime::{Handle, RuntimeMetrics},
+    task::JoinHandle,
+    time::Instant,
+};
 
 use crate::{node::Node, raft::FatalErrorSlot, telemetry};
 
@@ -19,7 +27,13 @@ const FATAL_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Renewals can't get in if a task waits this long for a thread. A renewal waits about eight times.
+const TASK_WAIT_MAX: Duration = Duration::from_millis(250);
+/// Nor can they if a new connection waits this long for its handshake.
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Measures the time since a counter last advanced, excluding pauses of the process.
+#[derive(Clone)]
 struct StallDetector {
     counter: u64,
     checked_at: Instant,
@@ -50,13 +64,78 @@ impl StallDetector {
     }
 }
 
-/// Monitors the API runtime until the node stops. Must be spawned on the Raft runtime.
-pub(super) async fn monitor(node: Node, fatal: FatalErrorSlot) {
-    let stop = node.stopping();
-    let mut detector = StallDetector::new(Instant::now());
+/// Tells a runtime that is stuck from one that works through a queue.
+struct ThreadStalls {
+    all: StallDetector,
+    each: Vec<StallDetector>,
+}
+
+impl ThreadStalls {
+    fn new(threads: usize, now: Instant) -> Self {
+        Self {
+            all: StallDetector::new(now),
+            each: vec![StallDetector::new(now); threads],
+        }
+    }
+
+    /// Returns the time for which no thread has made progress, or one has been stuck in a task.
+    fn check(&mut self, metrics: &RuntimeMetrics, now: Instant) -> Duration {
+        let (mut total, mut longest) = (0_u64, Duration::ZERO);
+        for (thread, detector) in self.each.iter_mut().enumerate() {
+            // A thread updates this between tasks.
+            let busy_us = metrics
+                .worker_total_busy_duration(thread)
+                .as_micros()
+                .try_into()
+                .unwrap_or(u64::MAX);
+            total = total.wrapping_add(busy_us);
+            let is_idle = metrics.worker_park_unpark_count(thread) % 2 == 1;
+            let counter = if is_idle {
+                detector.counter.wrapping_add(1)
+            } else {
+                busy_us
+            };
+            longest = longest.max(detector.check(counter, now));
+        }
+        longest.max(self.all.check(total, now))
+    }
+}
+
+/// Measures how long a new task waits for a thread.
+struct QueueProbe {
+    task: JoinHandle<()>,
+    count: u64,
+    detector: StallDetector,
+}
+
+impl QueueProbe {
+    fn check(&mut self, api: &Handle, now: Instant) -> Duration {
+        if self.task.is_finished() {
+            (self.task, self.count) = (api.spawn(async {}), self.count + 1);
+        }
+        self.detector.check(self.count, now)
+    }
+}
+
+/// Monitors the runtime `api` until the node stops. Must be spawned on the Raft runtime.
+pub(super) async fn monitor(node: Node, api: Handle, fatal: FatalErrorSlot) {
+    let (stop, metrics) = (node.stopping(), api.metrics());
+    let mut proposer = StallDetector::new(Instant::now());
+    let mut threads = ThreadStalls::new(metrics.num_workers(), Instant::now());
+    let mut queue = QueueProbe {
+        task: api.spawn(async {}),
+        count: 0,
+        detector: StallDetector::new(Instant::now()),
+    };
     let mut transfer: Option<JoinHandle<bool>> = None;
     loop {
-        let stalled_for = detector.check(node.proposer_iterations(), Instant::now());
+        let now = Instant::now();
+        if queue.check(&api, now) > TASK_WAIT_MAX || CLIENT_THREADS.longest_wait() > HANDSHAKE_WAIT_MAX {
+            node.raft().report_backlog();
+        }
+        let stalled_for = proposer
+            .check(node.proposer_iterations(), now)
+            .min(threads.check(&metrics, now));
         if stalled_for > FATAL_STALL_THRESHOLD {
             break;
         }
@@ -100,5 +179,42 @@ mod tests {
         assert_eq!(detector.check(1, at(200)), Duration::from_millis(100));
         assert_eq!(detector.check(1, at(60_000)), Duration::from_millis(300));
         assert_eq!(detector.check(2, at(60_100)), Duration::ZERO);
+    }
+
+    #[test]
+    fn blocked_thread_is_a_stall_but_a_busy_one_is_not() {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .build()
+            .unwrap();
+        let (metrics, mut now) = (runtime.metrics(), Instant::now());
+        let mut stalls = ThreadStalls::new(2, now);
+        runtime.spawn(async {
+            loop {
+                tokio::task::yield_now().await;
+            }
+        });
+        let busy = || {
+            (0..2)
+                .map(|it| metrics.worker_total_busy_duration(it))
+                .sum::<Duration>()
+        };
+        let mut check_after_progress = || {
+            let before = busy();
+            while busy() < before + Duration::from_millis(1) {
+                std::thread::yield_now();
+            }
+            now += CHECK_INTERVAL;
+            stalls.check(&metrics, now)
+        };
+        assert!((0..100).any(|_| check_after_progress().is_zero()));
+
+        let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
+        let blocked = std::sync::Arc::clone(&barrier);
+        runtime.spawn(async move { [blocked.wait(), blocked.wait()] });
+        barrier.wait();
+        let stall = (0..30).map(|_| check_after_progress()).max();
+        barrier.wait();
+        assert!(stall > Some(TRANSFER_STALL_THRESHOLD));
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn last_entry(mut request: AppendRequest) -> Option<LogId> {
 pub(super) fn acknowledgement(last: Option<LogId>) -> AppendResponse {
     AppendResponse {
         result: Some(last.map_or(append_response::Result::Empty(true), append_response::Result::Matched)),
-        disk_full: false,
+        ..Default::default()
     }
 }
 

@@ -59,7 +59,7 @@ impl FakeVoter for ClaimingVoter {
         match self.claim.get() {
             Some(vote) => AppendResponse {
                 result: Some(append_response::Result::HigherVote(*vote)),
-                disk_full: false,
+                ..Default::default()
             },
             None => acknowledgement(last_entry(request)),
         }

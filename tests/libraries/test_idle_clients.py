@@ -1,47 +1,17 @@
 """Counts the messages of idle clients, and checks that the age is an upper bound."""
 
-import queue
 import re
-import socket
-import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 
 from clients.support import request
-from programs.links import Link
-from prove.ports import free_port
 
 from .support import Service, eventually
+from .tap import open_tap
 
 DISCOVERIES = 5
-
-
-class Tap(Link):
-    """A proxy that keeps what the node sends, and can delay it."""
-
-    def __init__(self, listener, target_port):
-        super().__init__(listener, target_port)
-        self.received = b""
-        self.delay_s = 0.0
-
-    def serve(self, client):
-        with suppress(OSError), client, socket.create_connection(("127.0.0.1", self.target_port)) as node:
-            threading.Thread(target=self.forward, args=(client, node), daemon=True).start()
-            in_transit = queue.SimpleQueue()
-            threading.Thread(target=self.record, args=(node, in_transit), daemon=True).start()
-            for due_at, data in iter(in_transit.get, None):
-                time.sleep(max(0.0, due_at - time.monotonic()))
-                client.sendall(data)
-            client.shutdown(socket.SHUT_RDWR)
-
-    def record(self, node, in_transit):
-        with suppress(OSError):
-            while data := node.recv(1 << 16):
-                self.received += data
-                in_transit.put((time.monotonic() + self.delay_s, data))
-        in_transit.put(None)
 
 
 @pytest.fixture(scope="module")
@@ -55,10 +25,7 @@ def start_tapped(start_driver, cluster):
     with ExitStack() as cleanup:
 
         def start():
-            listener = cleanup.enter_context(socket.create_server(("127.0.0.1", free_port())))
-            cleanup.callback(listener.shutdown, socket.SHUT_RDWR)
-            tap = Tap(listener, cluster["n1"].client_port)
-            threading.Thread(target=tap.accept, daemon=True).start()
+            tap = cleanup.enter_context(open_tap(cluster["n1"].client_port))
             return start_driver(f"127.0.0.1:{tap.port}"), tap
 
         yield start

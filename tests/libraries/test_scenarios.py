@@ -434,7 +434,8 @@ def test_patience_ends_when_the_cluster_has_recovered(driver, cluster, service):
     eventually(lambda: age_ms(driver, "d") > 10_000)
     cluster.heal()
     eventually(lambda: age_ms(driver, "d") < 3000)
-    service.wait_for_renewals("a", 2)
+    # They span the highest patience, for which the responses must be prompt.
+    service.wait_for_renewals("a", 5)
     break_clients_node(service, hang)
     failed_at = time.monotonic()
     service.add("b", 2)

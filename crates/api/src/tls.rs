@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
     path::{self, Path, PathBuf},
     sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::Duration,
 };
 
 use http::Uri;
@@ -13,7 +14,7 @@ use rustls::{
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, ServerName, pem::PemObject as _},
 };
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 #[doc(hidden)]
@@ -89,10 +90,10 @@ impl Connector {
         let config = client_config(parse_roots(&pem)?);
         let path = path::absolute(path)?;
         let file = Arc::new(Mutex::new(CaFile { path, pem, config }));
-        Ok(Self::over_tcp(move |uri| {
+        Ok(Self::over_tcp(move |uri, limit| {
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
             let reloaded = file.reload();
-            let connection = open(Arc::clone(&file.config), uri);
+            let connection = open(Arc::clone(&file.config), uri, limit);
             async move {
                 connection.await.map_err(|error| match reloaded {
                     Err(cause) if error.kind() == io::ErrorKind::InvalidData => {
@@ -116,7 +117,7 @@ impl Connector {
 
     fn with_roots(roots: RootCertStore) -> Self {
         let config = client_config(roots);
-        Self::over_tcp(move |uri| open(Arc::clone(&config), uri))
+        Self::over_tcp(move |uri, limit| open(Arc::clone(&config), uri, limit))
     }
 }
 
@@ -150,8 +151,8 @@ fn client_config(roots: RootCertStore) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-async fn open(config: Arc<ClientConfig>, uri: Uri) -> io::Result<(Box<dyn ByteStream>, SocketAddr)> {
-    let stream = connect_tcp(&uri).await?;
+async fn open(config: Arc<ClientConfig>, uri: Uri, limit: Duration) -> io::Result<(Box<dyn ByteStream>, SocketAddr)> {
+    let stream = timeout(limit, connect_tcp(&uri)).await??;
     let address = stream.peer_addr()?;
     let stream: Box<dyn ByteStream> = match uri.scheme_str() {
         Some("https") => Box::new(handshake(config, &uri, stream).await?),

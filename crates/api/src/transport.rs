@@ -9,7 +9,7 @@ use std::{
     net::SocketAddr,
     os::fd::AsRawFd as _,
     path::{Path, PathBuf},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use http::Uri;
@@ -17,6 +17,7 @@ use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
+    time::timeout,
 };
 use tonic::transport::{self, Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
@@ -30,7 +31,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
 /// A stream, and its remote address if it comes from [`connect_tcp`].
 type Connection = (Box<dyn ByteStream>, Option<SocketAddr>);
-type ConnectService = BoxCloneSyncService<Uri, Connection, io::Error>;
+/// Takes the timeout for the connection, without its TLS handshake.
+type ConnectService = BoxCloneSyncService<(Uri, Duration), Connection, io::Error>;
 
 /// The prefix of the error message for a TLS protocol error during a handshake.
 pub const HANDSHAKE_FAILED: &str = "TLS handshake failed";
@@ -55,21 +57,26 @@ impl Connector {
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: ByteStream,
     {
-        let open = service_fn(open).map_response(|stream| -> Connection { (Box::new(stream), None) });
+        let open = service_fn(move |(uri, limit)| {
+            let stream = timeout(limit, open(uri));
+            async move { Ok((Box::new(stream.await??) as Box<dyn ByteStream>, None)) }
+        });
         Self {
             open: Some(BoxCloneSyncService::new(open)),
             is_custom: true,
         }
     }
 
-    /// Like [`Connector::new`], for a function that uses [`connect_tcp`], and also returns the remote address.
+    /// Like [`Connector::new`], for a function that uses [`connect_tcp`] with the given timeout, and also returns the
+    /// remote address.
     #[doc(hidden)]
     pub fn over_tcp<O, F>(open: O) -> Self
     where
-        O: Fn(Uri) -> F + Clone + Send + Sync + 'static,
+        O: Fn(Uri, Duration) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = io::Result<(Box<dyn ByteStream>, SocketAddr)>> + Send + 'static,
     {
-        let open = service_fn(open).map_response(|(stream, address)| (stream, Some(address)));
+        let open = service_fn(move |(uri, limit)| open(uri, limit));
+        let open = open.map_response(|(stream, address)| (stream, Some(address)));
         Self {
             open: Some(BoxCloneSyncService::new(open)),
             is_custom: false,
@@ -100,7 +107,7 @@ impl Connector {
     #[must_use]
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         match self.service_for(endpoint.uri()) {
-            Some(open) => endpoint.connect_with_connector_lazy(open.map_response(into_io)),
+            Some(open) => endpoint.connect_with_connector_lazy(open.map_request(without_timeout).map_response(into_io)),
             None => endpoint.connect_lazy(),
         }
     }
@@ -108,7 +115,11 @@ impl Connector {
     /// Like [`Connector::channel`], but connects immediately.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, transport::Error> {
         match self.service_for(endpoint.uri()) {
-            Some(open) => endpoint.connect_with_connector(open.map_response(into_io)).await,
+            Some(open) => {
+                endpoint
+                    .connect_with_connector(open.map_request(without_timeout).map_response(into_io))
+                    .await
+            }
             None => endpoint.connect().await,
         }
     }
@@ -116,27 +127,33 @@ impl Connector {
     /// Opens the byte stream for an `http://` URI, so that another connector can wrap it.
     pub async fn open(&self, uri: Uri) -> io::Result<Box<dyn ByteStream>> {
         if let Some(open) = self.open.clone() {
-            return Ok(open.oneshot(uri).await?.0);
+            return Ok(open.oneshot(without_timeout(uri)).await?.0);
         }
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         Ok(Box::new(tcp.oneshot(uri).await.map_err(io::Error::other)?.into_inner()))
     }
 
-    /// Opens the byte stream for `uri`. If its address comes from DNS, `check` can close it.
+    /// Opens the byte stream for `uri`. `limit` doesn't cover the TLS handshake of a built-in connector. If the address
+    /// comes from DNS, `check` can close the stream.
     #[doc(hidden)]
-    pub async fn open_checked(&self, uri: Uri, check: &AddressCheck) -> io::Result<Box<dyn ByteStream>> {
+    pub async fn open_checked(
+        &self,
+        uri: Uri,
+        limit: Duration,
+        check: Option<&AddressCheck>,
+    ) -> io::Result<Box<dyn ByteStream>> {
         let (host, opened_at) = (host(&uri).to_owned(), Instant::now());
         let (stream, address): Connection = match self.service_for(&uri) {
-            Some(open) => open.oneshot(uri).await?,
+            Some(open) => open.oneshot((uri, limit)).await?,
             None => {
-                let stream = connect_tcp(&uri).await?;
+                let stream = timeout(limit, connect_tcp(&uri)).await??;
                 let address = stream.peer_addr()?;
                 (Box::new(stream), Some(address))
             }
         };
-        Ok(match address.filter(|_| resolver::is_name(&host)) {
-            Some(address) => Box::new(check.attach(stream, host, address.ip(), opened_at)),
+        Ok(match address.zip(check).filter(|_| resolver::is_name(&host)) {
+            Some((address, check)) => Box::new(check.attach(stream, host, address.ip(), opened_at)),
             None => stream,
         })
     }
@@ -151,6 +168,10 @@ impl Connector {
         #[cfg(not(feature = "tls"))]
         return Self::new(async |_| Err::<TcpStream, _>(io::Error::other("https needs the `tls` feature"))).open;
     }
+}
+
+fn without_timeout(uri: Uri) -> (Uri, Duration) {
+    (uri, Duration::MAX)
 }
 
 fn into_io((stream, _): Connection) -> TokioIo<Box<dyn ByteStream>> {

@@ -14,6 +14,8 @@ use tonic::{Request, Response, Status, metadata::AsciiMetadataValue, transport::
 use crate::{
     Clock, ClockInstant, Endpoint, Endpoints, Error, Token, names,
     nodes::{Node, Nodes},
+    patience::{Event, LATE_AFTER},
+    random::random_u64,
     retry::{Backoff, CallKind, RetryState, WRITE_RETRY_TIMEOUT},
 };
 
@@ -32,7 +34,8 @@ pub struct Options {
     pub unavailable_timeout: Duration,
     /// The time limit for retries while all nodes are unreachable.
     pub unreachable_timeout: Duration,
-    /// The timeout for opening one connection.
+    /// The timeout for opening a TCP connection, or one of a custom [`Connector`]. A TLS handshake gets 20 s more, and
+    /// continues after its call has moved on.
     pub connect_timeout: Duration,
     /// If true, starts at a random node instead of the first, to balance clients across the cluster.
     pub random_start: bool,
@@ -173,6 +176,13 @@ impl Client {
         client
     }
 
+    /// Returns `timeout`, or a longer one while the nodes are slow.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extend_timeout(&self, timeout: Duration) -> Duration {
+        self.nodes.patience().extend(timeout)
+    }
+
     /// Returns a client with its own connections, which run on `runtime`, so that load on other runtimes can't delay
     /// its calls. The new client still shares the discovered members and the current node with this client.
     #[must_use]
@@ -253,6 +263,16 @@ impl Client {
         Backoff::new(self.nodes.count(), max_delay, self.options.jitter_seed)
     }
 
+    /// Returns the pause that an overloaded cluster gets before the next attempt.
+    pub(crate) fn pause_after(&self, error: &Error) -> Duration {
+        const STEPS: u16 = 1_000;
+        if !error.is_overloaded() {
+            return Duration::ZERO;
+        }
+        let random = self.options.jitter_seed.unwrap_or_else(random_u64) % u64::from(STEPS);
+        self.nodes.patience().pause_max() / STEPS.into() * random.try_into().unwrap_or(0)
+    }
+
     /// Calls an RPC for which `Client` has no method, such as an etcd RPC, and retries it like a read. `send` makes one
     /// attempt, and must be safe to repeat. Also returns the node that responded.
     pub async fn call_idempotent<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
@@ -296,35 +316,29 @@ impl Client {
         // suspend.
         let retry_deadline = self.now().after(WRITE_RETRY_TIMEOUT);
         let mut attempts = RetryState::new(kind, &self.options, self.nodes.count(), Instant::now());
-        if self.nodes.commit_speed.is_slow(Instant::now()) {
-            attempts.expect_slow_commits();
-        }
         loop {
             let node = self.nodes.current();
-            let started_at = Instant::now();
-            let timeout = attempts.next_timeout(started_at);
+            let (started_at, patience) = (Instant::now(), self.nodes.patience());
             let sent_at = self.now();
-            let mut request = node.request(message.clone());
-            request.set_timeout(timeout);
-            if let Some(token) = &self.call_token {
-                token.add_to(request.metadata_mut());
-            }
-            if let Some(name) = self.on_behalf_of.as_deref() {
-                request.metadata_mut().insert(ON_BEHALF_OF_KEY, name.clone());
-            }
             let attempt = async {
                 if self.call_token.is_some() {
                     node.endpoint.check_for_token()?;
                 }
-                let call = send(node.channel(&self.options)?, request);
+                let timeout = attempts.next_timeout(patience, started_at);
+                let channel = node.channel(self, timeout.min(patience.timeout())).await?;
+                let timeout = attempts.next_timeout(patience, Instant::now());
+                let call = send(channel, self.request(&node, message.clone(), timeout));
                 node.await_response(timeout + DEADLINE_GRACE_PERIOD, call).await
             };
             let result = attempt.await;
-            attempts.lookup_wait += node.lookup_wait_since(started_at);
+            let lookup_wait = node.lookup_wait_since(started_at);
+            let is_late = started_at.elapsed() > LATE_AFTER + lookup_wait;
+            attempts.lookup_wait += lookup_wait;
             let error = match result {
                 Ok(response) => {
+                    self.nodes.record(Event::of_response(is_late));
                     if matches!(kind, CallKind::Write | CallKind::WriteOnce) {
-                        self.nodes.commit_speed.on_write(started_at, Instant::now());
+                        self.nodes.record_work();
                     }
                     self.discover_members(&node);
                     return Ok(TimedResponse {
@@ -338,14 +352,27 @@ impl Client {
                 Err(error) => error,
             };
             tracing::debug!(%error, "attempt failed");
+            self.nodes.record_failure(&error, is_late);
             if error.is_retryable() {
-                self.nodes.fail_over(&node);
+                self.nodes.fail_over(&node.endpoint);
             }
-            let delay = attempts.on_failure(error.clone(), Instant::now())?;
+            let delay = attempts.on_failure(error.clone(), self.pause_after(&error), Instant::now())?;
             tokio::time::sleep(delay).await;
             if kind == CallKind::Write && retry_deadline.has_passed() {
                 return Err(attempts.final_error(error, Instant::now()));
             }
         }
+    }
+
+    fn request<Q>(&self, node: &Node, message: Q, timeout: Duration) -> Request<Q> {
+        let mut request = node.request(message);
+        request.set_timeout(timeout);
+        if let Some(token) = &self.call_token {
+            token.add_to(request.metadata_mut());
+        }
+        if let Some(name) = self.on_behalf_of.as_deref() {
+            request.metadata_mut().insert(ON_BEHALF_OF_KEY, name.clone());
+        }
+        request
     }
 }

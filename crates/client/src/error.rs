@@ -22,6 +22,8 @@ pub struct Error {
     /// its `ApiError`.
     outcome: Option<WriteOutcome>,
     pub(crate) token_replacement: TokenReplacement,
+    /// True for a timeout that came while the connection was still being opened.
+    pub(crate) is_unsent: bool,
 }
 
 /// The cause of a failed call.
@@ -99,6 +101,7 @@ impl Error {
             kind,
             outcome: None,
             token_replacement: TokenReplacement::Impossible,
+            is_unsent: false,
         }
     }
 
@@ -161,6 +164,10 @@ impl Error {
         }
     }
 
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.reason() == Some(Reason::Overloaded)
+    }
+
     /// Returns true if an immediate retry on another node may succeed.
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded)
@@ -198,6 +205,7 @@ impl Error {
     pub(crate) fn is_not_applied(&self) -> bool {
         match &self.kind {
             ErrorKind::Unreachable(_) => true,
+            ErrorKind::Timeout(_) => self.is_unsent,
             ErrorKind::Api(detail) => match detail.outcome {
                 Some(outcome) => outcome == WriteOutcome::NotApplied,
                 // Nodes report an outcome for every failed write. If the outcome is missing, infer it from the status

@@ -31,6 +31,7 @@ pub(crate) struct NotCurrent<T> {
 }
 
 /// Awaits `current`. If that fails, or takes half of the client's timeout, calls `read_stale` with a client for each node.
+/// A cluster that is only busy is spared those calls.
 pub(crate) async fn read_first<T: Reading, F: Future<Output = Option<T>> + Send + 'static>(
     client: &Client,
     current: impl Future<Output = Result<T, Error>>,
@@ -42,6 +43,9 @@ pub(crate) async fn read_first<T: Reading, F: Future<Output = Option<T>> + Send 
     let mut has_no_stale = false;
     let stale_later = async {
         sleep(timeout / 2).await;
+        if client.nodes.has_worked_since(started_at) {
+            return None;
+        }
         let result = stale.as_mut().await;
         has_no_stale = result.is_none();
         result
@@ -57,7 +61,7 @@ pub(crate) async fn read_first<T: Reading, F: Future<Output = Option<T>> + Send 
             return Err(NotCurrent { error, stale: Some(result) });
         }
     };
-    let stale = if has_no_stale || error.is_permanent() {
+    let stale = if has_no_stale || error.is_permanent() || error.is_overloaded() {
         None
     } else {
         stale.await

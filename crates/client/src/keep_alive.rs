@@ -19,17 +19,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     Client, ClockInstant, Error, ErrorKind,
     nodes::Node,
+    patience::{Event, Patience},
     renewal_stream::{RenewalStream, Urgency},
     retry::ATTEMPT_TIMEOUT_MIN,
 };
 
-/// The maximum time that a node waits for a renewal to commit before it responds with `UNCONFIRMED`. For short leases,
-/// the node waits only a quarter of the TTL.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Replaces [`CONFIRMATION_TIMEOUT`] while all commits are slow. For short leases, the node waits half of the TTL.
-const SLOW_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The extra time allowed for network delay when waiting for a renewal response. Capped at a tenth of the TTL.
-const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(250);
 /// The maximum backoff after a lease renewal has failed on every node. The backoff is also capped at a tenth of the
 /// TTL.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -93,18 +87,14 @@ impl LeaseRenewer {
         let max_delay = BACKOFF_MAX.min(self.ttl / 10);
         let mut backoff = client.backoff(max_delay);
         let mut delay = self.time_until_next_renewal();
-        let mut is_slow = false;
         loop {
             tokio::time::sleep(delay).await;
             let node = client.nodes.current();
             let previous_sent_at = self.sent_at;
-            match self.renew_on_node(&node, &mut is_slow, &mut emit).await {
+            match self.renew_on_node(&node, &mut emit).await {
                 Ok(reason) => return reason,
                 Err(error) if is_fatal_renewal_error(&error) => return StopReason::Rejected(error),
-                Err(error) => {
-                    is_slow = matches!(error.kind, ErrorKind::Timeout(_));
-                    emit(KeepAliveEvent::NodeFailed(error));
-                }
+                Err(error) => emit(KeepAliveEvent::NodeFailed(error)),
             }
             if self.sent_at > previous_sent_at {
                 backoff = client.backoff(max_delay);
@@ -112,48 +102,54 @@ impl LeaseRenewer {
             if self.valid_until().has_passed() {
                 return StopReason::Overdue;
             }
-            client.nodes.fail_over(&node);
+            client.nodes.fail_over(&node.endpoint);
             delay = limit_delay(backoff.on_failure().unwrap_or_default(), self.valid_until().remaining());
         }
     }
 
-    /// Keeps renewing the lease through `node` until that node fails. The first renewal is sent immediately. `is_slow` is
-    /// true if the last renewal timed out or came close to it, in which case the next one gets more time.
+    /// Keeps renewing the lease through `node` until that node fails. The first renewal is sent immediately.
     async fn renew_on_node(
         &mut self,
         node: &Arc<Node>,
-        is_slow: &mut bool,
         emit: &mut impl FnMut(KeepAliveEvent),
     ) -> Result<StopReason, Error> {
+        if self.valid_until().has_passed() {
+            return Ok(StopReason::Overdue);
+        }
+        let started_at = self.client.now();
+        let channel = node.channel(&self.client, self.response_timeout()).await;
+        let channel = channel.inspect_err(|error| self.record_failure(error, started_at))?;
         if !self.needs_own_stream {
-            let stream = node.shared_renewal_stream(&self.client.options, self.urgency)?;
-            match self.renew_on_stream(node, &stream, is_slow, emit).await {
+            let stream = node.shared_renewal_stream(channel.clone(), &self.client.options, self.urgency);
+            match self.renew_on_stream(node, &stream, emit).await {
                 Err(error) if stream.is_shared() && is_fatal_renewal_error(&error) => self.needs_own_stream = true,
                 result => return result,
             }
         }
-        let stream = node.new_renewal_stream(&self.client.options, self.urgency)?;
-        self.renew_on_stream(node, &stream, is_slow, emit).await
+        let stream = node.new_renewal_stream(channel, &self.client.options, self.urgency);
+        self.renew_on_stream(node, &stream, emit).await
     }
 
     async fn renew_on_stream(
         &mut self,
         node: &Arc<Node>,
         stream: &RenewalStream,
-        is_slow: &mut bool,
         emit: &mut impl FnMut(KeepAliveEvent),
     ) -> Result<StopReason, Error> {
         while !self.valid_until().has_passed() {
             let sent_at = self.client.now();
-            let timeout = self.response_timeout(*is_slow).min(self.valid_until().remaining());
-            let result = node
-                .await_response(timeout, stream.renew(self.lease_id, self.ttl))
-                .await;
-            let response = result.inspect_err(|_| stream.retire())?;
-            if !self.on_response(&response, sent_at).map_err(|kind| node.error(kind))? {
+            let renewal = stream.renew(self.lease_id, self.ttl);
+            let result = node.await_response(self.response_timeout(), renewal).await;
+            let response = result.inspect_err(|error| {
+                stream.retire();
+                self.record_failure(error, sent_at);
+            })?;
+            let exists = self.on_response(&response, sent_at).map_err(|kind| node.error(kind));
+            if !exists.inspect_err(|error| self.record_failure(error, sent_at))? {
                 return Ok(StopReason::Gone);
             }
-            *is_slow = sent_at.after(self.response_timeout(false) / 2).has_passed();
+            self.client.nodes.record(Event::of_response(self.is_late(sent_at)));
+            self.client.nodes.record_work();
             self.client.discover_members(node);
             let valid_until = self.valid_until();
             emit(KeepAliveEvent::Renewed { response, valid_until });
@@ -208,13 +204,17 @@ impl LeaseRenewer {
         self.sent_at.after(self.renew_after).min(self.valid_until()).remaining()
     }
 
-    fn response_timeout(&self, is_slow: bool) -> Duration {
-        let network_delay = NETWORK_DELAY_ALLOWANCE.min(self.ttl / 10);
-        if is_slow {
-            return SLOW_CONFIRMATION_TIMEOUT.min(self.ttl / 2) + network_delay;
-        }
-        let server_timeout = CONFIRMATION_TIMEOUT.min(self.ttl / 4);
-        server_timeout + (server_timeout / 2).max(network_delay)
+    fn response_timeout(&self) -> Duration {
+        let timeout = self.client.nodes.patience().renewal_timeout(self.ttl);
+        timeout.min(self.valid_until().remaining())
+    }
+
+    fn is_late(&self, sent_at: ClockInstant) -> bool {
+        sent_at.elapsed() > Patience::renewal_late_after(self.ttl)
+    }
+
+    fn record_failure(&self, error: &Error, sent_at: ClockInstant) {
+        self.client.nodes.record_failure(error, self.is_late(sent_at));
     }
 }
 

@@ -5,13 +5,12 @@
 //! a node of the same cluster has responded at that address, because an advertised name may not resolve on the client's
 //! host, or may point to another cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use roster_api::v1::{self, cluster_client::ClusterClient};
 
 use crate::{Client, Error, nodes::Node};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
 /// A safety limit on the number of discovered nodes, far above the size of a real cluster.
 const DISCOVERED_NODES_MAX: usize = 64;
 
@@ -54,14 +53,13 @@ impl Client {
             let known_cluster = Arc::clone(&self.nodes.known_cluster);
             let node = Node::new(endpoint, Some(cluster_id.clone()), known_cluster, &self.options);
             match self.local_members(&node).await {
-                Ok(_) => self.nodes.add(node),
+                Ok(_) => self.nodes.add(Arc::new(node)),
                 Err(error) => tracing::debug!(%error, "ignoring a member: cannot verify its advertised address"),
             }
         }
         Ok(())
     }
 
-    /// Fetches the cluster id and the member list from `node`'s local state.
     /// Returns the revision and the age of a node's own state. Needs no quorum, and no grant for a service.
     #[doc(hidden)]
     pub async fn local_header(&self) -> Result<v1::Header, Error> {
@@ -72,10 +70,12 @@ impl Client {
         Ok(response.header.unwrap_or_default())
     }
 
+    /// Fetches the cluster id and the member list from `node`'s local state.
     async fn local_members(&self, node: &Node) -> Result<(String, Vec<v1::Member>), Error> {
-        let mut stub = ClusterClient::new(node.channel(&self.options)?);
+        let timeout = self.nodes.patience().timeout();
+        let mut stub = ClusterClient::new(node.channel(self, timeout).await?);
         let call = stub.list_members(node.request(v1::ListMembersRequest { local: true }));
-        let response = node.await_response(TIMEOUT, call).await?.into_inner();
+        let response = node.await_response(timeout, call).await?.into_inner();
         Ok((response.header.unwrap_or_default().cluster_id, response.members))
     }
 }

@@ -1,14 +1,11 @@
-//! Connections to nodes that are known by host names (docs/design/members.md).
+//! The handling of nodes that are known by host names (docs/design/members.md).
 
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use http::Uri;
-use roster_api::{address_check::AddressCheck, resolver, transport::Connector};
-use tokio::time::{Instant, timeout};
-use tonic::transport::{Channel, Endpoint};
+use tokio::time::Instant;
 
 use crate::{Error, ErrorKind};
 
@@ -23,32 +20,15 @@ pub(crate) const CHECK_AFTER_OTHER_CLUSTER: Duration = Duration::from_secs(600);
 pub(crate) struct FirstLookup(Arc<OnceLock<Instant>>);
 
 impl FirstLookup {
+    pub(crate) fn finish(&self) {
+        self.0.get_or_init(Instant::now);
+    }
+
     /// Returns the time for which an attempt that started at `since` has waited for the lookup.
     pub(crate) fn wait_since(&self, since: Instant) -> Duration {
         let ended_at = self.0.get().copied().unwrap_or_else(Instant::now);
         ended_at.saturating_duration_since(since)
     }
-}
-
-/// Returns a lazy channel whose connections `check` can close.
-pub(crate) fn channel(
-    connector: Connector,
-    endpoint: Endpoint,
-    connect_timeout: Duration,
-    check: AddressCheck,
-    first_lookup: FirstLookup,
-) -> Channel {
-    let connector = Connector::new(move |uri: Uri| {
-        let (connector, check, first_lookup) = (connector.clone(), check.clone(), first_lookup.clone());
-        async move {
-            // Only the call's own timeout limits the first lookup of a name, because there is no address to fall back on.
-            let addresses = resolver::resolve(uri.host().unwrap_or_default(), 0).await;
-            first_lookup.0.get_or_init(Instant::now);
-            addresses?;
-            timeout(connect_timeout, connector.open_checked(uri, &check)).await?
-        }
-    });
-    connector.channel(&endpoint.connect_timeout(Duration::MAX))
 }
 
 /// Returns true if a server has refused a call, for a reason other than its arguments or the state of the registry.

@@ -13,12 +13,14 @@ use tokio::{
 use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
-    Endpoint, Endpoints, Error, ErrorKind, Options, Token,
+    Client, Endpoint, Endpoints, Error, ErrorKind, Options, Token,
+    connection::{Connection, Dialer},
+    endpoints::PING_TIMEOUT,
     known_cluster::KnownCluster,
     lock, names,
+    patience::{Event, Patience, PatienceTracker},
     random::random_u64,
     renewal_stream::{RenewalStream, Urgency},
-    retry::CommitSpeed,
     watch_stream::WatchStream,
 };
 
@@ -27,6 +29,10 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// The time that a client waits before discovering members, measured from its creation or from a failover. Short-lived
 /// clients exit during this delay, so they make no discovery calls.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
+
+/// The time for which a client's only endpoint may be silent at first. If it is a load balancer, only a new connection
+/// leads to another node.
+const ONLY_ENDPOINT_SILENCE: Duration = Duration::from_secs(3);
 
 type RenewalStreamKey = (Option<runtime::Id>, Urgency);
 
@@ -41,8 +47,10 @@ pub(crate) struct Node {
     address_check: Option<AddressCheck>,
     first_lookup: names::FirstLookup,
     known_cluster: Arc<KnownCluster>,
-    /// One channel for each value of [`Options::runtime`].
-    channels: Mutex<Vec<(Option<runtime::Id>, Channel)>>,
+    /// True if the client has no other configured endpoint.
+    is_only_endpoint: bool,
+    /// One connection for each value of [`Options::runtime`].
+    connections: Mutex<Vec<(Option<runtime::Id>, Connection)>>,
     /// The shared renewal streams of each channel, which are open while a lease uses them.
     renewal_streams: Mutex<Vec<(RenewalStreamKey, Weak<RenewalStream>)>>,
     /// The stream that the discoveries of each runtime share. A runtime that stands still would block the others.
@@ -55,47 +63,60 @@ impl Node {
         cluster_id: Option<AsciiMetadataValue>,
         known_cluster: Arc<KnownCluster>,
         options: &Options,
-    ) -> Arc<Self> {
+    ) -> Self {
         let uses_dns = endpoint.connector(&options.connector).uses_dns() && resolver::is_name(endpoint.host());
-        Arc::new(Self {
+        Self {
             address_check: uses_dns.then(AddressCheck::default),
             first_lookup: names::FirstLookup::default(),
             known_cluster,
             endpoint,
             cluster_id,
             token: options.token.clone(),
-            channels: Mutex::default(),
+            is_only_endpoint: false,
+            connections: Mutex::default(),
             renewal_streams: Mutex::default(),
             watch_streams: Mutex::default(),
-        })
+        }
     }
 
-    /// Returns the channel to the node. The channel connects on first use, and reconnects after a failure. There is
-    /// none if it would expose the client's token.
-    pub(crate) fn channel(&self, options: &Options) -> Result<Channel, Error> {
+    /// Returns the channel to the node, and connects if necessary. The attempt to connect continues after `timeout`.
+    /// There is no channel if it would expose the client's token.
+    pub(crate) async fn channel(&self, client: &Client, timeout: Duration) -> Result<Channel, Error> {
         if self.token.is_some() {
             self.endpoint.check_for_token()?;
         }
-        let runtime_id = options.runtime.as_ref().map(Handle::id);
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, channel)) = channels.iter().find(|(id, _)| *id == runtime_id) {
-            return Ok(channel.clone());
-        }
-        let transport = self.endpoint.transport(options.connect_timeout);
-        let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
-        let connector = self.endpoint.connector(&options.connector);
-        let _entered = options.runtime.as_ref().map(Handle::enter);
-        let channel = match self.address_check.clone() {
-            Some(check) => names::channel(
-                connector,
-                transport,
-                options.connect_timeout,
-                check,
-                self.first_lookup.clone(),
-            ),
-            None => connector.channel(&transport),
+        let Ok(result) = tokio::time::timeout(timeout, self.connect(client)?).await else {
+            let mut error = self.error(ErrorKind::Timeout(timeout));
+            error.is_unsent = true;
+            return Err(error);
         };
-        channels.push((runtime_id, channel.clone()));
+        result.map_err(|cause| self.error(ErrorKind::Unreachable(cause)))
+    }
+
+    fn connect(&self, client: &Client) -> Result<impl Future<Output = Result<Channel, String>> + use<>, Error> {
+        let options = &client.options;
+        let runtime_id = options.runtime.as_ref().map(Handle::id);
+        let mut connections = lock(&self.connections);
+        connections.retain(|(_, connection)| !connection.has_ended());
+        if let Some((_, connection)) = connections.iter().find(|(id, _)| *id == runtime_id) {
+            return Ok(connection.channel());
+        }
+        let dialer = Dialer {
+            connector: self.endpoint.connector(&options.connector),
+            address_check: self.address_check.clone(),
+            first_lookup: self.first_lookup.clone(),
+            connect_timeout: options.connect_timeout,
+            silence_timeout: if self.is_only_endpoint {
+                client.nodes.patience().extend(ONLY_ENDPOINT_SILENCE)
+            } else {
+                PING_TIMEOUT
+            },
+        };
+        let transport = self.endpoint.transport(Duration::MAX);
+        let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
+        let connection = dialer.start(transport, &options.runtime.clone().unwrap_or_else(Handle::current));
+        let channel = connection.channel();
+        connections.push((runtime_id, connection));
         Ok(channel)
     }
 
@@ -110,25 +131,30 @@ impl Node {
     /// Returns the renewal stream that the client's leases share.
     pub(crate) fn shared_renewal_stream(
         &self,
+        channel: Channel,
         options: &Options,
         urgency: Urgency,
-    ) -> Result<Arc<RenewalStream>, Error> {
+    ) -> Arc<RenewalStream> {
         let key = (options.runtime.as_ref().map(Handle::id), urgency);
         let mut streams = lock(&self.renewal_streams);
         let current = streams.iter().find(|(other, _)| *other == key);
         if let Some(stream) = current.and_then(|(_, stream)| stream.upgrade())
             && stream.try_share()
         {
-            return Ok(stream);
+            return stream;
         }
-        let stream = self.new_renewal_stream(options, urgency)?;
+        let stream = self.new_renewal_stream(channel, options, urgency);
         streams.retain(|(other, _)| *other != key);
         streams.push((key, Arc::downgrade(&stream)));
-        Ok(stream)
+        stream
     }
 
-    pub(crate) fn new_renewal_stream(&self, options: &Options, urgency: Urgency) -> Result<Arc<RenewalStream>, Error> {
-        let channel = self.channel(options)?;
+    pub(crate) fn new_renewal_stream(
+        &self,
+        channel: Channel,
+        options: &Options,
+        urgency: Urgency,
+    ) -> Arc<RenewalStream> {
         let _entered = options.runtime.as_ref().map(Handle::enter);
         let mut request = self.request(());
         if urgency == Urgency::Background {
@@ -136,11 +162,11 @@ impl Node {
                 .metadata_mut()
                 .insert(BACKGROUND_KEY, AsciiMetadataValue::from_static("true"));
         }
-        Ok(Arc::new(RenewalStream::spawn(channel, request)))
+        Arc::new(RenewalStream::spawn(channel, request))
     }
 
     /// Returns the stream on which a discovery starts its watch.
-    pub(crate) fn shared_watch_stream(&self, options: &Options) -> Result<Arc<WatchStream>, Error> {
+    pub(crate) fn shared_watch_stream(&self, channel: Channel, options: &Options) -> Arc<WatchStream> {
         let runtime_id = Handle::current().id();
         let mut streams = lock(&self.watch_streams);
         let current = streams.iter().find(|(id, _)| *id == runtime_id);
@@ -148,12 +174,12 @@ impl Node {
             .and_then(|(_, stream)| stream.upgrade())
             .filter(|it| it.has_room())
         {
-            return Ok(stream);
+            return stream;
         }
-        let stream = WatchStream::spawn(self.channel(options)?, self.request(()), options.clock);
+        let stream = WatchStream::spawn(channel, self.request(()), options.clock);
         streams.retain(|(id, other)| *id != runtime_id && other.strong_count() > 0);
         streams.push((runtime_id, Arc::downgrade(&stream)));
-        Ok(stream)
+        stream
     }
 
     /// Builds a request for this node. A request to a discovered node carries the cluster id, so that it is rejected if
@@ -218,12 +244,11 @@ impl Node {
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) endpoints: Endpoints,
-    pub(crate) commit_speed: CommitSpeed,
     pub(crate) known_cluster: Arc<KnownCluster>,
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct State {
     /// The configured endpoints, followed by the discovered members.
     nodes: Vec<Arc<Node>>,
@@ -231,13 +256,21 @@ struct State {
     discover_at: Instant,
     /// The end of the period in which the client may be connected to the wrong cluster.
     in_doubt_until: Option<Instant>,
+    patience: PatienceTracker,
+    /// The time of the last write, renewal or `OVERLOADED`. Each shows that the cluster works, however slowly.
+    worked_at: Option<Instant>,
 }
 
 impl Nodes {
     /// Creates the node list. The initial node is the first endpoint, or a random one if `random_start` is true.
     pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Self {
         let known_cluster = Arc::default();
-        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None, Arc::clone(&known_cluster), options);
+        let node = |endpoint: &Endpoint| {
+            Arc::new(Node {
+                is_only_endpoint: endpoints.as_slice().len() == 1,
+                ..Node::new(endpoint.clone(), None, Arc::clone(&known_cluster), options)
+            })
+        };
         let nodes: Vec<_> = endpoints.as_slice().iter().map(node).collect();
         let first = if options.random_start {
             random_u64() % nodes.len() as u64
@@ -249,10 +282,11 @@ impl Nodes {
             current: usize::try_from(first).unwrap_or(0),
             discover_at: Instant::now() + DISCOVERY_DELAY,
             in_doubt_until: None,
+            patience: PatienceTracker::default(),
+            worked_at: None,
         });
         let nodes = Self {
             endpoints,
-            commit_speed: CommitSpeed::default(),
             known_cluster,
             state,
         };
@@ -265,12 +299,11 @@ impl Nodes {
         let state = self.state();
         let alone = |node: &Arc<Node>| Self {
             endpoints: node.endpoint.clone().into(),
-            commit_speed: CommitSpeed::default(),
             known_cluster: Arc::clone(&self.known_cluster),
             state: Mutex::new(State {
                 nodes: vec![Arc::clone(node)],
                 current: 0,
-                ..*state
+                ..state.clone()
             }),
         };
         state.nodes.iter().map(alone).collect()
@@ -328,14 +361,41 @@ impl Nodes {
         Arc::clone(&state.nodes[state.current])
     }
 
-    /// Selects the node after `node`, unless a concurrent call has already failed over.
-    pub(crate) fn fail_over(&self, node: &Node) {
-        let mut state = self.state();
-        if state.nodes[state.current].endpoint == node.endpoint {
+    pub(crate) fn patience(&self) -> Patience {
+        self.state().patience.patience(Instant::now())
+    }
+
+    pub(crate) fn record(&self, event: Event) {
+        self.state().patience.record(event, Instant::now());
+    }
+
+    pub(crate) fn record_failure(&self, error: &Error, is_late: bool) {
+        if let Some(event) = Event::of_failure(error, is_late) {
+            self.record(event);
+        }
+        if error.is_overloaded() {
+            self.record_work();
+        }
+    }
+
+    pub(crate) fn record_work(&self) {
+        self.state().worked_at = Some(Instant::now());
+    }
+
+    pub(crate) fn has_worked_since(&self, time: Instant) -> bool {
+        self.state().worked_at > Some(time)
+    }
+
+    /// Selects the node after `failed`, unless a concurrent call has already failed over.
+    pub(crate) fn fail_over(&self, failed: &Endpoint) {
+        let (mut state, now) = (self.state(), Instant::now());
+        if state.nodes[state.current].endpoint == *failed {
             state.current = (state.current + 1) % state.nodes.len();
-            // The node may have been replaced by a new member.
-            state.discover_at = state.discover_at.min(Instant::now() + DISCOVERY_DELAY);
-            tracing::debug!(from = %node.endpoint, "failing over to the next node");
+            // Unless the node is just slow, it may have been replaced by a new member.
+            if state.patience.patience(now) == Patience::MIN {
+                state.discover_at = state.discover_at.min(now + DISCOVERY_DELAY);
+            }
+            tracing::debug!(from = %failed, "failing over to the next node");
         }
     }
 
@@ -394,7 +454,7 @@ mod tests {
         for _ in 0..4 {
             let node = nodes.current();
             hosts.push(node.endpoint.host().to_owned());
-            nodes.fail_over(&node);
+            nodes.fail_over(&node.endpoint);
         }
         assert_eq!(hosts, ["n1", "n2", "n3", "n1"]);
     }
@@ -403,8 +463,8 @@ mod tests {
     fn concurrent_failures_cause_only_one_failover() {
         let nodes = three_nodes();
         let node = nodes.current();
-        nodes.fail_over(&node);
-        nodes.fail_over(&node);
+        nodes.fail_over(&node.endpoint);
+        nodes.fail_over(&node.endpoint);
         assert_eq!(nodes.current().endpoint.host(), "n2");
     }
 }

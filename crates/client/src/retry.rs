@@ -1,9 +1,6 @@
 //! Decides whether and when a failed call is retried. This module does no I/O and takes the time as an argument.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use roster_api::{
@@ -12,7 +9,7 @@ use roster_api::{
 };
 use tokio::time::Instant;
 
-use crate::{Error, ErrorKind, Options, random::random_u64};
+use crate::{Error, ErrorKind, Options, patience::Patience, random::random_u64};
 
 /// The initial backoff delay.
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
@@ -20,17 +17,6 @@ const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// The longest retry delay that the client honors when an overloaded node asks it to back off.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
-/// The maximum timeout for one attempt. It keeps an unresponsive node from using up the call's whole deadline.
-const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// After this many attempts that a responsive node couldn't commit in time, the cluster is taken to be slow, and further
-/// attempts get [`SLOW_ATTEMPT_TIMEOUT_MAX`]. A single one is more likely due to a change of leader.
-const SLOW_COMMITS_MIN: u32 = 2;
-/// The longest time that a node spends on a call.
-const SLOW_ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
-/// A write that takes this long suggests that the next one won't fit into [`ATTEMPT_TIMEOUT_MAX`].
-const SLOW_WRITE_MIN: Duration = Duration::from_millis(1_200);
-/// The time for which a slow write affects later calls.
-const SLOW_WRITE_MEMORY: Duration = Duration::from_secs(10);
 /// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
 pub(crate) const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(50);
 /// The minimum time for which the cluster is assumed to remember a `request_id`. The deduplication table has a limited
@@ -91,24 +77,6 @@ impl Backoff {
     }
 }
 
-/// Remembers that a client's last write was slow, so that its next calls don't waste two short attempts each.
-#[derive(Debug, Default)]
-pub(crate) struct CommitSpeed {
-    slow_until: Mutex<Option<Instant>>,
-}
-
-impl CommitSpeed {
-    pub(crate) fn on_write(&self, sent_at: Instant, now: Instant) {
-        *self.slow_until.lock().unwrap_or_else(PoisonError::into_inner) =
-            (now - sent_at >= SLOW_WRITE_MIN).then(|| now + SLOW_WRITE_MEMORY);
-    }
-
-    pub(crate) fn is_slow(&self, now: Instant) -> bool {
-        let slow_until = self.slow_until.lock().unwrap_or_else(PoisonError::into_inner);
-        slow_until.is_some_and(|until| now < until)
-    }
-}
-
 /// The retry state of one call.
 #[derive(Debug)]
 pub(crate) struct RetryState<'a> {
@@ -122,8 +90,6 @@ pub(crate) struct RetryState<'a> {
     all_attempts_unreachable: bool,
     /// True if the last attempt failed because the cluster was unavailable, not because a node was slow.
     last_error_was_unavailable: bool,
-    /// The number of attempts whose commit took longer than their timeout.
-    slow_commits: u32,
     /// True if a failed attempt may have been applied.
     pub(crate) maybe_applied: bool,
     /// The last error that a node returned or, if there is none, a TLS handshake error. This error is reported instead
@@ -141,30 +107,19 @@ impl<'a> RetryState<'a> {
             backoff: Backoff::new(node_count, BACKOFF_MAX, options.jitter_seed),
             all_attempts_unreachable: true,
             last_error_was_unavailable: false,
-            slow_commits: 0,
             maybe_applied: false,
             preferred_error: None,
         }
     }
 
-    /// Gives all attempts the longer timeout.
-    pub(crate) fn expect_slow_commits(&mut self) {
-        self.slow_commits = SLOW_COMMITS_MIN;
-    }
-
     /// Returns the timeout of an attempt that starts now.
-    pub(crate) fn next_timeout(&self, now: Instant) -> Duration {
+    pub(crate) fn next_timeout(&self, patience: Patience, now: Instant) -> Duration {
         let mut timeout = self.remaining(self.options.timeout, now);
         if matches!(self.kind, CallKind::WriteOnce | CallKind::LongRead) {
             // Such a call isn't retried after a timeout, so give the attempt all of the remaining time.
             return timeout;
         }
-        let is_slow = self.slow_commits >= SLOW_COMMITS_MIN;
-        timeout = timeout.min(if is_slow {
-            SLOW_ATTEMPT_TIMEOUT_MAX
-        } else {
-            ATTEMPT_TIMEOUT_MAX
-        });
+        timeout = timeout.min(patience.timeout());
         if self.last_error_was_unavailable {
             timeout = timeout.min(
                 self.remaining(self.options.unavailable_timeout, now)
@@ -183,12 +138,12 @@ impl<'a> RetryState<'a> {
         timeout.saturating_sub(now - self.started_at)
     }
 
-    /// Records a failed attempt. Returns the delay before the next attempt, or the final error of the call.
-    pub(crate) fn on_failure(&mut self, error: Error, now: Instant) -> Result<Duration, Error> {
+    /// Records a failed attempt. Returns the delay before the next attempt, which is at least `pause`, or the final
+    /// error of the call.
+    pub(crate) fn on_failure(&mut self, error: Error, pause: Duration, now: Instant) -> Result<Duration, Error> {
         self.maybe_applied |= !error.is_not_applied();
         // etcd's API reports a slow commit as `UNAVAILABLE`, although the cluster may be making progress.
         let is_slow_commit = error.is_unfinished();
-        self.slow_commits += u32::from(is_slow_commit);
         self.all_attempts_unreachable &= matches!(error.kind, ErrorKind::Unreachable(_));
         self.last_error_was_unavailable = error.is_unavailable() && !is_slow_commit;
         let delay = match (self.backoff.on_failure(), error.detail()) {
@@ -199,6 +154,7 @@ impl<'a> RetryState<'a> {
             }
             (delay, _) => delay.unwrap_or_default(),
         };
+        let delay = delay.max(pause);
         let could_apply_twice = self.kind == CallKind::WriteOnce && self.maybe_applied;
         if !error.is_retryable() || could_apply_twice || self.backoff.failures >= ATTEMPTS_MAX {
             return Err(self.final_error(error, now));
@@ -246,6 +202,8 @@ mod tests {
 
     use super::*;
 
+    const ATTEMPT_TIMEOUT: Duration = Patience::MIN.timeout();
+    const NO_PAUSE: Duration = Duration::ZERO;
     static OPTIONS: LazyLock<Options> = LazyLock::new(Options::default);
 
     fn api_error(reason: Reason, outcome: Option<WriteOutcome>) -> Error {
@@ -269,7 +227,7 @@ mod tests {
     fn backoff_applies_only_between_rounds() {
         let (mut attempts, now) = new_retry_state(CallKind::Read);
         for failure in 1..=6 {
-            let Ok(delay) = attempts.on_failure(api_error(Reason::NoLeader, None), now) else {
+            let Ok(delay) = attempts.on_failure(api_error(Reason::NoLeader, None), NO_PAUSE, now) else {
                 panic!("gave up after failure {failure}");
             };
             assert_eq!(delay > Duration::ZERO, failure % 3 == 0, "failure {failure}: {delay:?}");
@@ -287,8 +245,12 @@ mod tests {
             let (mut attempts, now) = new_retry_state(CallKind::Read);
             attempts.lookup_wait = Duration::from_secs(wait_s);
             let end = now + Duration::from_millis(limit_ms);
-            assert!(attempts.on_failure(error.clone(), end - ATTEMPT_TIMEOUT_MIN).is_ok());
-            assert!(attempts.on_failure(error, end).is_err());
+            assert!(
+                attempts
+                    .on_failure(error.clone(), NO_PAUSE, end - ATTEMPT_TIMEOUT_MIN)
+                    .is_ok()
+            );
+            assert!(attempts.on_failure(error, NO_PAUSE, end).is_err());
         }
     }
 
@@ -300,11 +262,15 @@ mod tests {
         };
         let now = Instant::now();
         let mut attempts = RetryState::new(CallKind::Write, &options, 3, now);
-        let timeout_error = || Error::new("n1:7400", ErrorKind::Timeout(ATTEMPT_TIMEOUT_MAX));
-        let next = attempts.on_failure(timeout_error(), now + WRITE_RETRY_TIMEOUT - Duration::from_secs(1));
+        let timeout_error = || Error::new("n1:7400", ErrorKind::Timeout(ATTEMPT_TIMEOUT));
+        let next = attempts.on_failure(
+            timeout_error(),
+            NO_PAUSE,
+            now + WRITE_RETRY_TIMEOUT - Duration::from_secs(1),
+        );
         assert!(next.is_ok());
         let error = attempts
-            .on_failure(timeout_error(), now + WRITE_RETRY_TIMEOUT)
+            .on_failure(timeout_error(), NO_PAUSE, now + WRITE_RETRY_TIMEOUT)
             .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
     }
@@ -312,15 +278,17 @@ mod tests {
     #[test]
     fn rejection_proves_no_attempt_was_applied() {
         let (mut attempts, now) = new_retry_state(CallKind::Write);
-        assert!(attempts.on_failure(connection_lost(), now).is_ok());
+        assert!(attempts.on_failure(connection_lost(), NO_PAUSE, now).is_ok());
         let error = attempts
-            .on_failure(api_error(Reason::RevisionMismatch, None), now)
+            .on_failure(api_error(Reason::RevisionMismatch, None), NO_PAUSE, now)
             .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
 
         let (mut attempts, now) = new_retry_state(CallKind::Write);
-        assert!(attempts.on_failure(connection_lost(), now).is_ok());
-        let error = attempts.on_failure(api_error(Reason::DiskFull, None), now).unwrap_err();
+        assert!(attempts.on_failure(connection_lost(), NO_PAUSE, now).is_ok());
+        let error = attempts
+            .on_failure(api_error(Reason::DiskFull, None), NO_PAUSE, now)
+            .unwrap_err();
         assert_eq!(
             error.outcome(),
             Some(WriteOutcome::Unknown),
@@ -331,10 +299,14 @@ mod tests {
     #[test]
     fn one_ambiguous_attempt_makes_outcome_unknown() {
         let (mut attempts, now) = new_retry_state(CallKind::Write);
-        assert!(attempts.on_failure(connection_lost(), now).is_ok());
+        assert!(attempts.on_failure(connection_lost(), NO_PAUSE, now).is_ok());
         let late = now + OPTIONS.unavailable_timeout;
         let error = attempts
-            .on_failure(api_error(Reason::NoLeader, Some(WriteOutcome::NotApplied)), late)
+            .on_failure(
+                api_error(Reason::NoLeader, Some(WriteOutcome::NotApplied)),
+                NO_PAUSE,
+                late,
+            )
             .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
         assert_eq!(error.reason(), Some(Reason::NoLeader));
@@ -344,8 +316,8 @@ mod tests {
     fn write_once_stops_at_first_ambiguous_attempt() {
         let (mut attempts, now) = new_retry_state(CallKind::WriteOnce);
         let no_leader = api_error(Reason::NoLeader, Some(WriteOutcome::NotApplied));
-        assert!(attempts.on_failure(no_leader, now).is_ok());
-        let error = attempts.on_failure(connection_lost(), now).unwrap_err();
+        assert!(attempts.on_failure(no_leader, NO_PAUSE, now).is_ok());
+        let error = attempts.on_failure(connection_lost(), NO_PAUSE, now).unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
     }
 
@@ -353,7 +325,7 @@ mod tests {
     fn invalid_request_is_not_retried() {
         let (mut attempts, now) = new_retry_state(CallKind::Write);
         let error = attempts
-            .on_failure(api_error(Reason::InvalidField, None), now)
+            .on_failure(api_error(Reason::InvalidField, None), NO_PAUSE, now)
             .unwrap_err();
         assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
     }
@@ -363,20 +335,20 @@ mod tests {
         let (mut attempts, now) = new_retry_state(CallKind::Read);
         let no_connection = || Error::new("n1:7400", ErrorKind::Unreachable("refused".into()));
         let soon = now + Duration::from_secs(1);
-        assert!(attempts.on_failure(no_connection(), soon).is_ok());
+        assert!(attempts.on_failure(no_connection(), NO_PAUSE, soon).is_ok());
         assert!(
             attempts
-                .on_failure(no_connection(), now + OPTIONS.unreachable_timeout)
+                .on_failure(no_connection(), NO_PAUSE, now + OPTIONS.unreachable_timeout)
                 .is_err()
         );
 
         let (mut attempts, now) = new_retry_state(CallKind::Read);
         let no_quorum = || api_error(Reason::NoQuorum, None);
         let soon = now + Duration::from_secs(4);
-        assert!(attempts.on_failure(no_quorum(), soon).is_ok());
+        assert!(attempts.on_failure(no_quorum(), NO_PAUSE, soon).is_ok());
         assert!(
             attempts
-                .on_failure(no_quorum(), now + OPTIONS.unavailable_timeout)
+                .on_failure(no_quorum(), NO_PAUSE, now + OPTIONS.unavailable_timeout)
                 .is_err()
         );
     }
@@ -385,10 +357,10 @@ mod tests {
     fn node_error_takes_precedence_over_connection_error() {
         let (mut attempts, now) = new_retry_state(CallKind::Write);
         let no_quorum = api_error(Reason::NoQuorum, Some(WriteOutcome::NotApplied));
-        assert!(attempts.on_failure(no_quorum, now).is_ok());
+        assert!(attempts.on_failure(no_quorum, NO_PAUSE, now).is_ok());
         let no_connection = Error::new("n2:7400", ErrorKind::Unreachable("refused".into()));
         let error = attempts
-            .on_failure(no_connection, now + OPTIONS.unavailable_timeout)
+            .on_failure(no_connection, NO_PAUSE, now + OPTIONS.unavailable_timeout)
             .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::NoQuorum));
         assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
@@ -397,24 +369,21 @@ mod tests {
     #[test]
     fn one_attempt_cannot_use_whole_deadline() {
         let (attempts, now) = new_retry_state(CallKind::Write);
-        assert_eq!(attempts.next_timeout(now), ATTEMPT_TIMEOUT_MAX);
+        assert_eq!(attempts.next_timeout(Patience::MIN, now), ATTEMPT_TIMEOUT);
         assert_eq!(
-            attempts.next_timeout(now + Duration::from_secs(9)),
+            attempts.next_timeout(Patience::MIN, now + Duration::from_secs(9)),
             Duration::from_secs(1)
         );
     }
 
     #[test]
-    fn slow_commits_of_either_api_get_a_longer_attempt() {
+    fn slow_commits_of_either_api_get_the_whole_timeout() {
         let of_etcd = Error::new("n1:7400", ErrorKind::Grpc(Code::Unavailable, TIMED_OUT.into()));
         for error in [api_error(Reason::OutcomeUnknown, Some(WriteOutcome::Unknown)), of_etcd] {
-            let (mut attempts, mut now) = new_retry_state(CallKind::Write);
-            for _ in 0..SLOW_COMMITS_MIN {
-                assert_eq!(attempts.next_timeout(now), ATTEMPT_TIMEOUT_MAX);
-                now += ATTEMPT_TIMEOUT_MAX;
-                attempts.on_failure(error.clone(), now).unwrap();
-            }
-            assert_eq!(attempts.next_timeout(now), SLOW_ATTEMPT_TIMEOUT_MAX, "{error}");
+            let (mut attempts, start) = new_retry_state(CallKind::Write);
+            let now = start + OPTIONS.unavailable_timeout;
+            attempts.on_failure(error.clone(), NO_PAUSE, now).unwrap();
+            assert_eq!(attempts.next_timeout(Patience::MIN, now), ATTEMPT_TIMEOUT, "{error}");
         }
     }
 

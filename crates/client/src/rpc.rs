@@ -211,7 +211,7 @@ impl Client {
             if !response.results.iter().any(is_unconfirmed) || started_at.elapsed() >= timeout {
                 return Ok(response);
             }
-            self.nodes.fail_over(&node);
+            self.nodes.fail_over(&node.endpoint);
             request.seq += 1;
             if let Some(delay) = backoff.on_failure() {
                 tokio::time::sleep(delay).await;

@@ -18,6 +18,7 @@ use crate::{
     age::{self, AgeTracker},
     arrival::ArrivalTime,
     nodes::Node,
+    patience::Event,
     retry::Backoff,
     stream::next_message,
     watch_stream::{Received, Subscription},
@@ -157,6 +158,7 @@ impl Watcher {
     }
 
     /// Sets how long the watcher waits for a message before it fails over. The default is four progress intervals.
+    /// The watcher waits up to 14 s longer while the client finds the nodes slow.
     #[must_use]
     pub fn with_idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = Some(timeout);
@@ -203,17 +205,18 @@ impl Watcher {
         self
     }
 
-    /// Sets the timeout for every message, including the first one of a stream.
-    pub(crate) fn set_message_timeout(&mut self, timeout: Duration) {
-        self.idle_timeout = Some(timeout);
+    /// Like [`Watcher::with_idle_timeout`], but also for the first message of a stream.
+    pub(crate) fn with_message_timeout(mut self, timeout: Duration) -> Self {
         self.first_message_timeout_min = timeout;
+        self.with_idle_timeout(timeout)
     }
 
     /// Closes the stream, so that the watch resumes on the next node. Returns `reason` as that node's error.
     pub(crate) fn leave_node(&mut self, reason: ErrorKind) -> Error {
         self.close_stream();
-        self.choose_next_node();
-        self.node.error(reason)
+        let error = self.node.error(reason);
+        self.choose_next_node(&error);
+        error
     }
 
     /// Returns the selected instances as of the last complete update.
@@ -286,12 +289,27 @@ impl Watcher {
         }
     }
 
-    /// Waits for the next message. Opens a stream if there is none.
+    /// Waits for the next message, and tells the client whether it was late.
     async fn receive(&mut self) -> Result<Received, Error> {
+        if let Some(retry_at) = self.retry_at {
+            tokio::time::sleep(retry_at.remaining()).await;
+            self.retry_at = None;
+        }
         let mut timeout = self.idle_timeout.unwrap_or_else(|| self.progress_timeout());
         if self.stable_at.is_none() {
             timeout = timeout.max(self.first_message_timeout_min);
         }
+        let late_at = self.client.now().after(timeout / 4 * 3);
+        let result = self.receive_within(self.client.nodes.patience().extend(timeout)).await;
+        match &result {
+            Ok(_) => self.client.nodes.record(Event::of_response(late_at.has_passed())),
+            Err(error) => self.client.nodes.record_failure(error, late_at.has_passed()),
+        }
+        result
+    }
+
+    /// Waits for the next message. Opens a stream if there is none.
+    async fn receive_within(&mut self, timeout: Duration) -> Result<Received, Error> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
@@ -324,10 +342,8 @@ impl Watcher {
     }
 
     async fn open(&mut self, timeout: Duration) -> Result<Messages, Error> {
-        if let Some(retry_at) = self.retry_at {
-            tokio::time::sleep(retry_at.remaining()).await;
-        }
         self.node = self.client.nodes.current();
+        let channel = self.node.channel(&self.client, timeout).await?;
         let mut request = self.request.clone();
         if let Some(position) = self.position() {
             request.start = Some(Start::After(position.clone()));
@@ -338,7 +354,7 @@ impl Watcher {
             self.client.nodes.known_cluster.assume(&position.cluster_id);
         }
         if self.shares_stream {
-            let stream = self.node.shared_watch_stream(&self.client.options)?;
+            let stream = self.node.shared_watch_stream(channel, &self.client.options);
             let position_age = self.positioned_at.map(ClockInstant::elapsed);
             return Ok(Messages::Shared(stream.subscribe(request, position_age)));
         }
@@ -349,7 +365,7 @@ impl Watcher {
         {
             request.metadata_mut().insert(POSITION_AGE_KEY, age_ms.into());
         }
-        let mut stub = RegistryClient::new(self.node.channel(&self.client.options)?);
+        let mut stub = RegistryClient::new(channel);
         let response = self.node.await_response(timeout, stub.watch(request)).await?;
         if let Some(tracker) = &mut self.age_tracker {
             tracker.start(self.client.clone(), Arc::clone(&self.node));
@@ -395,7 +411,7 @@ impl Watcher {
         if error.is_permanent() {
             return Err(error);
         }
-        self.choose_next_node();
+        self.choose_next_node(&error);
         Ok(WatchEvent::Interrupted(error))
     }
 
@@ -412,10 +428,12 @@ impl Watcher {
         self.buffer.clear();
     }
 
-    fn choose_next_node(&mut self) {
+    fn choose_next_node(&mut self, error: &Error) {
         self.is_interrupted = true;
-        self.client.nodes.fail_over(&self.node);
-        self.retry_at = self.backoff.on_failure().map(|delay| self.client.now().after(delay));
+        self.client.nodes.fail_over(&self.node.endpoint);
+        let delay = self.backoff.on_failure().unwrap_or_default();
+        let delay = Some(delay.max(self.client.pause_after(error))).filter(|delay| !delay.is_zero());
+        self.retry_at = delay.map(|delay| self.client.now().after(delay));
     }
 
     /// Returns the stream's default idle timeout.

@@ -6,6 +6,7 @@
 //!
 //! Lease time never goes backwards, and never runs faster than the leader's monotonic clock. One step advances it by at
 //! most [`LeaseClock::MAX_STEP`]. The clock stops once `MAX_STEP` has elapsed since the last quorum acknowledgement.
+//! While renewals can't get into a node, the clock runs [`LeaseClock::SLOWDOWN`] times slower.
 //! This module never reads a clock: the caller passes `now`.
 //!
 //! The clock never makes up for time during which it was stopped; leases simply live longer. Catching up would make
@@ -26,6 +27,7 @@ pub type MonotonicTime = Duration;
 pub struct LeaseClock {
     reading: LeaseTime,
     last_step: MonotonicTime,
+    is_slowed: bool,
 }
 
 impl LeaseClock {
@@ -37,6 +39,8 @@ impl LeaseClock {
     /// The interval between tick entries, which are empty log entries that advance the replicated clock. The leader
     /// proposes them while leases exist and nothing else is written.
     pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
+    /// The factor by which a slowed clock delays expiry.
+    pub const SLOWDOWN: u32 = 4;
 
     /// Starts the lease clock for a new term. `base` is the value of the replicated clock after the leader's initial
     /// no-op entry has been applied.
@@ -44,7 +48,13 @@ impl LeaseClock {
         Self {
             reading: base,
             last_step: now,
+            is_slowed: false,
         }
+    }
+
+    /// Sets the speed of the following steps.
+    pub fn set_slowed(&mut self, is_slowed: bool) {
+        self.is_slowed = is_slowed;
     }
 
     /// Advances the clock and returns its reading, to be used as the lease timestamp of the next entry.
@@ -54,6 +64,11 @@ impl LeaseClock {
     pub fn step(&mut self, now: MonotonicTime, last_quorum_ack: MonotonicTime) -> LeaseTime {
         let cutoff = now.min(last_quorum_ack.saturating_add(Self::MAX_STEP));
         let advance = cutoff.saturating_sub(self.last_step).min(Self::MAX_STEP);
+        let advance = if self.is_slowed {
+            advance / Self::SLOWDOWN
+        } else {
+            advance
+        };
         self.reading = self.reading.after(advance);
         // Concurrent callers can pass `now` out of order. Moving `last_step` back would count an interval twice.
         self.last_step = self.last_step.max(now);
@@ -157,6 +172,15 @@ mod tests {
         assert_eq!(renewal, at_ms(500));
         let next = clock.step(ms(2_001), ms(2_001));
         assert_eq!(next, at_ms(501), "a jump would expire the renewed lease early");
+    }
+
+    #[test]
+    fn slowed_clock_does_not_catch_up() {
+        let mut clock = LeaseClock::new(at_ms(0), ms(0));
+        clock.set_slowed(true);
+        assert_eq!(clock.step(ms(400), ms(400)), at_ms(100));
+        clock.set_slowed(false);
+        assert_eq!(clock.step(ms(500), ms(500)), at_ms(200));
     }
 
     #[test]

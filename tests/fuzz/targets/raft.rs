@@ -275,6 +275,7 @@ fn append_response_message() -> internal::AppendResponse {
     internal::AppendResponse {
         result: log_id(3, 9).map(internal::append_response::Result::Matched),
         disk_full: true,
+        has_backlog: true,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The task that keeps a discovery's list up to date, and decides when to leave a node.
 //!
 //! A hung node sends nothing, and a cut-off node reports a growing age. But so do all nodes of a cluster with slow
-//! disks or links. The task therefore becomes more patient each time that it has left every node for these reasons.
+//! disks or links. Both limits therefore follow the client's [patience](crate::patience).
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,17 +10,17 @@ use roster_api::{
     time::duration_from_proto,
     v1::{self, watch_request::Start},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     list::{Origin, SharedList},
     listed::Listed,
 };
-use crate::{Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher};
+use crate::{
+    Client, ClockInstant, Error, ErrorKind, View, WatchEvent, Watcher,
+    patience::{Event, LATE_AFTER, Patience, PatienceTracker},
+};
 
-/// The longest silence, and the highest age, that is tolerated from a node at first.
-const PATIENCE_MIN: Duration = Duration::from_secs(2);
-const PATIENCE_DOUBLINGS_MAX: usize = 3;
 /// The maximum backoff after an error that the watcher doesn't retry, such as a revoked token.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
@@ -31,19 +31,19 @@ pub(super) struct Follower {
     empty_grace: Duration,
     /// The end of the grace period, while the view is empty and the list isn't.
     keep_until: Option<ClockInstant>,
-    /// The number of nodes that were silent or stale since the last healthy one.
-    slow_nodes: usize,
+    /// The patience for the age of a remote datacenter, whose outage must not slow down the client's other waits.
+    remote_patience: Option<PatienceTracker>,
 }
 
 impl Follower {
     pub(super) fn new(client: Client, selector: v1::Selector, list: Arc<SharedList>, empty_grace: Duration) -> Self {
         Self {
+            remote_patience: selector.datacenter().map(|_| PatienceTracker::default()),
             client,
             selector,
             list,
             empty_grace,
             keep_until: None,
-            slow_nodes: 0,
         }
     }
 
@@ -89,10 +89,11 @@ impl Follower {
         };
         let mut watcher = Watcher::new(self.client.clone(), request)
             .on_shared_stream()
+            .with_message_timeout(Patience::MIN.timeout())
             .with_view(listed.view);
         let mut listed_at = listed.origin.current_at;
+        let mut on_node_since = Instant::now();
         loop {
-            watcher.set_message_timeout(self.patience());
             let (message, is_changed) = match watcher.next().await {
                 Ok(WatchEvent::Step(mut step)) => {
                     if step.reset == Some(v1::reset::Reason::OtherCluster) {
@@ -102,9 +103,11 @@ impl Follower {
                     (step.messages.pop().unwrap_or_default(), true)
                 }
                 Ok(WatchEvent::Progress(message)) => (message, false),
-                Ok(WatchEvent::Resumed(_)) => continue,
+                Ok(WatchEvent::Resumed(_)) => {
+                    on_node_since = Instant::now();
+                    continue;
+                }
                 Ok(WatchEvent::Interrupted(error)) => {
-                    self.slow_nodes += usize::from(matches!(error.kind, ErrorKind::Timeout(_)));
                     self.list.set_error(Some(error));
                     continue;
                 }
@@ -117,24 +120,34 @@ impl Follower {
             self.publish(watcher.view(), is_changed, origin);
 
             let age = message.header.map_or(Duration::ZERO, |header| node_age(&header));
-            if age > self.patience() {
-                self.slow_nodes += 1;
+            let limit = self.patience().age_limit();
+            if age <= limit {
+                self.record(Event::of_response(age > LATE_AFTER));
+                self.list.set_error(None);
+            } else if on_node_since.elapsed() < limit / 2 {
+                // Without a quorum all nodes are old, and the watch would move without a pause.
+                self.record(Event::Late);
+            } else {
+                self.record(Event::Timeout);
                 let detail = ApiError::new(Reason::TooStale, "the node has lost contact with the quorum");
                 self.list
                     .set_error(Some(watcher.leave_node(ErrorKind::Api(Box::new(detail)))));
-                continue;
-            }
-            self.list.set_error(None);
-            // Only an idle watch has caught up. Another large step may follow a step.
-            if age <= PATIENCE_MIN && !is_changed {
-                self.slow_nodes = 0;
             }
         }
     }
 
-    fn patience(&self) -> Duration {
-        let rounds = self.slow_nodes / self.client.nodes.count();
-        PATIENCE_MIN * (1 << rounds.min(PATIENCE_DOUBLINGS_MAX))
+    fn patience(&self) -> Patience {
+        match &self.remote_patience {
+            Some(tracker) => tracker.patience(Instant::now()),
+            None => self.client.nodes.patience(),
+        }
+    }
+
+    fn record(&mut self, event: Event) {
+        match &mut self.remote_patience {
+            Some(tracker) => tracker.record(event, Instant::now()),
+            None => self.client.nodes.record(event),
+        }
     }
 
     /// Shows `view` to the readers, unless it has just become empty.

@@ -1,6 +1,9 @@
 //! Reads the list from which a discovery starts.
 
-use roster_api::v1::{self, read_options::Consistency};
+use roster_api::{
+    limits::PAGE_SIZE_MAX,
+    v1::{self, read_options::Consistency},
+};
 
 use super::list::Origin;
 use crate::{
@@ -38,7 +41,8 @@ impl Listed {
 
     async fn request(client: &Client, request: v1::ListRequest) -> Result<Self, Error> {
         let sent_at = client.now();
-        let response = client.list_all(request).await?;
+        let page_size = PAGE_SIZE_MAX.try_into().unwrap_or_default();
+        let response = client.list_all(v1::ListRequest { page_size, ..request }).await?;
         let origin = Origin {
             datacenter: response.datacenter.clone(),
             current_at: current_at(response.header.as_ref(), sent_at),

@@ -1,29 +1,24 @@
 //! Waits for the next change of many ranges on one stream. Unlike a [`super::watch::KeyWatch`], it neither reads first
 //! nor resumes.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use roster_api::etcd::{
     errors::mark_definite_errors,
     rpc::{
-        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
+        watch_request::RequestUnion,
     },
 };
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
-};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Streaming, metadata::MetadataValue};
 
-use super::requests::{KeySpan, watch_request};
+use super::{
+    liveness::{Liveness, PROBE},
+    requests::{KeySpan, watch_request},
+};
 use crate::Client;
-
-/// The silence after which the node is asked for its progress. A proxy may answer pings for a node that is gone.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-const PROBE: RequestUnion = RequestUnion::ProgressRequest(WatchProgressRequest {});
-const UNANSWERED_PROBES_MAX: u32 = 4;
 
 /// The first thing that happens to a watch.
 #[derive(Clone, Debug)]
@@ -44,8 +39,7 @@ pub struct ChangeStream {
     responses: Streaming<WatchResponse>,
     /// The watches that the node has yet to confirm. A refusal has no id, but comes in this order.
     unconfirmed: VecDeque<i64>,
-    probe_at: Instant,
-    unanswered_probes: u32,
+    liveness: Liveness,
 }
 
 impl ChangeStream {
@@ -58,21 +52,18 @@ impl ChangeStream {
                 .insert("hasleader", MetadataValue::from_static("true"));
             let (requests, queue) = mpsc::unbounded_channel();
             // A proxy may hold back the headers until there is a message.
-            drop(requests.send(WatchRequest {
-                request_union: Some(PROBE),
-            }));
+            drop(requests.send(PROBE));
             let request = request.map(|()| UnboundedReceiverStream::new(queue));
             let mut stub = WatchClient::new(channel);
             mark_definite_errors(async move { Ok(stub.watch(request).await?.map(|responses| (requests, responses))) })
         };
         let opened = client.call_idempotent((), send).await;
-        let ((requests, responses), _) = opened.map_err(|error| error.to_string())?;
+        let ((requests, responses), node) = opened.map_err(|error| error.to_string())?;
         Ok(Self {
             requests,
             responses,
             unconfirmed: VecDeque::new(),
-            probe_at: Instant::now() + PROBE_INTERVAL,
-            unanswered_probes: 0,
+            liveness: Liveness::new(client, node),
         })
     }
 
@@ -121,17 +112,10 @@ impl ChangeStream {
     }
 
     async fn receive(&mut self) -> Result<WatchResponse, Broken> {
-        while self.unanswered_probes <= UNANSWERED_PROBES_MAX {
-            let received = timeout_at(self.probe_at, self.responses.message()).await;
-            self.probe_at = Instant::now() + PROBE_INTERVAL;
-            if let Ok(response) = received {
-                self.unanswered_probes = 0;
-                let response = response.map_err(|status| status.message().to_owned())?;
-                return response.ok_or_else(|| "the node ended the stream".into());
-            }
-            self.unanswered_probes += 1;
-            self.send(PROBE);
-        }
-        Err("the node doesn't answer".into())
+        let probe = || drop(self.requests.send(PROBE));
+        let response = self.liveness.wait(self.responses.message(), probe, true).await;
+        let response = response.map_err(|_| "the node doesn't answer")?;
+        let response = response.map_err(|status| status.message().to_owned())?;
+        response.ok_or_else(|| "the node ended the stream".into())
     }
 }

@@ -9,6 +9,7 @@
 
 pub mod candidate;
 pub mod change;
+mod liveness;
 mod pages;
 pub mod requests;
 pub mod watch;

@@ -7,8 +7,8 @@ use roster_api::{
     etcd::{
         errors::mark_definite_errors,
         rpc::{
-            Event, RangeRequest, RangeResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-            kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
+            Event, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+            watch_client::WatchClient, watch_request::RequestUnion,
         },
     },
 };
@@ -23,12 +23,12 @@ use tonic::{
     transport::Channel,
 };
 
-use super::requests::{KeySpan, watch_request};
+use super::{
+    liveness::{Liveness, PROBE},
+    requests::{KeySpan, watch_request},
+};
 use crate::{Client, Endpoint, Error, ErrorKind};
 
-/// The idle time after which a watch sends a progress request to learn the node's revision. Without these requests, an
-/// idle watch would have to resume from a revision that was compacted long ago.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before reopening a broken stream. It prevents a busy loop if the nodes close every new stream immediately.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
@@ -55,9 +55,9 @@ pub struct KeyWatch {
     request: WatchCreateRequest,
     /// The cluster that the revisions refer to.
     cluster_id: u64,
-    stream: Option<(Stream, Endpoint)>,
+    /// The probes also tell the revision. An idle watch would otherwise resume from one that was compacted long ago.
+    stream: Option<(Stream, Liveness)>,
     wants_progress: Arc<Notify>,
-    progress_interval: Duration,
     stale: bool,
 }
 
@@ -89,9 +89,8 @@ impl KeyWatch {
                 ..request
             },
             cluster_id: stream.cluster_id,
-            stream: Some((stream, endpoint)),
+            stream: Some((stream, Liveness::new(client, endpoint))),
             wants_progress: Arc::default(),
-            progress_interval: PROGRESS_INTERVAL,
         })
     }
 
@@ -100,27 +99,18 @@ impl KeyWatch {
         Self { wants_progress, ..self }
     }
 
-    /// Stops the regular progress requests, for a caller that never resumes the watch.
-    pub(crate) fn without_progress(self) -> Self {
-        Self {
-            progress_interval: Duration::MAX,
-            ..self
-        }
-    }
-
     /// Returns the first revision whose events haven't been returned yet.
     pub fn next_revision(&self) -> i64 {
         self.request.start_revision
     }
 
     pub async fn next(&mut self) -> Result<Update, WatchEnded> {
-        let Some((stream, endpoint)) = &mut self.stream else {
+        let Some((stream, liveness)) = &mut self.stream else {
             return self.resume().await;
         };
-        match stream.receive(&self.wants_progress, self.progress_interval).await {
+        match stream.receive(liveness, &self.wants_progress).await {
             Ok(response) => self.on_response(response),
-            Err(status) => {
-                let error = Error::new(endpoint, ErrorKind::from_status(&status, Duration::ZERO));
+            Err(error) => {
                 self.stream = None;
                 on_error(error, true)
             }
@@ -131,7 +121,7 @@ impl KeyWatch {
         sleep(REOPEN_DELAY).await;
         match Stream::open(&self.client, &self.request, self.stale).await {
             Ok((stream, endpoint)) if stream.cluster_id == self.cluster_id => {
-                self.stream = Some((stream, endpoint.clone()));
+                self.stream = Some((stream, Liveness::new(&self.client, endpoint.clone())));
                 Ok(Update::Resumed(endpoint))
             }
             Ok((_, endpoint)) => Err(WatchEnded::Other(format!(
@@ -168,12 +158,14 @@ fn on_error(error: Error, is_stream_error: bool) -> Result<Update, WatchEnded> {
     Ok(Update::Interrupted(error))
 }
 
-/// A stream to one node that carries a single watch. The connection's keepalive pings detect an unresponsive node.
+/// A stream to one node that carries a single watch.
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
     cluster_id: u64,
     start_revision: i64,
+    /// True while the watch starts in the future. The node answers no probe until then.
+    is_ahead: bool,
 }
 
 impl Stream {
@@ -209,13 +201,15 @@ impl Stream {
         read: &RangeResponse,
         mut create: WatchCreateRequest,
     ) -> Result<Self, Status> {
+        let next_revision = read.header.unwrap_or_default().revision.saturating_add(1);
         if create.start_revision == 0 {
-            create.start_revision = read.header.unwrap_or_default().revision.saturating_add(1);
+            create.start_revision = next_revision;
         }
         let start_revision = create.start_revision;
         let (requests, queue) = mpsc::channel(2);
-        for request in [RequestUnion::CreateRequest(create), progress_request()] {
-            requests.try_send(wrap(request)).expect("the queue has room for both");
+        let request_union = Some(RequestUnion::CreateRequest(create));
+        for request in [WatchRequest { request_union }, PROBE] {
+            requests.try_send(request).expect("the queue has room for both");
         }
         let request = Request::from_parts(metadata, Extensions::new(), ReceiverStream::new(queue));
         // Remove the message size limit, because all events of a revision arrive in one message, no matter how many
@@ -226,31 +220,26 @@ impl Stream {
             requests,
             cluster_id: read.header.as_ref().map_or(0, |header| header.cluster_id),
             start_revision,
+            is_ahead: start_revision > next_revision,
         })
     }
 
-    async fn receive(&mut self, wants_progress: &Notify, interval: Duration) -> Result<WatchResponse, Status> {
-        loop {
-            tokio::select! {
-                message = mark_definite_errors(self.responses.message()) => {
-                    return message?.ok_or_else(|| Status::from_error("the node closed the stream".into()));
-                }
-                () = sleep(interval) => {}
-                () = wants_progress.notified() => {}
-            }
-            if let Err(error) = self.requests.try_send(wrap(progress_request())) {
+    async fn receive(&mut self, liveness: &mut Liveness, wants_progress: &Notify) -> Result<WatchResponse, Error> {
+        let probe = || {
+            if let Err(error) = self.requests.try_send(PROBE) {
                 tracing::debug!(%error, "cannot request the progress of a watch");
             }
-        }
-    }
-}
-
-fn progress_request() -> RequestUnion {
-    RequestUnion::ProgressRequest(WatchProgressRequest {})
-}
-
-fn wrap(request: RequestUnion) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(request),
+        };
+        let message = loop {
+            let message = mark_definite_errors(self.responses.message());
+            tokio::select! {
+                message = liveness.wait(message, probe, !self.is_ahead) => break message?,
+                () = wants_progress.notified() => probe(),
+            }
+        };
+        let message = message.and_then(|it| it.ok_or_else(|| Status::from_error("the node closed the stream".into())));
+        let message = message.map_err(|it| Error::new(&liveness.node, ErrorKind::from_status(&it, Duration::ZERO)))?;
+        self.is_ahead &= message.created;
+        Ok(message)
     }
 }

@@ -188,7 +188,7 @@ impl Follower {
             error: None,
         };
         tokio::select! {
-            result = self.apply_events(watch.without_progress()) => result,
+            result = self.apply_events(watch) => result,
             () = self.confirm_regularly(cluster_id) => Ok(()),
         }
     }

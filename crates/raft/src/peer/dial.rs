@@ -427,7 +427,7 @@ impl Peers {
             let (connector, check) = shared.clone();
             async move {
                 Ok(IdleTimeout::new(
-                    connector.open_checked(uri, &check).await?,
+                    connector.open_checked(uri, Duration::MAX, Some(&check)).await?,
                     IDLE_TIMEOUT,
                 ))
             }

@@ -358,7 +358,11 @@ pub(super) fn append_response_to_proto(result: &AppendResult, disk_full: bool) -
         Err(StreamAppendError::Conflict(conflict)) => Proto::Conflict(log_id_to_proto(conflict)),
         Err(StreamAppendError::HigherVote(vote)) => Proto::HigherVote(vote_to_proto(vote)),
     });
-    internal::AppendResponse { result, disk_full }
+    internal::AppendResponse {
+        result,
+        disk_full,
+        has_backlog: false,
+    }
 }
 
 pub(super) fn append_response_from_proto(response: &internal::AppendResponse) -> Result<AppendResult, CodecError> {

@@ -174,6 +174,16 @@ impl Raft {
         self.shared.disks.set_local(space);
     }
 
+    /// Records that renewals can't get into this node in time. Must be repeated while that lasts.
+    pub fn report_backlog(&self) {
+        self.shared.backlogs.local.record();
+    }
+
+    /// Returns true if this node has just reported a backlog or, on the leader, if any member has.
+    pub fn has_backlog(&self) -> bool {
+        self.shared.backlogs.local.is_recent() || self.shared.backlogs.followers.is_recent()
+    }
+
     /// Returns an approximate upper bound on the size of the next snapshot.
     pub fn next_snapshot_bytes(&self) -> u64 {
         self.shared.progress.next_snapshot_bytes()

@@ -32,6 +32,7 @@
 //! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 
 mod apply_progress;
+mod backlog;
 mod backup;
 mod codec;
 mod commit_notice;

@@ -27,6 +27,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{
     Timings,
+    backlog::Backlogs,
     codec::{self, CodecError},
     commit_notice,
     disk_space::{DiskSpace, DiskSpaceTracker},
@@ -74,6 +75,7 @@ pub(super) struct Network {
     pub(super) acknowledgements: Arc<Acknowledgements>,
     pub(super) standing: Arc<Standing>,
     pub(super) disks: Arc<DiskSpaceTracker>,
+    pub(super) backlogs: Arc<Backlogs>,
     pub(super) quiet_periods: Arc<QuietPeriods>,
     pub(super) log: Log,
     pub(super) timings: Timings,
@@ -134,6 +136,9 @@ impl Network {
             DiskSpace::Enough
         };
         self.disks.record(term, from, space);
+        if response.has_backlog {
+            self.backlogs.followers.record();
+        }
         let result = codec::append_response_from_proto(&response)?;
         match &result {
             Ok(Some(matched)) => self.acknowledgements.record_ack(from, term, *matched),

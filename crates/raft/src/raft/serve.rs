@@ -92,14 +92,17 @@ impl Consensus for Raft {
         // openraft spawns a task for each stream. Enter Raft's runtime, because that task must run there.
         let _guard = self.shared.options.runtime.enter();
         let task_token = self.shared.core_tasks.token();
-        let disks = Arc::clone(&self.shared.disks);
+        let (disks, backlogs) = (Arc::clone(&self.shared.disks), Arc::clone(&self.shared.backlogs));
         let responses = self.shared.core.stream_append(requests).map(move |result| {
             // The stream owns the token, which delays shutdown until the last response has been sent.
             let _task_token = &task_token;
             window.add_permits(1);
             let disk_full = disks.local() >= DiskSpace::Full;
             let result = result.map_err(shutting_down)?;
-            Ok(codec::append_response_to_proto(&result.map_err(Into::into), disk_full))
+            Ok(internal::AppendResponse {
+                has_backlog: backlogs.local.is_recent(),
+                ..codec::append_response_to_proto(&result.map_err(Into::into), disk_full)
+            })
         });
         let error = stream::iter(std::iter::from_fn(move || close_status.lock().take().map(Err)));
         Box::pin(responses.take_until(disk_is_full.cancelled_owned()).chain(error))

@@ -11,6 +11,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     apply_progress::ApplyProgress,
+    backlog::Backlogs,
     disk_space::DiskSpaceTracker,
     leader_contact::LeaderContact,
     log::Log,
@@ -58,6 +59,7 @@ pub(super) struct SharedState {
     pub(super) core_stopped: OnceCell<()>,
     pub(super) hub: Arc<Hub>,
     pub(super) disks: Arc<DiskSpaceTracker>,
+    pub(super) backlogs: Arc<Backlogs>,
     pub(super) progress: Arc<ApplyProgress>,
     pub(super) read_sender: mpsc::Sender<ReadIndexSender>,
     pub(super) leadership: watch::Receiver<Leadership>,

@@ -111,10 +111,12 @@ fn log_rejection(port: Port, from: SocketAddr, error: &io::Error) {
 }
 
 async fn accept_tls(stream: TcpStream, permit: Arc<Share>, port: Port, tls: Tls) -> io::Result<Stream> {
-    let socket: Box<dyn ByteStream> = Box::new(stream);
     // Read the CA first. If it is replaced in between, the certificate is then verified again.
     let client_ca = tls.client_ca();
-    let stream = threads(port).accept(tls.server_config(port), socket, permit).await?;
+    let boxed = |socket| Box::new(socket) as Box<dyn ByteStream>;
+    let stream = threads(port)
+        .accept(tls.server_config(port), stream, boxed, permit)
+        .await?;
     Ok(match port {
         Port::Client => {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -139,10 +141,10 @@ fn threads(port: Port) -> &'static Threads {
 /// Returns the connector for calls to other nodes. `tcp_timeout` covers the TCP connect, but not the TLS handshake.
 pub(crate) fn peer_connector(tls: Tls, tcp_timeout: Duration) -> Connector {
     static FAILURE_LOG: Throttle = Throttle::new(LOG_INTERVAL);
-    Connector::over_tcp(move |uri| {
+    Connector::over_tcp(move |uri, limit| {
         let tls = tls.clone();
         async move {
-            let stream = timeout(tcp_timeout, connect_tcp(&uri)).await??;
+            let stream = timeout(tcp_timeout.min(limit), connect_tcp(&uri)).await??;
             let remote = stream.peer_addr()?;
             match start_tls(stream, &uri, tls.clone()).await {
                 Err(error) if error.kind() == io::ErrorKind::Unsupported && tls.is_optional() => {

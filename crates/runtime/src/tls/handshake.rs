@@ -1,71 +1,58 @@
 //! Tells TLS from plain text on an incoming connection, and performs the handshake.
 
-use std::{
-    io,
-    num::NonZero,
-    sync::{Arc, LazyLock},
-    thread,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use roster_api::{tls::explain_handshake_error, transport::ByteStream};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ServerConfig;
-use tokio::{
-    io::AsyncWriteExt as _,
-    net::TcpStream,
-    runtime::{Builder, Runtime},
-    time::timeout,
-};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::task::AbortOnDropHandle;
+
+pub use super::threads::Threads;
 
 pub const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_FIRST_BYTE: u8 = 0x16;
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-const CPUS_PER_HANDSHAKE_THREAD: usize = 4;
+/// The limit for a handshake, with its wait for a turn. Giving up on a slow client would waste the work done for it.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum time that a refused connection stays open, so that the client can read the error response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The threads for the handshakes of clients.
 pub static CLIENT_THREADS: Threads = Threads::on_demand();
 
-/// Threads for TLS handshakes. A handshake uses far more CPU time than a call, and unauthenticated clients can start
-/// handshakes, so handshakes must not share a thread with Raft or with renewals.
-pub struct Threads(LazyLock<io::Result<Runtime>>);
-
 impl Threads {
-    pub const fn on_demand() -> Self {
-        Self(LazyLock::new(|| {
-            let cpus = thread::available_parallelism().map_or(1, NonZero::get);
-            let threads = cpus.div_ceil(CPUS_PER_HANDSHAKE_THREAD);
-            Builder::new_multi_thread()
-                .thread_name("tls")
-                .worker_threads(threads)
-                .build()
-        }))
-    }
-
-    pub fn runtime(&self) -> io::Result<&Runtime> {
-        self.0.as_ref().map_err(|error| error.kind().into())
-    }
-
-    /// Performs a handshake. A cancelled one keeps its socket open until these threads drop its task. The task holds
-    /// `permit`, so that the socket counts towards the connection limit until then.
+    /// Performs a handshake on `wrap(socket)`, unless the client has left by its turn.
+    ///
+    /// A cancelled one keeps its socket open until these threads drop its task. The task holds `permit`, so that the
+    /// socket counts towards the connection limit until then.
     pub async fn accept<S: ByteStream>(
         &self,
         config: Arc<ServerConfig>,
-        socket: S,
+        socket: TcpStream,
+        wrap: fn(TcpStream) -> S,
         permit: impl Send + 'static,
     ) -> io::Result<TlsStream<S>> {
+        let turn = self.turn()?;
         let task = AbortOnDropHandle::new(self.runtime()?.spawn(async move {
             let _permit = permit;
-            TlsAcceptor::from(config).accept(socket).await
+            turn.await;
+            if has_left(&socket) {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            TlsAcceptor::from(config).accept(wrap(socket)).await
         }));
         timeout(HANDSHAKE_TIMEOUT, task)
             .await??
             .map_err(explain_handshake_error)
     }
+}
+
+/// Returns true if the other side has closed the connection, even if what it sent before is still unread.
+fn has_left(socket: &TcpStream) -> bool {
+    let mut events = [PollFd::new(socket, PollFlags::RDHUP)];
+    poll(&mut events, Some(&Timespec::default())).is_ok_and(|count| count > 0)
 }
 
 /// Waits for the first byte of a connection, and leaves it unread.

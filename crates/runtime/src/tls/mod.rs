@@ -5,6 +5,7 @@ pub mod handshake;
 mod key_pair;
 mod pem_file;
 mod reload;
+mod threads;
 
 pub use self::{
     chain::{parse_each, path_expiry},

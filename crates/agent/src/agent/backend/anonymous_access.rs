@@ -79,7 +79,7 @@ pub(super) async fn follow(client: &Client, anonymous: &Anonymous) -> Infallible
 
 /// Returns the cluster's level, or `last` if the nodes' answers don't replace it.
 pub(in crate::agent) async fn read_level(client: &Client, last: Level) -> Level {
-    let client = client.with_timeout(CALL_TIMEOUT);
+    let client = client.with_timeout(client.extend_timeout(CALL_TIMEOUT));
     if let Some(Answer::Recent(role)) = ask(&client).await {
         return Level::Known(role);
     }

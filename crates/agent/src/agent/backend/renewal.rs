@@ -21,9 +21,6 @@ use crate::{
     },
 };
 
-/// The longest time that a node spends on a call.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A confirmed renewal. The lease lasts at least until `sent_at + ttl`.
 pub(in crate::agent) struct Renewal {
     pub(in crate::agent) sent_at: Instant,
@@ -55,7 +52,8 @@ pub(super) async fn renew(client: &Client, lease_id: LeaseId) -> Result<Option<R
 }
 
 async fn attempt(channel: Channel, mut request: Request<v1::RenewRequest>) -> Result<Option<Renewal>, Status> {
-    request.set_timeout(ATTEMPT_TIMEOUT);
+    // The attempt outlives its timeout.
+    request.metadata_mut().remove("grpc-timeout");
     request
         .metadata_mut()
         .insert(WAIT_FOR_COMMIT_KEY, MetadataValue::from_static("true"));

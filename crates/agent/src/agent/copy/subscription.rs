@@ -26,7 +26,8 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between the round trips that measure the age of the view.
 const AGE_INTERVAL: Duration = Duration::from_millis(500);
-/// The watch fails over to another node if the current node has sent nothing for this long.
+/// The watch fails over to another node if the current node has sent nothing for this long. The client library
+/// adds to it while nodes are slow.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The watch also fails over if the node's state is older than this. With slow disks and links, a healthy node's age
 /// can reach 4 s.

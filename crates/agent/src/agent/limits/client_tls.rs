@@ -70,7 +70,9 @@ impl ClientTls {
         let from = socket.peer_addr()?;
         if starts_with_tls(&socket).await? {
             let config = Arc::clone(&self.credentials.lock().config);
-            let result = CLIENT_THREADS.accept(config, socket, permit).await;
+            let result = CLIENT_THREADS
+                .accept(config, socket, std::convert::identity, permit)
+                .await;
             let stream =
                 result.inspect_err(|error| log_rejection(&port.failure_log, protocol, from, &describe(error)))?;
             return Ok(Stream::Tls(Box::new(stream)));

@@ -32,6 +32,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between lease renewals. It is a fifth of the TTL, which leaves 12 s to restart the agent before the
 /// leases expire.
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
+/// Half of the TTL, which leaves time to try another node.
+const RENEW_TIMEOUT_MAX: Duration = Duration::from_millis(7_500);
 /// The number of concurrent calls into which a batch of renewals is split after a permission error. Two rounds of
 /// splitting are enough to isolate a denied lease, even with the maximum number of services.
 const RENEWAL_SPLIT_FACTOR: usize = 128;
@@ -75,13 +77,13 @@ impl LocalState {
 
     pub(in crate::agent) async fn renew_leases(&self, client: &Client) -> Infallible {
         self.backend.wait_until_loaded().await;
-        let client = client.with_timeout(RENEW_INTERVAL);
         let warnings = Throttle::new(WARNING_INTERVAL);
         loop {
             let mut lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
                 Some(service.lease_if_owner(snapshot.instance(key)?)?.as_i64())
             });
             lease_ids.extend(self.node_lease().map(LeaseId::as_i64));
+            let client = client.with_timeout(client.extend_timeout(RENEW_INTERVAL).min(RENEW_TIMEOUT_MAX));
             let error = match renew(&client, lease_ids, &warnings).await {
                 Ok(is_confirmed) => (!is_confirmed).then(|| "no quorum has confirmed the renewals".into()),
                 Err(error) => Some(error.to_string()),
