@@ -258,6 +258,9 @@ fn own_command(cluster: &Cluster, setup: Setup<'_>, arguments: &[&str]) -> Resul
             .filter(|it| ![SECURE_OPTION, RECONNECT_OPTION].contains(it)),
     );
     command.args(["--endpoints", &endpoints, "--server-pids", &cluster.pids()]);
+    if let Some((ca, token)) = &cluster.credentials {
+        command.args(["--token", token, "--ca"]).arg(ca);
+    }
     Ok(command)
 }
 
@@ -270,9 +273,6 @@ async fn fleet_command(
     let mut command = own_command(cluster, setup, arguments)?;
     if !arguments.contains(&"--protocol") {
         command.args(["--protocol", &system.name().to_lowercase()]);
-    }
-    if let Some((ca, token)) = &cluster.credentials {
-        command.args(["--token", token, "--ca"]).arg(ca);
     }
     if arguments.contains(&RECONNECT_OPTION) {
         command.args(["--kill", &cluster.find_follower().await?.to_string()]);

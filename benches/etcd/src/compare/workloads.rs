@@ -117,11 +117,11 @@ const LIBRARY_METRICS: &[Metric] = &[
 ];
 
 macro_rules! libraries {
-    ($clients:literal) => {
+    ($name:literal, $description:literal, $clients:literal, [$($argument:expr),*]) => {
         WorkloadSpec {
-            id: concat!("libraries-", $clients),
-            description: concat!("a fleet that uses the Rust library; clients: ", $clients),
-            arguments: &["libraries", "--clients", $clients],
+            id: concat!($name, "-", $clients),
+            description: concat!("a fleet that uses the Rust library", $description, "; clients: ", $clients),
+            arguments: &["libraries", "--clients", $clients, $($argument),*],
             baseline: Baseline::Etcd,
             metrics: LIBRARY_METRICS,
         }
@@ -522,8 +522,9 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         Consul,
         ["--protocol", "consul"]
     ),
-    libraries!("2000"),
-    libraries!("5000"),
+    libraries!("libraries", "", "2000", []),
+    libraries!("libraries", "", "5000", []),
+    libraries!("libraries-secure", ", with TLS and tokens", "5000", [SECURE_OPTION]),
     WorkloadSpec {
         id: "list-20",
         description: "list of 20, linearizable, 16 clients",

@@ -66,12 +66,27 @@ pub(crate) struct FleetArgs {
     /// Start all clients on the node with this index. Then kill it, and measure how they move to the others
     #[arg(long, value_name = "INDEX")]
     kill: Option<usize>,
+    #[command(flatten)]
+    credentials: Credentials,
+}
+
+#[derive(Args, Debug)]
+struct Credentials {
     /// Certificate of the CA, for https:// endpoints
     #[arg(long)]
     ca: Option<PathBuf>,
     /// Token of all clients
     #[arg(long)]
     token: Option<String>,
+}
+
+impl Credentials {
+    fn connector(&self) -> Result<Connector, Error> {
+        Ok(match &self.ca {
+            Some(path) => Connector::with_ca(&std::fs::read(path).context(path.display())?)?,
+            None => Connector::default(),
+        })
+    }
 }
 
 /// The settings that all clients share.
@@ -126,11 +141,7 @@ impl FleetArgs {
     }
 
     fn fleet(&self) -> Result<Fleet, Error> {
-        let connector = match &self.ca {
-            Some(path) => Connector::with_ca(&std::fs::read(path).context(path.display())?)?,
-            None => Connector::default(),
-        };
-        let token = match (&self.token, self.protocol) {
+        let token = match (&self.credentials.token, self.protocol) {
             (None, _) => None,
             (Some(token), Protocol::Roster) => Some(("authorization", format!("Bearer {token}").parse()?)),
             (Some(token), Protocol::Etcd) => Some(("token", token.parse()?)),
@@ -138,7 +149,7 @@ impl FleetArgs {
         };
         Ok(Fleet {
             protocol: self.protocol,
-            connector,
+            connector: self.credentials.connector()?,
             token,
         })
     }

@@ -13,20 +13,23 @@ use std::{
     time::Duration,
 };
 
-use etcd_client::{Client, Error, EventType, GetOptions, KeyValue, PutOptions, WatchOptions};
-use roster_client::Endpoints;
+use etcd_client::{Channel, Client, Error, EventType, GetOptions, KeyValue, PutOptions, WatchOptions};
+use roster_client::Endpoint;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use tonic::{Status, body::Body, codegen::http::Request};
+use tower::{ServiceExt as _, util::BoxCloneSyncService};
 
-use super::TTL;
+use super::{TTL, Target};
 use crate::{
     etcd::keys,
     fleet::{
         RETRY_DELAY,
         member::{INSTANCES_PER_SERVICE, Member},
     },
+    grpc,
 };
 
 /// A follower would otherwise hold a write for 7 s after it has sent it to a dead leader.
@@ -39,7 +42,7 @@ pub(super) struct Program {
 }
 
 impl super::Program for Program {
-    async fn start(endpoints: Endpoints, number: usize, member: Member) -> Self {
+    async fn start(target: Target, number: usize, member: Member) -> Self {
         let view = |service: &str| View {
             prefix: keys::service_prefix(service),
             revision: None,
@@ -57,13 +60,9 @@ impl super::Program for Program {
             has_lost_lease: Arc::clone(&has_lost_lease),
         };
         tokio::spawn(async move {
-            for endpoint in endpoints
-                .as_slice()
-                .iter()
-                .cycle()
-                .skip(number % endpoints.as_slice().len())
-            {
-                let Err(_) = task.use_node(endpoint.to_string()).await;
+            let endpoints = target.endpoints.as_slice();
+            for endpoint in endpoints.iter().cycle().skip(number % endpoints.len()) {
+                let Err(_) = task.use_node(endpoint, &target).await;
                 sleep(RETRY_DELAY).await;
             }
         });
@@ -89,6 +88,22 @@ impl super::Program for Program {
     fn has_lost_lease(&self) -> bool {
         self.has_lost_lease.load(Ordering::Relaxed)
     }
+}
+
+/// All programs send one token, because each login would cost etcd a hash of the password.
+async fn connect(endpoint: &Endpoint, target: &Target) -> Result<Client, Error> {
+    let connection = grpc::Connection::open(endpoint, &target.connector, None).await;
+    let channel = connection.map_err(|error| Status::unavailable(error.message))?.channel;
+    let Some(token) = target.token.clone() else {
+        return Client::from_channel(Channel::Tonic(channel), None).await;
+    };
+    let channel = channel.map_request(move |mut request: Request<Body>| {
+        let token = token.parse().expect("the cluster has issued the token");
+        request.headers_mut().insert("token", token);
+        request
+    });
+    let channel = BoxCloneSyncService::new(channel.map_err(Into::into));
+    Client::from_channel(Channel::Custom(channel), None).await
 }
 
 struct View {
@@ -117,8 +132,8 @@ struct Task {
 }
 
 impl Task {
-    async fn use_node(&mut self, endpoint: String) -> Result<Infallible, Error> {
-        let mut client = Client::connect([endpoint], None).await?;
+    async fn use_node(&mut self, endpoint: &Endpoint, target: &Target) -> Result<Infallible, Error> {
+        let mut client = connect(endpoint, target).await?;
         let lease_id = match self.lease_id {
             Some(id) => id,
             None => *self

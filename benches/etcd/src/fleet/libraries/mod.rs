@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use futures_util::future::try_join_all;
+use roster_api::transport::Connector;
 use roster_bench::measure::{Measurements, Metric, Processes, micros};
 use roster_client::Endpoints;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::{RUN_TIMEOUT, check_size, member::Member};
+use super::{Credentials, RUN_TIMEOUT, check_size, member::Member};
 use crate::{
     compare::process,
     error::{Error, ResultExt as _},
@@ -53,12 +54,22 @@ pub(crate) struct LibrariesArgs {
     /// Process id of the leader, which is killed after the idle time
     #[arg(long)]
     leader_pid: u32,
+    #[command(flatten)]
+    credentials: Credentials,
+}
+
+/// The way to the cluster.
+#[derive(Clone)]
+struct Target {
+    endpoints: Endpoints,
+    connector: Connector,
+    token: Option<String>,
 }
 
 /// One program of the fleet.
 trait Program: Send + Sized + 'static {
     /// Registers the member's instance, and follows its services. Retries until that succeeds.
-    fn start(endpoints: Endpoints, number: usize, member: Member) -> impl Future<Output = Self> + Send;
+    fn start(target: Target, number: usize, member: Member) -> impl Future<Output = Self> + Send;
 
     /// Starts to write another version to the program's instance.
     fn set_version(&self, version: &'static str);
@@ -80,12 +91,17 @@ impl LibrariesArgs {
 
     async fn measure<P: Program>(self) -> Result<(), Error> {
         let servers = Processes::new(&self.server_pids)?;
+        let target = Target {
+            endpoints: self.endpoints,
+            connector: self.credentials.connector()?,
+            token: self.credentials.token,
+        };
         let (empty, started_at) = (servers.usage()?, Instant::now());
         let programs = run_all((0..self.clients).map(|number| {
-            let (endpoints, member) = (self.endpoints.clone(), Member::new(number, self.clients, true));
+            let (target, member) = (target.clone(), Member::new(number, self.clients, true));
             async move {
                 let version = member.version;
-                let mut program = P::start(endpoints, number, member).await;
+                let mut program = P::start(target, number, member).await;
                 program.wait_for_views(version).await;
                 program
             }

@@ -3,10 +3,10 @@
 use futures_util::future::join_all;
 use roster_api::v1;
 use roster_bench::sample_instance;
-use roster_client::{Client, Discovery, Endpoints, Instances, Options, Registration, RegistrationState};
+use roster_client::{Client, Discovery, Instances, Options, Registration, RegistrationState, Token};
 use tokio::time::sleep;
 
-use super::TTL;
+use super::{TTL, Target};
 use crate::fleet::{
     RETRY_DELAY,
     member::{INSTANCES_PER_SERVICE, Member},
@@ -20,8 +20,15 @@ pub(super) struct Program {
 }
 
 impl super::Program for Program {
-    async fn start(endpoints: Endpoints, _: usize, member: Member) -> Self {
-        let client = Client::new(endpoints, Options::default());
+    async fn start(target: Target, _: usize, member: Member) -> Self {
+        let options = Options {
+            connector: target.connector,
+            token: target
+                .token
+                .map(|it| Token::new(&it).expect("the cluster has issued the token")),
+            ..Options::default()
+        };
+        let client = Client::new(target.endpoints, options);
         let mut instance = sample_instance(v1::InstanceKey {
             service: member.service.clone(),
             id: member.instance.to_string(),
