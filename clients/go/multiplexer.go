@@ -208,6 +208,10 @@ func (m *multiplexer) untilRestart(s *sharedStream) time.Duration {
 	if s.clock.lateSince.IsZero() {
 		return never
 	}
+	// While nodes are slow, the clock of a new stream would be late too.
+	if m.node.all.patience.at(now()) > patienceMin {
+		return time.Second
+	}
 	return s.jitter - lesser(since(s.clock.lateSince), since(orDefault(m.mayRestartAt, s.clock.lateSince)))
 }
 

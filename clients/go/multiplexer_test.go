@@ -99,7 +99,7 @@ func TestProgressOfOthersDoesNotExcuseAnUnopenedWatch(t *testing.T) {
 }
 
 func TestClockRestartsAtMostOnceAMinute(t *testing.T) {
-	m := newMultiplexer(nil)
+	m := newMultiplexer(&node{all: &nodes{}})
 	s := addStream(m, &subscription{})
 	s.clock.lateSince = now().Add(-clockRestartJitter)
 	if delay := m.untilRestart(s); delay > 0 {
@@ -108,6 +108,16 @@ func TestClockRestartsAtMostOnceAMinute(t *testing.T) {
 	m.mayRestartAt = now().Add(clockRestartInterval)
 	if delay := m.untilRestart(s); delay <= 0 {
 		t.Errorf("the second restart is due in %s", delay)
+	}
+}
+
+func TestClockDoesNotRestartWhileNodesAreSlow(t *testing.T) {
+	m := newMultiplexer(&node{all: &nodes{}})
+	s := addStream(m, &subscription{})
+	s.clock.lateSince = now().Add(-clockRestartJitter)
+	m.node.all.patience.onTimeout(now())
+	if delay := m.untilRestart(s); delay <= 0 {
+		t.Errorf("the restart is due in %s", delay)
 	}
 }
 

@@ -91,7 +91,13 @@ func (s selector) list(ctx context.Context, n *node, stale bool) (*listing, erro
 	var all *listing
 	for token, sentAt := "", now(); all == nil || token != ""; {
 		var next page
-		err := n.attempt(ctx, s.listRequest(stale, token), &next)
+		var err error
+		if deadline, ok := ctx.Deadline(); stale && ok {
+			// The other nodes are asked at the same time, so there is no reason to leave this one.
+			err = n.call(ctx, s.listRequest(stale, token), time.Until(deadline), &next)
+		} else {
+			err = n.attempt(ctx, s.listRequest(stale, token), &next)
+		}
 		if errors.Is(err, ErrRejected) && token != "" {
 			// The page has expired, so a new list can succeed.
 			err = newError(unavailable, "cannot continue the list: %v", err)
