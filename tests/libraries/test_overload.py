@@ -86,7 +86,7 @@ def test_client_starts_while_nodes_are_slow(start_driver, slow, request):
     calls = slow.calls() - before
     assert driver.state("r")["state"] == "registered"
     # A first list that gets no answer at all also asks each node for a stale one.
-    assert 1 <= calls["List"] <= ATTEMPTS_MAX + 2 * len(slow.taps), calls
+    assert 1 <= calls["List"] - 1 <= ATTEMPTS_MAX + 2 * len(slow.taps), f"one is that of the test: {calls}"
     assert calls["Register"] <= ATTEMPTS_MAX, calls
     assert_few_connections(slow, request)
 
@@ -134,6 +134,6 @@ def test_agent_starts_and_keeps_its_leases_while_nodes_are_slow(harness, slow):
         record = service.records()[id]
         service.wait_for_renewals(id, 3)
         assert service.records()[id] == record
-    # The renewals have a connection of their own.
-    assert all(now - earlier <= 2 for now, earlier in zip(slow.connections(), connections, strict=True))
+    # The checks at the start, the view and the renewals each have a connection of their own.
+    assert max(now - earlier for now, earlier in zip(slow.connections(), connections, strict=True)) <= 3
     assert (slow.calls() - before)["Watch"] <= ATTEMPTS_MAX + 1

@@ -112,8 +112,6 @@ def test_fleet_and_leader_outlast_slow_nodes(harness):
     it twice that capacity, and then a quarter of it for longer than the TTL."""
     clients, usual_delay_s, slow_delay_s, slow_s = 300, 0.003, 0.03, 18
     cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("secure")).start()
-    cluster.create_admin_token()
-    cluster.cli("auth", "anonymous", "none")
     token = cluster.create_token("fleet", "--write", "default/*")
     fleet = Fleet(harness, cluster.endpoints, clients, "web", ROSTER_CA=cluster.client_ca, ROSTER_TOKEN=token)
     eventually(fleet.healthy, clients)
@@ -139,7 +137,8 @@ def test_fleet_and_leader_outlast_slow_nodes(harness):
     service.wait_for_renewals("0", 3)
 
     assert service.records() == records
-    assert len(sockets) <= 3 * clients + 5
+    # A node closes the few connections whose first bytes it hasn't read within 10 s.
+    assert len(sockets) <= 3.2 * clients
     assert metric(cluster.leader(), "roster_term") <= term + 1
     assert all(server.alive for server in cluster)
 

@@ -248,7 +248,7 @@ pub(crate) struct Nodes {
     state: Mutex<State>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct State {
     /// The configured endpoints, followed by the discovered members.
     nodes: Vec<Arc<Node>>,
@@ -294,7 +294,7 @@ impl Nodes {
         nodes
     }
 
-    /// Returns a list for each node, which has only that node.
+    /// Returns a list for each node, which has only that node. With no other node to try, a call waits its whole timeout.
     pub(crate) fn split(&self) -> Vec<Self> {
         let state = self.state();
         let alone = |node: &Arc<Node>| Self {
@@ -303,7 +303,8 @@ impl Nodes {
             state: Mutex::new(State {
                 nodes: vec![Arc::clone(node)],
                 current: 0,
-                ..state.clone()
+                patience: PatienceTracker::at_max(Instant::now()),
+                ..*state
             }),
         };
         state.nodes.iter().map(alone).collect()

@@ -86,7 +86,7 @@ impl Patience {
 }
 
 /// Derives the patience from the events so far.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct PatienceTracker(Option<Raised>);
 
 #[derive(Clone, Copy, Debug)]
@@ -98,6 +98,14 @@ struct Raised {
 }
 
 impl PatienceTracker {
+    pub(crate) fn at_max(now: Instant) -> Self {
+        Self(Some(Raised {
+            patience: Patience::MAX,
+            raised_at: now,
+            slow_at: now,
+        }))
+    }
+
     pub(crate) fn patience(&self, now: Instant) -> Patience {
         self.raised(now).map_or(Patience::MIN, |raised| raised.patience)
     }

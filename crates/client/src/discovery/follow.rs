@@ -92,7 +92,7 @@ impl Follower {
             .with_message_timeout(Patience::MIN.timeout())
             .with_view(listed.view);
         let mut listed_at = listed.origin.current_at;
-        let mut on_node_since = Instant::now();
+        let (mut on_node_since, mut limit) = (Instant::now(), self.patience().age_limit());
         loop {
             let (message, is_changed) = match watcher.next().await {
                 Ok(WatchEvent::Step(mut step)) => {
@@ -104,7 +104,7 @@ impl Follower {
                 }
                 Ok(WatchEvent::Progress(message)) => (message, false),
                 Ok(WatchEvent::Resumed(_)) => {
-                    on_node_since = Instant::now();
+                    (on_node_since, limit) = (Instant::now(), self.patience().age_limit());
                     continue;
                 }
                 Ok(WatchEvent::Interrupted(error)) => {
@@ -120,7 +120,10 @@ impl Follower {
             self.publish(watcher.view(), is_changed, origin);
 
             let age = message.header.map_or(Duration::ZERO, |header| node_age(&header));
-            let limit = self.patience().age_limit();
+            // The growing age of a node that is cut off raises the patience, but must not raise its own limit.
+            if age <= LATE_AFTER {
+                limit = self.patience().age_limit();
+            }
             if age <= limit {
                 self.record(Event::of_response(age > LATE_AFTER));
                 self.list.set_error(None);
