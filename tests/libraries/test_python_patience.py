@@ -21,6 +21,7 @@ from roster._keys.methods import RANGE
 from roster._node import LIST, REGISTER, RENEW
 from roster._nodes import Nodes
 from roster._patience import Patience, renewal_late_s
+from roster._session import _sessions, use_session
 from roster._stale import read_stale
 
 from .support import TIMEOUT_S
@@ -151,6 +152,29 @@ def test_silent_connection_is_replaced(monkeypatch, has_others):
             assert node.connections == 2
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_slow_session_outlives_its_user_but_not_its_loop(is_slow):
+    config = load_config({"endpoints": f"127.0.0.1:{free_port()}"})
+
+    async def use_forever():
+        with use_session(other := load_config({"endpoints": f"127.0.0.1:{free_port()}"})) as session:
+            configs.append(other)
+            session.nodes.patience.on_timeout(now())
+            await asyncio.Event().wait()
+
+    async def main():
+        with use_session(config) as first:
+            if is_slow:
+                first.nodes.patience.on_timeout(now())
+        with use_session(config) as second:
+            assert (second is first) == is_slow
+        await asyncio.wait([asyncio.create_task(use_forever())], timeout=0)
+
+    configs = [config]
+    asyncio.run(main())
+    assert len(configs) == 2 and not any(it in configs for _, it in _sessions)
 
 
 def test_call_sends_its_deadline():
