@@ -48,7 +48,7 @@ func (p *patience) onTimeout(t time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	// Waits that end together count once.
-	if value := p.current(t); value == patienceMin || t.Sub(p.raisedAt) >= value {
+	if value := p.current(t); value == patienceMin || t.Sub(p.raisedAt) >= value/8*7 {
 		p.double(t)
 	}
 	p.slowAt = t

@@ -119,8 +119,8 @@ impl PatienceTracker {
         self.0 = match (event, self.raised(now)) {
             (Event::Prompt, raised) => raised.filter(|raised| now - raised.slow_at < raised.patience.0 + CALM_MARGIN),
             (_, None) => Some(raise(Patience::MIN)),
-            // An earlier timeout belongs to a wait that began with less patience.
-            (Event::Timeout, Some(raised)) if now - raised.raised_at >= raised.patience.0 => {
+            // An earlier timeout belongs to a wait that began with less patience. A node gives up a little early.
+            (Event::Timeout, Some(raised)) if now - raised.raised_at >= raised.patience.0 / 8 * 7 => {
                 Some(raise(raised.patience))
             }
             (_, Some(raised)) => Some(Raised { slow_at: now, ..raised }),

@@ -46,13 +46,14 @@ class NodeChannel(Channel):
     """Its times are those of `time.monotonic`."""
 
     _connecting: asyncio.Task[H2Protocol] | None = None
+    _connecting_since = math.inf
 
     async def __connect__(self) -> H2Protocol:
         if protocol := self._open_protocol():
             return protocol
         # grpclib would abandon the handshake along with the call, although the node still pays for it.
         if self._connecting is None or self._connecting.done():
-            self._connecting = spawn(super().__connect__())
+            self._connecting, self._connecting_since = spawn(super().__connect__()), time.monotonic()
             ignore_result(self._connecting)
         connecting = self._connecting
         await asyncio.wait([connecting])
@@ -64,7 +65,10 @@ class NodeChannel(Channel):
         super().close()
 
     def probe_if_silent(self, since: float) -> bool:
-        """Returns True if a connection is open and has received nothing after `since`."""
+        """Returns True if a connection is open and has received nothing after `since`, or if an attempt to connect has
+        outlasted an earlier wait too."""
+        if self._connecting is not None and not self._connecting.done():
+            return self._connecting_since < since - MIN_S / 2
         protocol = self._open_protocol()
         if protocol is None or protocol.heard_at > since:
             return False

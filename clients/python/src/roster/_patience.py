@@ -43,7 +43,7 @@ class Patience:
     def on_timeout(self, time: float) -> None:
         seconds = self.seconds(time)
         # Waits that began before the last increase say nothing about the new value.
-        if seconds == MIN_S or time - self._raised_at >= seconds:
+        if seconds == MIN_S or time - self._raised_at >= seconds * 7 / 8:
             self._seconds, self._raised_at = min(seconds * 2, _MAX_S), time
         self._slow_at = time
 
