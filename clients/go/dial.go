@@ -18,8 +18,6 @@ const (
 	followNameInterval = 500 * time.Millisecond
 	// A connection follows its host name for this long after an error. This exceeds every backoff.
 	followAfterError = 3 * time.Second
-	// The handshake with a single endpoint outlasts its call by this long.
-	onlyEndpointMargin = 2 * time.Second
 )
 
 // dial opens a connection to the node, with TLS if it needs that.
@@ -31,7 +29,7 @@ func (n *node) dial(ctx context.Context) (net.Conn, error) {
 	// A single endpoint may be a load balancer, behind which only a new connection leads to another node.
 	if len(n.all.configured) == 1 && n.clusterID == "" {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, n.all.patience.at(now())+onlyEndpointMargin)
+		ctx, cancel = context.WithTimeout(ctx, n.all.patience.at(now()))
 		defer cancel()
 	}
 	expected := n.clusterID

@@ -272,9 +272,5 @@ func (n *node) explain(err error) error {
 
 // giveUp returns the error for a node that has been silent for too long.
 func (n *node) giveUp(timeout time.Duration) error {
-	// A single endpoint may be a load balancer, where only a new connection leads to another node.
-	if n.all.count() == 1 {
-		n.pool.disconnect()
-	}
 	return newError(slow, "no response from %s within %s", n.endpoint, timeout)
 }

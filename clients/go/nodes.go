@@ -81,6 +81,11 @@ func (all *nodes) failOver(failed *node) {
 	for i, n := range all.members {
 		if n == failed && n == all.selected {
 			all.selected = all.members[(i+1)%len(all.members)]
+			all.selected.pool.closeSilent(trustedSilence)
+			// A single endpoint may be a load balancer, behind which only a new connection leads to another node.
+			if all.patience.takeIncrease() && len(all.members) == 1 {
+				n.pool.disconnect()
+			}
 			// Slowness is no sign that the members have changed.
 			if all.patience.at(now()) == patienceMin {
 				notify(all.failedOver)

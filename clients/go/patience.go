@@ -25,6 +25,7 @@ type patience struct {
 	previous time.Duration // The value before raisedAt.
 	raisedAt time.Time
 	slowAt   time.Time // The last timeout or late response.
+	isNew    bool
 }
 
 func (p *patience) at(t time.Time) time.Duration {
@@ -63,7 +64,7 @@ func (p *patience) onResponse(t time.Time, isLate bool) {
 		}
 		p.slowAt = t
 	} else if t.Sub(p.slowAt) >= p.value+recoveryMargin {
-		p.value = patienceMin
+		p.value, p.isNew = patienceMin, false
 	}
 }
 
@@ -77,6 +78,16 @@ func (p *patience) current(t time.Time) time.Duration {
 func (p *patience) double(t time.Time) {
 	p.previous = p.current(t)
 	p.value, p.raisedAt = lesser(2*p.previous, patienceMax), t
+	p.isNew = true
+}
+
+// takeIncrease reports each doubling once, also at the limit.
+func (p *patience) takeIncrease() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	isNew := p.isNew
+	p.isNew = false
+	return isNew
 }
 
 // ageLimit returns the age at which a watch leaves its node.

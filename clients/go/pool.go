@@ -16,8 +16,10 @@ const (
 	// A node has this long to finish a handshake, and to respond to a call that has timed out.
 	silenceTimeout = 20 * time.Second
 	idleTimeout    = 90 * time.Second
-	// The limit for a node's idle connections, and for its requests that may outlive their calls.
-	keptConnectionsMax = 16
+	// A failover doesn't trust a connection that has been silent for this long.
+	trustedSilence = 10 * time.Second
+	// The limit for a node's idle connections, and for those with a call.
+	connectionsMax = 16
 )
 
 var errClosedWhileIdle = errors.New("the connection was closed while it was idle")
@@ -47,6 +49,7 @@ type connection struct {
 	reader  *bufio.Reader
 	expiry  *time.Timer // Runs while the connection is idle.
 	wasIdle bool
+	idleAt  time.Time
 }
 
 func newPool(ctx context.Context, dial func(context.Context) (net.Conn, error)) *pool {
@@ -87,7 +90,7 @@ func (p *pool) serve() {
 		conn.expiry.Stop()
 		pop(&p.waiting) <- offer{conn: conn}
 	}
-	if len(p.waiting) == 0 || p.isDialing {
+	if len(p.waiting) == 0 || p.isDialing || len(p.calls) >= connectionsMax {
 		return
 	}
 	for _, call := range p.calls {
@@ -117,10 +120,11 @@ func (p *pool) connect() {
 
 // keep makes a connection idle. The caller holds the mutex.
 func (p *pool) keep(conn *connection) {
-	if p.ctx.Err() != nil || len(p.idle) >= keptConnectionsMax {
+	if p.ctx.Err() != nil || len(p.idle) >= connectionsMax {
 		conn.discard()
 		return
 	}
+	conn.idleAt = now()
 	conn.expiry = time.AfterFunc(idleTimeout, func() {
 		p.closeIdle(func(other *connection) bool { return other == conn })
 	})
@@ -150,8 +154,11 @@ func (p *pool) closeIdle(isChosen func(*connection) bool) {
 }
 
 // disconnect closes the connections that no call or stream is waiting on.
-func (p *pool) disconnect() {
-	p.closeIdle(func(*connection) bool { return true })
+func (p *pool) disconnect() { p.closeSilent(0) }
+
+// closeSilent is like disconnect, but keeps the idle ones that were used within the given time.
+func (p *pool) closeSilent(silence time.Duration) {
+	p.closeIdle(func(conn *connection) bool { return since(conn.idleAt) >= silence })
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for conn, call := range p.calls {
@@ -172,7 +179,7 @@ func (c *connection) roundTrip(message *http.Request) (*http.Response, error) {
 	if isCall {
 		c.pool.mu.Lock()
 		c.pool.calls[c] = ctx
-		if len(c.pool.calls) <= keptConnectionsMax && time.Until(deadline) < silenceTimeout {
+		if time.Until(deadline) < silenceTimeout {
 			deadline = time.Now().Add(silenceTimeout)
 		}
 		c.pool.mu.Unlock()

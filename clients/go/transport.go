@@ -63,7 +63,7 @@ func (c *Client) NewTransport(options TransportOptions) (*Transport, error) {
 		DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
 		ForceAttemptHTTP2:   true,
 		TLSHandshakeTimeout: defaultTimeout,
-		MaxIdleConnsPerHost: keptConnectionsMax,
+		MaxIdleConnsPerHost: connectionsMax,
 		IdleConnTimeout:     idleTimeout,
 	})
 	t := &Transport{client: c, options: options, routes: map[string]*route{}}

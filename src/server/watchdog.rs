@@ -33,7 +33,6 @@ const TASK_WAIT_MAX: Duration = Duration::from_millis(250);
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Measures the time since a counter last advanced, excluding pauses of the process.
-#[derive(Clone)]
 struct StallDetector {
     counter: u64,
     checked_at: Instant,
@@ -64,41 +63,26 @@ impl StallDetector {
     }
 }
 
-/// Tells a runtime that is stuck from one that works through a queue.
-struct ThreadStalls {
-    all: StallDetector,
-    each: Vec<StallDetector>,
+/// Counts the checks at which the runtime was working through a backlog. The proposer may be waiting in it.
+#[derive(Default)]
+struct BusyChecks {
+    count: u64,
+    busy_time: Duration,
 }
 
-impl ThreadStalls {
-    fn new(threads: usize, now: Instant) -> Self {
-        Self {
-            all: StallDetector::new(now),
-            each: vec![StallDetector::new(now); threads],
-        }
+impl BusyChecks {
+    fn check(&mut self, has_backlog: bool, busy_time: Duration) -> u64 {
+        self.count += u64::from(has_backlog && busy_time != self.busy_time);
+        self.busy_time = busy_time;
+        self.count
     }
+}
 
-    /// Returns the time for which no thread has made progress, or one has been stuck in a task.
-    fn check(&mut self, metrics: &RuntimeMetrics, now: Instant) -> Duration {
-        let (mut total, mut longest) = (0_u64, Duration::ZERO);
-        for (thread, detector) in self.each.iter_mut().enumerate() {
-            // A thread updates this between tasks.
-            let busy_us = metrics
-                .worker_total_busy_duration(thread)
-                .as_micros()
-                .try_into()
-                .unwrap_or(u64::MAX);
-            total = total.wrapping_add(busy_us);
-            let is_idle = metrics.worker_park_unpark_count(thread) % 2 == 1;
-            let counter = if is_idle {
-                detector.counter.wrapping_add(1)
-            } else {
-                busy_us
-            };
-            longest = longest.max(detector.check(counter, now));
-        }
-        longest.max(self.all.check(total, now))
-    }
+/// Returns the time that the threads have spent in tasks. Each adds to it when it is idle, or after 61 tasks.
+fn busy_time(metrics: &RuntimeMetrics) -> Duration {
+    (0..metrics.num_workers())
+        .map(|thread| metrics.worker_total_busy_duration(thread))
+        .sum()
 }
 
 /// Measures how long a new task waits for a thread.
@@ -109,9 +93,14 @@ struct QueueProbe {
 }
 
 impl QueueProbe {
+    /// The task passes the runtime's shared queue, and after yielding that of a thread.
+    fn spawn(api: &Handle) -> JoinHandle<()> {
+        api.spawn(tokio::task::yield_now())
+    }
+
     fn check(&mut self, api: &Handle, now: Instant) -> Duration {
         if self.task.is_finished() {
-            (self.task, self.count) = (api.spawn(async {}), self.count + 1);
+            (self.task, self.count) = (Self::spawn(api), self.count + 1);
         }
         self.detector.check(self.count, now)
     }
@@ -120,22 +109,21 @@ impl QueueProbe {
 /// Monitors the runtime `api` until the node stops. Must be spawned on the Raft runtime.
 pub(super) async fn monitor(node: Node, api: Handle, fatal: FatalErrorSlot) {
     let (stop, metrics) = (node.stopping(), api.metrics());
-    let mut proposer = StallDetector::new(Instant::now());
-    let mut threads = ThreadStalls::new(metrics.num_workers(), Instant::now());
+    let (mut detector, mut busy_checks) = (StallDetector::new(Instant::now()), BusyChecks::default());
     let mut queue = QueueProbe {
-        task: api.spawn(async {}),
+        task: QueueProbe::spawn(&api),
         count: 0,
         detector: StallDetector::new(Instant::now()),
     };
     let mut transfer: Option<JoinHandle<bool>> = None;
     loop {
         let now = Instant::now();
-        if queue.check(&api, now) > TASK_WAIT_MAX || CLIENT_THREADS.longest_wait() > HANDSHAKE_WAIT_MAX {
+        let has_backlog = queue.check(&api, now) > TASK_WAIT_MAX;
+        if has_backlog || CLIENT_THREADS.longest_wait() > HANDSHAKE_WAIT_MAX {
             node.raft().report_backlog();
         }
-        let stalled_for = proposer
-            .check(node.proposer_iterations(), now)
-            .min(threads.check(&metrics, now));
+        let progress = node.proposer_iterations() + busy_checks.check(has_backlog, busy_time(&metrics));
+        let stalled_for = detector.check(progress, now);
         if stalled_for > FATAL_STALL_THRESHOLD {
             break;
         }
@@ -182,39 +170,11 @@ mod tests {
     }
 
     #[test]
-    fn blocked_thread_is_a_stall_but_a_busy_one_is_not() {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .build()
-            .unwrap();
-        let (metrics, mut now) = (runtime.metrics(), Instant::now());
-        let mut stalls = ThreadStalls::new(2, now);
-        runtime.spawn(async {
-            loop {
-                tokio::task::yield_now().await;
-            }
-        });
-        let busy = || {
-            (0..2)
-                .map(|it| metrics.worker_total_busy_duration(it))
-                .sum::<Duration>()
-        };
-        let mut check_after_progress = || {
-            let before = busy();
-            while busy() < before + Duration::from_millis(1) {
-                std::thread::yield_now();
-            }
-            now += CHECK_INTERVAL;
-            stalls.check(&metrics, now)
-        };
-        assert!((0..100).any(|_| check_after_progress().is_zero()));
-
-        let barrier = std::sync::Arc::new(std::sync::Barrier::new(2));
-        let blocked = std::sync::Arc::clone(&barrier);
-        runtime.spawn(async move { [blocked.wait(), blocked.wait()] });
-        barrier.wait();
-        let stall = (0..30).map(|_| check_after_progress()).max();
-        barrier.wait();
-        assert!(stall > Some(TRANSFER_STALL_THRESHOLD));
+    fn only_work_on_a_backlog_excuses_the_proposer() {
+        let (mut checks, ms) = (BusyChecks::default(), Duration::from_millis);
+        assert_eq!(checks.check(true, ms(1)), 1);
+        assert_eq!(checks.check(true, ms(1)), 1, "the threads are stuck");
+        assert_eq!(checks.check(false, ms(2)), 1, "the proposer could have run");
+        assert_eq!(checks.check(true, ms(3)), 2);
     }
 }

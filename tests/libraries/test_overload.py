@@ -6,9 +6,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from clients import support as http
 from clients.agent import Agent
 from clients.consul import support as consul
-from clients import support as http
 from prove.logs import INTERRUPTION_LOGS
 
 from .drivers import DriverError
@@ -109,6 +109,38 @@ def test_running_client_keeps_its_lease_list_and_connections(start_driver, slow,
     assert calls["WatchMany"] <= ATTEMPTS_MAX, calls
     assert calls["ListMembers"] <= 2, calls
     assert_few_connections(slow, request)
+
+
+def test_lease_outlasts_a_firewall_that_drops_all_connections(start_driver, slow):
+    service = Service(slow.cluster, "web")
+    driver = start_driver(slow.endpoints)
+    driver.register("r", service="web", port=1, id="a")
+    driver.discover("d", service="web")
+    slow.delay(DELAY_S)
+    eventually(lambda: all(slow.connections()))
+    slow.delay(0)
+    service.wait_for_renewals("a", 5)
+    record = service.records()["a"]
+    for tap in slow.taps:
+        tap.dropped += tap.clients
+    service.wait_for_renewals("a", 2)
+    assert service.records()["a"] == record
+
+
+@pytest.mark.parametrize("fault", ["hang", "cut-off"])
+def test_client_behind_a_load_balancer_reaches_another_node(start_driver, harness, fault):
+    cluster = harness.new_cluster("cluster", proxied=True)
+    with open_tap(None) as balancer:
+        for server in cluster:
+            server.flags["client_advertise_addr"] = f"127.0.0.1:{balancer.port}"
+        bad, good = cluster.start().follower(), cluster.leader()
+        if fault == "hang":
+            bad.pause()
+        else:
+            cluster.proxy.isolate(bad.name, [other.name for other in cluster.others(bad.name)])
+        balancer.choose_port = lambda: (bad if len(balancer.clients) == 1 else good).client_port
+        start_driver(f"127.0.0.1:{balancer.port}").register("r", service="web", port=1)
+        assert len(balancer.clients) <= 3
 
 
 def test_agent_starts_and_keeps_its_leases_while_nodes_are_slow(harness, slow):

@@ -144,11 +144,12 @@ def test_silent_connection_is_replaced(monkeypatch, has_others):
     async def main():
         node = HungNode()
         async with client_of(node, has_others=has_others) as nodes:
-            await time_out(nodes)
-            await node.closed.wait()
-            node.closed.clear()
-            await time_out(nodes)
-            await node.closed.wait()
+            for _ in range(2):
+                await time_out(nodes)
+                if not has_others:
+                    nodes.fail_over(nodes.current, nodes.no_response())
+                await node.closed.wait()
+                node.closed.clear()
             assert node.connections == 2
 
     asyncio.run(main())

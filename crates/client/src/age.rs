@@ -99,7 +99,7 @@ impl AgeTracker {
 }
 
 async fn read(client: &Client, node: &Node, request: v1::ListRequest) -> Result<v1::ListResponse, Error> {
-    let mut stub = RegistryClient::new(node.channel(client, READ_TIMEOUT).await?);
+    let mut stub = RegistryClient::new(node.channel(&client.options, READ_TIMEOUT).await?);
     let response = node
         .await_response(READ_TIMEOUT, stub.list(node.request(request)))
         .await?;

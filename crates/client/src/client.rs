@@ -325,7 +325,7 @@ impl Client {
                     node.endpoint.check_for_token()?;
                 }
                 let timeout = attempts.next_timeout(patience, started_at);
-                let channel = node.channel(self, timeout.min(patience.timeout())).await?;
+                let channel = node.channel(&self.options, timeout.min(patience.timeout())).await?;
                 let timeout = attempts.next_timeout(patience, Instant::now());
                 let call = send(channel, self.request(&node, message.clone(), timeout));
                 node.await_response(timeout + DEADLINE_GRACE_PERIOD, call).await

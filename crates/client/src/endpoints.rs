@@ -26,7 +26,7 @@ const ENDPOINTS_MAX: usize = 64;
 /// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// The ping timeout. It is long, because a new connection would add to the load of a busy node.
-pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An invalid endpoint, or an invalid list of endpoints.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -117,7 +117,7 @@ impl LeaseRenewer {
             return Ok(StopReason::Overdue);
         }
         let started_at = self.client.now();
-        let channel = node.channel(&self.client, self.response_timeout()).await;
+        let channel = node.channel(&self.client.options, self.response_timeout()).await;
         let channel = channel.inspect_err(|error| self.record_failure(error, started_at))?;
         if !self.needs_own_stream {
             let stream = node.shared_renewal_stream(channel.clone(), &self.client.options, self.urgency);

@@ -53,7 +53,7 @@ impl Client {
             let known_cluster = Arc::clone(&self.nodes.known_cluster);
             let node = Node::new(endpoint, Some(cluster_id.clone()), known_cluster, &self.options);
             match self.local_members(&node).await {
-                Ok(_) => self.nodes.add(Arc::new(node)),
+                Ok(_) => self.nodes.add(node),
                 Err(error) => tracing::debug!(%error, "ignoring a member: cannot verify its advertised address"),
             }
         }
@@ -73,7 +73,7 @@ impl Client {
     /// Fetches the cluster id and the member list from `node`'s local state.
     async fn local_members(&self, node: &Node) -> Result<(String, Vec<v1::Member>), Error> {
         let timeout = self.nodes.patience().timeout();
-        let mut stub = ClusterClient::new(node.channel(self, timeout).await?);
+        let mut stub = ClusterClient::new(node.channel(&self.options, timeout).await?);
         let call = stub.list_members(node.request(v1::ListMembersRequest { local: true }));
         let response = node.await_response(timeout, call).await?.into_inner();
         Ok((response.header.unwrap_or_default().cluster_id, response.members))

@@ -13,12 +13,11 @@ use tokio::{
 use tonic::{Request, Status, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
-    Client, Endpoint, Endpoints, Error, ErrorKind, Options, Token,
+    Endpoint, Endpoints, Error, ErrorKind, Options, Token,
     connection::{Connection, Dialer},
-    endpoints::PING_TIMEOUT,
     known_cluster::KnownCluster,
     lock, names,
-    patience::{Event, Patience, PatienceTracker},
+    patience::{Event, LATE_AFTER, Patience, PatienceTracker},
     random::random_u64,
     renewal_stream::{RenewalStream, Urgency},
     watch_stream::WatchStream,
@@ -29,10 +28,6 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// The time that a client waits before discovering members, measured from its creation or from a failover. Short-lived
 /// clients exit during this delay, so they make no discovery calls.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
-
-/// The time for which a client's only endpoint may be silent at first. If it is a load balancer, only a new connection
-/// leads to another node.
-const ONLY_ENDPOINT_SILENCE: Duration = Duration::from_secs(3);
 
 type RenewalStreamKey = (Option<runtime::Id>, Urgency);
 
@@ -47,8 +42,6 @@ pub(crate) struct Node {
     address_check: Option<AddressCheck>,
     first_lookup: names::FirstLookup,
     known_cluster: Arc<KnownCluster>,
-    /// True if the client has no other configured endpoint.
-    is_only_endpoint: bool,
     /// One connection for each value of [`Options::runtime`].
     connections: Mutex<Vec<(Option<runtime::Id>, Connection)>>,
     /// The shared renewal streams of each channel, which are open while a lease uses them.
@@ -63,29 +56,28 @@ impl Node {
         cluster_id: Option<AsciiMetadataValue>,
         known_cluster: Arc<KnownCluster>,
         options: &Options,
-    ) -> Self {
+    ) -> Arc<Self> {
         let uses_dns = endpoint.connector(&options.connector).uses_dns() && resolver::is_name(endpoint.host());
-        Self {
+        Arc::new(Self {
             address_check: uses_dns.then(AddressCheck::default),
             first_lookup: names::FirstLookup::default(),
             known_cluster,
             endpoint,
             cluster_id,
             token: options.token.clone(),
-            is_only_endpoint: false,
             connections: Mutex::default(),
             renewal_streams: Mutex::default(),
             watch_streams: Mutex::default(),
-        }
+        })
     }
 
     /// Returns the channel to the node, and connects if necessary. The attempt to connect continues after `timeout`.
     /// There is no channel if it would expose the client's token.
-    pub(crate) async fn channel(&self, client: &Client, timeout: Duration) -> Result<Channel, Error> {
+    pub(crate) async fn channel(&self, options: &Options, timeout: Duration) -> Result<Channel, Error> {
         if self.token.is_some() {
             self.endpoint.check_for_token()?;
         }
-        let Ok(result) = tokio::time::timeout(timeout, self.connect(client)?).await else {
+        let Ok(result) = tokio::time::timeout(timeout, self.connect(options)?).await else {
             let mut error = self.error(ErrorKind::Timeout(timeout));
             error.is_unsent = true;
             return Err(error);
@@ -93,8 +85,7 @@ impl Node {
         result.map_err(|cause| self.error(ErrorKind::Unreachable(cause)))
     }
 
-    fn connect(&self, client: &Client) -> Result<impl Future<Output = Result<Channel, String>> + use<>, Error> {
-        let options = &client.options;
+    fn connect(&self, options: &Options) -> Result<impl Future<Output = Result<Channel, String>> + use<>, Error> {
         let runtime_id = options.runtime.as_ref().map(Handle::id);
         let mut connections = lock(&self.connections);
         connections.retain(|(_, connection)| !connection.has_ended());
@@ -106,11 +97,6 @@ impl Node {
             address_check: self.address_check.clone(),
             first_lookup: self.first_lookup.clone(),
             connect_timeout: options.connect_timeout,
-            silence_timeout: if self.is_only_endpoint {
-                client.nodes.patience().extend(ONLY_ENDPOINT_SILENCE)
-            } else {
-                PING_TIMEOUT
-            },
         };
         let transport = self.endpoint.transport(Duration::MAX);
         let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
@@ -261,16 +247,26 @@ struct State {
     worked_at: Option<Instant>,
 }
 
+impl State {
+    /// Selects the next node, and drops its connection if a new one is more promising.
+    fn move_on(&mut self, now: Instant) {
+        // The failure has usually doubled the patience already.
+        let wait = LATE_AFTER.max(self.patience.patience(now).timeout() / 8 * 3);
+        for (_, connection) in lock(&self.nodes[self.current].connections).iter() {
+            connection.on_failure(wait);
+        }
+        self.current = (self.current + 1) % self.nodes.len();
+        // A single endpoint may be a load balancer, behind which only a new connection leads to another node.
+        let is_stuck = self.patience.take_increase() && self.nodes.len() == 1;
+        lock(&self.nodes[self.current].connections).retain(|(_, connection)| connection.is_trusted() && !is_stuck);
+    }
+}
+
 impl Nodes {
     /// Creates the node list. The initial node is the first endpoint, or a random one if `random_start` is true.
     pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Self {
         let known_cluster = Arc::default();
-        let node = |endpoint: &Endpoint| {
-            Arc::new(Node {
-                is_only_endpoint: endpoints.as_slice().len() == 1,
-                ..Node::new(endpoint.clone(), None, Arc::clone(&known_cluster), options)
-            })
-        };
+        let node = |endpoint: &Endpoint| Node::new(endpoint.clone(), None, Arc::clone(&known_cluster), options);
         let nodes: Vec<_> = endpoints.as_slice().iter().map(node).collect();
         let first = if options.random_start {
             random_u64() % nodes.len() as u64
@@ -391,7 +387,7 @@ impl Nodes {
     pub(crate) fn fail_over(&self, failed: &Endpoint) {
         let (mut state, now) = (self.state(), Instant::now());
         if state.nodes[state.current].endpoint == *failed {
-            state.current = (state.current + 1) % state.nodes.len();
+            state.move_on(now);
             // Unless the node is just slow, it may have been replaced by a new member.
             if state.patience.patience(now) == Patience::MIN {
                 state.discover_at = state.discover_at.min(now + DISCOVERY_DELAY);

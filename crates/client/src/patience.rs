@@ -95,6 +95,7 @@ struct Raised {
     raised_at: Instant,
     /// The time of the last timeout or late response.
     slow_at: Instant,
+    is_new: bool,
 }
 
 impl PatienceTracker {
@@ -103,6 +104,7 @@ impl PatienceTracker {
             patience: Patience::MAX,
             raised_at: now,
             slow_at: now,
+            is_new: false,
         }))
     }
 
@@ -115,6 +117,7 @@ impl PatienceTracker {
             patience: from.doubled(),
             raised_at: now,
             slow_at: now,
+            is_new: true,
         };
         self.0 = match (event, self.raised(now)) {
             (Event::Prompt, raised) => raised.filter(|raised| now - raised.slow_at < raised.patience.0 + CALM_MARGIN),
@@ -125,6 +128,11 @@ impl PatienceTracker {
             }
             (_, Some(raised)) => Some(Raised { slow_at: now, ..raised }),
         };
+    }
+
+    /// Returns true once after each doubling, also at the limit.
+    pub(crate) fn take_increase(&mut self) -> bool {
+        self.0.as_mut().is_some_and(|raised| std::mem::take(&mut raised.is_new))
     }
 
     fn raised(&self, now: Instant) -> Option<Raised> {

@@ -343,7 +343,7 @@ impl Watcher {
 
     async fn open(&mut self, timeout: Duration) -> Result<Messages, Error> {
         self.node = self.client.nodes.current();
-        let channel = self.node.channel(&self.client, timeout).await?;
+        let channel = self.node.channel(&self.client.options, timeout).await?;
         let mut request = self.request.clone();
         if let Some(position) = self.position() {
             request.start = Some(Start::After(position.clone()));

@@ -111,13 +111,11 @@ class Node:
         tls: Trust | None,
         token: Token,
         known_cluster: KnownCluster,
-        is_only_node: Callable[[], bool],
         cluster_id: str = "",
     ) -> None:
         self.endpoint = endpoint
         self.name = None if endpoint.scheme == "unix" else find_name(endpoint.host)
         self._known_cluster = known_cluster
-        self._is_only_node = is_only_node
         self._check_until = 0.0
         # Set for a learned member, whose address may later belong to an unrelated cluster.
         self.cluster_id = cluster_id
@@ -172,13 +170,15 @@ class Node:
         if channel is not None:
             self._close_if_unused(channel)
 
+    def disconnect_if_silent(self) -> None:
+        """A firewall may have dropped all connections, and finding that out on each would outlast a lease."""
+        if self._channel is not None and self._channel.may_be_dead():
+            self.disconnect()
+
     def give_up(self, generation: int, since: float) -> UnavailableError:
         """Handles the timeout of a wait in `generation`, and returns its error. `since` is from `time.monotonic`."""
         if generation == self.generation and self._channel is not None and self._channel.probe_if_silent(since):
             self._check_until = time.monotonic() + _CHECK_AFTER_ERROR_S
-            # A single endpoint may be a load balancer, where only a new connection leads to another node.
-            if self._is_only_node():
-                self.disconnect()
         return UnavailableError(f"no response from {self.endpoint} within {time.monotonic() - since:.1f} s")
 
     def receiving_at(self) -> float:

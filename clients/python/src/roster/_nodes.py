@@ -52,6 +52,10 @@ class Nodes:
         if node is self.current:
             log.debug("failing over to the next node: %s", error)
             self.current = self._nodes[(self._nodes.index(node) + 1) % len(self)]
+            self.current.disconnect_if_silent()
+            # A single endpoint may be a load balancer, behind which only a new connection leads to another node.
+            if self.patience.take_increase() and len(self) == 1:
+                node.disconnect()
             # Busy nodes don't suggest that the members have changed.
             if self.patience.seconds(now()) == MIN_S:
                 self._failed_over.set()
@@ -172,7 +176,7 @@ class Nodes:
             await wait_for(self._failed_over, _MEMBERS_INTERVAL_S)
 
     def _new_node(self, endpoint: Endpoint, cluster_id: str = "") -> Node:
-        return Node(endpoint, self._tls, self._token, self._known_cluster, lambda: len(self) == 1, cluster_id)
+        return Node(endpoint, self._tls, self._token, self._known_cluster, cluster_id)
 
     def _prefetch_names(self) -> None:
         """Looks up all host names in the background, so that a failover doesn't depend on DNS."""

@@ -20,6 +20,7 @@ class Patience:
     def __init__(self) -> None:
         self._seconds = MIN_S
         self._raised_at = -math.inf
+        self._has_increased = False
         # The time of the last timeout or late response.
         self._slow_at = -math.inf
 
@@ -45,6 +46,7 @@ class Patience:
         # Waits that began before the last increase say nothing about the new value.
         if seconds == MIN_S or time - self._raised_at >= seconds * 7 / 8:
             self._seconds, self._raised_at = min(seconds * 2, _MAX_S), time
+            self._has_increased = True
         self._slow_at = time
 
     def on_response(self, time: float, is_late: bool) -> None:
@@ -54,7 +56,12 @@ class Patience:
             self._slow_at = time
         # A slow call that is still under way must get the chance to end first.
         elif time - self._slow_at >= self._seconds + MIN_S:
-            self._seconds = MIN_S
+            self._seconds, self._has_increased = MIN_S, False
+
+    def take_increase(self) -> bool:
+        """Returns True once after each doubling, also at the limit."""
+        has_increased, self._has_increased = self._has_increased, False
+        return has_increased
 
 
 def renewal_late_s(ttl_s: float) -> float:
