@@ -121,9 +121,37 @@ func TestTimeoutsKeepTheConnectionAndOpenNoOther(t *testing.T) {
 	f.checkDials(t, 1)
 }
 
+func TestBurstOfCallsOpensFewConnections(t *testing.T) {
+	const calls = 4 * connectionsMax
+	f := newFakeNode(t, ",unix:///unused")
+	results := make(chan error)
+	for i := 0; i < calls; i++ {
+		go func() { results <- f.get("/", time.Minute) }()
+	}
+	isSettled := func() bool {
+		f.pool.mu.Lock()
+		defer f.pool.mu.Unlock()
+		return !f.pool.isDialing && len(f.pool.waiting)+len(f.pool.calls) == calls
+	}
+	for !isSettled() {
+		time.Sleep(time.Millisecond)
+	}
+	// A call only counts once it has started to send, so a few more dials can begin.
+	if got := f.dials.Load(); got > 2*connectionsMax {
+		t.Errorf("got %d dials", got)
+	}
+	close(f.gate)
+	for i := 0; i < calls; i++ {
+		if err := <-results; err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 func TestSingleEndpointReplacesASilentConnection(t *testing.T) {
 	f := newFakeNode(t, "")
 	f.mustTimeOut(t)
+	f.all.failOver(f.node)
 	if err := f.get("/prompt", silenceTimeout/2); err != nil {
 		t.Fatal(err)
 	}

@@ -245,6 +245,8 @@ struct State {
     patience: PatienceTracker,
     /// The time of the last write, renewal or `OVERLOADED`. Each shows that the cluster works, however slowly.
     worked_at: Option<Instant>,
+    /// True for a result of [`Nodes::split`], which leaves the connections to the list that it came from.
+    is_split: bool,
 }
 
 impl State {
@@ -280,6 +282,7 @@ impl Nodes {
             in_doubt_until: None,
             patience: PatienceTracker::default(),
             worked_at: None,
+            is_split: false,
         });
         let nodes = Self {
             endpoints,
@@ -300,6 +303,7 @@ impl Nodes {
                 nodes: vec![Arc::clone(node)],
                 current: 0,
                 patience: PatienceTracker::at_max(Instant::now()),
+                is_split: true,
                 ..*state
             }),
         };
@@ -386,7 +390,7 @@ impl Nodes {
     /// Selects the node after `failed`, unless a concurrent call has already failed over.
     pub(crate) fn fail_over(&self, failed: &Endpoint) {
         let (mut state, now) = (self.state(), Instant::now());
-        if state.nodes[state.current].endpoint == *failed {
+        if state.nodes[state.current].endpoint == *failed && !state.is_split {
             state.move_on(now);
             // Unless the node is just slow, it may have been replaced by a new member.
             if state.patience.patience(now) == Patience::MIN {
