@@ -118,6 +118,10 @@ func (s *startup) findFallback(ctx context.Context, fallback chan<- *listing) {
 		if !sleep(ctx, delay, s.outage) {
 			return
 		}
+		// Mere silence doesn't outweigh a recent success. A failure does.
+		if since(startedAt) >= delay {
+			startedAt = now().Add(-patienceLifetime)
+		}
 		isBusy = s.client.nodes.hasWorkedSince(startedAt)
 	}
 	// Some nodes may hang, so all are asked at once.

@@ -199,6 +199,19 @@ async fn fenced_registration_does_not_remove_successor() {
 }
 
 #[tokio::test]
+async fn renewals_continue_while_an_update_is_pending() {
+    let registry = Registry::new();
+    let [node] = start_nodes(&registry);
+    let registration = register(&[&node]).await;
+    node.set_mode(Mode::UnknownOutcome);
+    registration.update(|instance| instance.version = "2".into());
+    wait_until("a retry of the update", || node.call_count("register") >= 3).await;
+    let before = node.call_count("renewal");
+    wait_until("a whole TTL of renewals", || node.call_count("renewal") >= before + 4).await;
+    assert!(registration.is_registered());
+}
+
+#[tokio::test]
 async fn update_keeps_lease_and_incarnation() {
     let registry = Registry::new();
     let [node] = start_nodes(&registry);

@@ -43,7 +43,7 @@ pub(crate) async fn read_first<T: Reading, F: Future<Output = Option<T>> + Send 
     let mut has_no_stale = false;
     let stale_later = async {
         sleep(timeout / 2).await;
-        if client.nodes.has_worked_since(started_at) {
+        if client.nodes.has_just_worked() {
             return None;
         }
         let result = stale.as_mut().await;
@@ -61,7 +61,9 @@ pub(crate) async fn read_first<T: Reading, F: Future<Output = Option<T>> + Send 
             return Err(NotCurrent { error, stale: Some(result) });
         }
     };
-    let stale = if has_no_stale || error.is_permanent() || error.is_overloaded() {
+    let is_timeout = matches!(error.kind, ErrorKind::Timeout(_));
+    let is_busy = error.is_overloaded() || (is_timeout && client.nodes.has_just_worked());
+    let stale = if has_no_stale || error.is_permanent() || is_busy {
         None
     } else {
         stale.await

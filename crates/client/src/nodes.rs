@@ -29,6 +29,9 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// clients exit during this delay, so they make no discovery calls.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 
+/// The time for which a sign that the cluster works makes a slow read count as busy.
+const WORK_MEMORY: Duration = Duration::from_secs(60);
+
 type RenewalStreamKey = (Option<runtime::Id>, Urgency);
 
 /// A node of the cluster and the connection to it.
@@ -383,8 +386,8 @@ impl Nodes {
         self.state().worked_at = Some(Instant::now());
     }
 
-    pub(crate) fn has_worked_since(&self, time: Instant) -> bool {
-        self.state().worked_at > Some(time)
+    pub(crate) fn has_just_worked(&self) -> bool {
+        self.state().worked_at.is_some_and(|at| at.elapsed() < WORK_MEMORY)
     }
 
     /// Selects the node after `failed`, unless a concurrent call has already failed over.

@@ -2,8 +2,8 @@
 
 use std::{
     convert::Infallible,
+    future::pending,
     net::IpAddr,
-    pin::pin,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RegistrationState, address, new_incarnation};
 use crate::{
-    Client, ClockInstant, Error, ErrorKind, KeepAliveEvent, Latest,
+    Client, Error, ErrorKind, KeepAliveEvent, Latest,
     client::TimedResponse,
     keep_alive::{LeaseRenewer, StopReason, valid_until},
     random::random_u64,
@@ -49,10 +49,36 @@ fn is_lost_race(error: &Error) -> bool {
 enum RenewalExit {
     /// The lease or the instance no longer exists.
     Gone,
-    /// The application has changed the record.
-    RecordChanged,
-    /// The lease was renewed by a cluster that has been restored from a backup.
-    ClusterRestored,
+    /// The application has changed the record, or the cluster has been restored from a backup. The lease still exists.
+    Outdated(Box<LeaseRenewer>),
+}
+
+/// Keeps the lease alive while its record is written again. An overloaded node takes renewals, but delays registrations.
+async fn hold_lease(renewer: Option<Box<LeaseRenewer>>, state: watch::Sender<RegistrationState>) -> Infallible {
+    let Some(mut renewer) = renewer else {
+        return pending().await;
+    };
+    let extend = |event| {
+        state.send_if_modified(|state| {
+            if let KeepAliveEvent::Renewed { valid_until: new, .. } = event
+                && let RegistrationState::Registered { valid_until, .. } = state
+            {
+                *valid_until = new;
+            }
+            false
+        });
+    };
+    loop {
+        let reason = renewer.run(&extend).await;
+        tokio::time::sleep(valid_until(renewer.sent_at, renewer.ttl).remaining()).await;
+        if matches!(*state.borrow(), RegistrationState::Registered { .. }) {
+            state.send_replace(RegistrationState::Lost);
+        }
+        if !matches!(reason, StopReason::Overdue) {
+            return pending().await;
+        }
+        (renewer.sent_at, renewer.renew_after) = (renewer.client.now(), Duration::ZERO);
+    }
 }
 
 /// The plan to register again once a successor is gone.
@@ -139,9 +165,15 @@ impl RegistrationTask {
 
     /// Alternates between registering and renewing. Returns only after a permanent error.
     async fn keep_registered(&mut self) -> Result<Infallible, Error> {
-        let mut lease_deadline = None;
+        let mut renewer = None;
         loop {
-            let registration = match self.register(lease_deadline.take()).await {
+            let holding = hold_lease(renewer.take(), self.state.clone());
+            let result = tokio::select! {
+                biased;
+                result = self.register() => result,
+                never = holding => match never {},
+            };
+            let registration = match result {
                 Ok(registration) => registration,
                 Err(error) => {
                     self.wait_for_successor(error).await?;
@@ -160,11 +192,7 @@ impl RegistrationTask {
                     self.state
                         .send_replace(RegistrationState::Registering { last_error: None });
                 }
-                RenewalExit::RecordChanged | RenewalExit::ClusterRestored => {
-                    if let RegistrationState::Registered { valid_until, .. } = *self.state.borrow() {
-                        lease_deadline = Some(valid_until);
-                    }
-                }
+                RenewalExit::Outdated(previous) => renewer = Some(previous),
             }
         }
     }
@@ -219,28 +247,15 @@ impl RegistrationTask {
             .map_or_else(|| self.record.borrow().incarnation, |it| it.incarnation)
     }
 
-    /// Registers the current record, retrying until it succeeds or fails permanently. Sets the state to `Lost` if
-    /// `lease_deadline` passes during a call.
-    async fn register(
-        &mut self,
-        mut lease_deadline: Option<ClockInstant>,
-    ) -> Result<TimedResponse<v1::RegisterResponse>, Error> {
+    /// Registers the current record, retrying until it succeeds or fails permanently.
+    async fn register(&mut self) -> Result<TimedResponse<v1::RegisterResponse>, Error> {
         let mut backoff = self.client.backoff(BACKOFF_MAX.min(self.ttl / 4));
         loop {
             // A pending request is retried unchanged. Newer changes to the record are registered afterwards.
             let is_retry = self.pending_request.is_some();
             let request = self.pending_request.take().unwrap_or_else(|| self.new_request());
             let was_registered = std::mem::replace(&mut self.maybe_registered, true);
-            let mut call = pin!(self.client.register_timed(request.clone()));
-            let time_left = lease_deadline.map(ClockInstant::remaining);
-            let result = tokio::select! {
-                result = &mut call => result,
-                () = tokio::time::sleep(time_left.unwrap_or_default()), if time_left.is_some() => {
-                    self.state.send_replace(RegistrationState::Lost);
-                    call.await
-                }
-            };
-            let error = match result {
+            let error = match self.client.register_timed(request.clone()).await {
                 Ok(mut response) => {
                     response.is_retry |= is_retry;
                     return Ok(response);
@@ -256,8 +271,7 @@ impl RegistrationTask {
             if self.is_final(&error) || is_lost_race(&error) {
                 return Err(error);
             }
-            if lease_deadline.is_none_or(ClockInstant::has_passed) {
-                lease_deadline = None;
+            if !matches!(*self.state.borrow(), RegistrationState::Registered { .. }) {
                 let last_error = Some(Arc::new(error));
                 self.state.send_replace(RegistrationState::Registering { last_error });
             }
@@ -358,10 +372,11 @@ impl RegistrationTask {
             }
         };
         tokio::select! {
-            Ok(()) = self.record.changed() => Ok(RenewalExit::RecordChanged),
-            () = restored.notified() => Ok(RenewalExit::ClusterRestored),
-            result = renew_until_gone => result,
+            Ok(()) = self.record.changed() => {}
+            () = restored.notified() => {}
+            result = renew_until_gone => return result,
         }
+        Ok(RenewalExit::Outdated(Box::new(renewer)))
     }
 
     fn deregister(&self) -> impl Future<Output = Result<v1::DeregisterResponse, Error>> + use<> {
