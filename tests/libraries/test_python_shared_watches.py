@@ -134,6 +134,7 @@ def test_silent_stream_takes_no_further_watch(calls, cluster):
                 with pytest.raises(roster.UnavailableError, match="no response from"):
                     await watch(session, 0.1)
                 assert calls.started["WatchMany"] == streams
+                session.nodes.fail_over(session.nodes.current, session.nodes.no_response())
             assert not patient.done()
 
     asyncio.run(main())

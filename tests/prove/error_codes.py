@@ -198,11 +198,9 @@ def _trigger_page_expired(harness):
     node = harness.healthy_cluster().nodes[0]
     batch_register(node, [new_instance("pinned", "a"), new_instance("pinned", "b")])
     request = pb.ListRequest(selector=select_services("pinned"), page_size=1)
-    first = node.registry.List(request).next_page_token
-    for number in range(70):  # a node pins at most 64 revisions
-        register(node, new_instance("pinned", "a", metadata={"n": str(number)}), permanent=True)
-        node.registry.List(request)
-    request.page_token = first
+    request.page_token = node.registry.List(request).next_page_token
+    # The last page releases the list's state.
+    node.registry.List(request)
     return expect_error(lambda: node.registry.List(request), "ABORTED", "PAGE_EXPIRED")
 
 

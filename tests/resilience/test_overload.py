@@ -100,7 +100,6 @@ def test_concurrent_lists_take_one_call_for_each_page(harness):
     fleet = Fleet(harness, server.client_address, clients, "large")
     eventually(fleet.healthy, clients)
     assert fleet.reports()[-1]["instances"] == instances
-    assert metric(server, r'roster_requests_total\{method="[^"]*List",code="ABORTED".*\}') == 0
     # A busy machine can make an attempt time out.
     assert 2 * clients <= metric(server, r'roster_requests_total\{method="[^"]*List",.*\}') - before <= 3 * clients
 

@@ -241,7 +241,7 @@ async fn later_page_cannot_change_read_options() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_token_expires_when_pinned_state_is_evicted() {
+async fn page_token_expires_when_its_list_has_ended() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     for id in ["a", "b", "c"] {
@@ -270,10 +270,14 @@ async fn page_token_expires_when_pinned_state_is_evicted() {
         let rejected = client.list(request).await.expect_err("the page token is invalid");
         assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
     }
-    // Each paginated list pins a version of the state. A node keeps at most 64 versions, so 70 new lists evict the
-    // version pinned by the first list.
-    for _ in 0..70 {
-        client.list(request.clone()).await.expect("the list succeeds");
+    let mut page_token = token.clone();
+    while !page_token.is_empty() {
+        let request = ListRequest {
+            page_token,
+            ..request.clone()
+        };
+        let page = client.list(request).await.expect("the list succeeds");
+        page_token = page.into_inner().next_page_token;
     }
     let rejected = client
         .list(ListRequest {

@@ -193,7 +193,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         name: "server",
         imports: &[
             "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
-            "blocking", "budget", "files", "metrics",
+            "blocking", "budget", "files", "metrics", "tls",
             "quota", "throttle", "transport", "service", "http", "config", "telemetry", "file_limit", "listen", "agent",
         ],
         banned: &["openraft", "rocksdb"],
