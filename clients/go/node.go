@@ -46,8 +46,12 @@ func newNode(all *nodes, at endpoint, clusterID string) *node {
 
 // attempt makes one attempt of a unary call with the client's patience, and adjusts that.
 func (n *node) attempt(ctx context.Context, req request, result response) error {
+	return n.attemptWithin(ctx, req, n.all.patience.at(now()), result)
+}
+
+func (n *node) attemptWithin(ctx context.Context, req request, timeout time.Duration, result response) error {
 	sentAt := now()
-	err := n.call(ctx, req, n.all.patience.at(sentAt), result)
+	err := n.call(ctx, req, timeout, result)
 	n.all.observe(ctx, err, since(sentAt) > lateAfter)
 	return err
 }

@@ -163,9 +163,14 @@ func (all *nodes) isCorrectable(err error) bool {
 // call repeats a call on one node after another, for as long as shouldRetry accepts its errors.
 func (all *nodes) call(ctx context.Context, req request, result response, shouldRetry func(error) bool) error {
 	var last error
+	timeout := all.patience.at(now())
 	for failures := 1; ; failures++ {
+		// A hung leader can fail two attempts: one that is forwarded to it, and one that is sent to it.
+		if failures > 2 {
+			timeout = all.patience.at(now())
+		}
 		n := all.current()
-		err := n.attempt(ctx, req, result)
+		err := n.attemptWithin(ctx, req, timeout, result)
 		if err != nil && ctx.Err() != nil {
 			return gaveUp(ctx.Err(), all.cause(last))
 		}

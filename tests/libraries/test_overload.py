@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.full, pytest.mark.expected_logs(INTERRUPTION_LOGS)]
 
 DELAY_S = 6
 TIMEOUT_S = 120
-# The attempts of 2 s and 4 s time out, and then one that the caller's own timeout has cut short.
-ATTEMPTS_MAX = 4
+# Attempts of 2 s, 2 s and 4 s time out, and then one that the caller's own timeout has cut short.
+ATTEMPTS_MAX = 5
 
 
 class SlowCluster:

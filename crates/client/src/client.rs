@@ -316,9 +316,12 @@ impl Client {
         // suspend.
         let retry_deadline = self.now().after(WRITE_RETRY_TIMEOUT);
         let mut attempts = RetryState::new(kind, &self.options, self.nodes.count(), Instant::now());
+        // A hung leader can fail two attempts: one that is forwarded to it, and one that is sent to it.
+        let mut first_attempts = [self.nodes.patience(); 2].into_iter();
         loop {
             let node = self.nodes.current();
-            let (started_at, patience) = (Instant::now(), self.nodes.patience());
+            let patience = first_attempts.next().unwrap_or_else(|| self.nodes.patience());
+            let started_at = Instant::now();
             let sent_at = self.now();
             let attempt = async {
                 if self.call_token.is_some() {

@@ -98,10 +98,14 @@ class Nodes:
         """
         failures = 0
         cause: Error = self.no_response()
+        timeout_s = self.patience.seconds(now())
         while (remaining_s := deadline - now()) > 0:
             node = self.current
+            # A hung leader can fail two attempts: one that is forwarded to it, and one that is sent to it.
+            if failures >= 2:
+                timeout_s = self.patience.seconds(now())
             try:
-                return await self.attempt(node, method, request, min(self.patience.seconds(now()), remaining_s))
+                return await self.attempt(node, method, request, min(timeout_s, remaining_s))
             except Error as error:
                 if not self.is_temporary(error, has_succeeded):
                     raise
