@@ -16,7 +16,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{node::Node, raft::FatalErrorSlot, telemetry};
+use crate::{node::Node, raft::FatalErrorSlot, service::take_slice_backlog, telemetry};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The node transfers leadership if the proposer loop stalls for this long. A healthy loop runs at least every 100 ms.
@@ -119,7 +119,7 @@ pub(super) async fn monitor(node: Node, api: Handle, fatal: FatalErrorSlot) {
     loop {
         let now = Instant::now();
         let has_backlog = queue.check(&api, now) > TASK_WAIT_MAX;
-        if has_backlog || CLIENT_THREADS.longest_wait() > HANDSHAKE_WAIT_MAX {
+        if take_slice_backlog() || has_backlog || CLIENT_THREADS.longest_wait() > HANDSHAKE_WAIT_MAX {
             node.raft().report_backlog();
         }
         let progress = node.proposer_iterations() + busy_checks.check(has_backlog, busy_time(&metrics));

@@ -25,7 +25,7 @@ mod renewal_share;
 pub(super) mod request_body;
 pub(super) mod shares;
 pub(super) mod stream_limits;
-mod time_slice;
+pub(super) mod time_slice;
 
 use std::{
     fmt,

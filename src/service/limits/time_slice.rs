@@ -9,15 +9,15 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::yield_now};
 
-use super::shares::Holder;
+use super::{Limits, shares::Holder};
 
 const SLICE_NS: u64 = 2_000_000;
 /// The cap on the accumulated run time charged to a token. The token's tasks must yield once for each time slice that
@@ -27,6 +27,13 @@ const USED_MAX_NS: u64 = 100 * SLICE_NS;
 /// The number of waiting tasks that are woken together. If they were woken one by one, the runtime would poll only one
 /// task per auth token in each scheduling round.
 const WAKE_BATCH: usize = 64;
+/// A token's renewals can't get in if its tasks wait this long for their slice.
+const BACKLOG_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns true if a token has had a backlog since the last call. Its tasks wait outside the runtime's queues.
+pub fn take_slice_backlog() -> bool {
+    Limits::of_process().time_slices.has_backlog.swap(false, Relaxed)
+}
 
 pub(super) fn elapsed_ns(since: Instant) -> u64 {
     since.elapsed().as_nanos().try_into().unwrap_or(u64::MAX)
@@ -37,6 +44,7 @@ pub(super) struct TimeSlices {
     pub(super) new: Arc<TimeSlice>,
     pub(super) unauthenticated: Arc<TimeSlice>,
     by_holder: Mutex<BTreeMap<Holder, Weak<TimeSlice>>>,
+    has_backlog: AtomicBool,
 }
 
 impl Default for TimeSlices {
@@ -45,11 +53,19 @@ impl Default for TimeSlices {
             new: TimeSlice::new(),
             unauthenticated: TimeSlice::new(),
             by_holder: Mutex::default(),
+            has_backlog: AtomicBool::new(false),
         }
     }
 }
 
 impl TimeSlices {
+    /// Records that a task of an authenticated connection has waited for its slice.
+    pub(super) fn record_wait(&self, wait: Duration) {
+        if wait > BACKLOG_WAIT {
+            self.has_backlog.store(true, Relaxed);
+        }
+    }
+
     /// Returns the time slice shared by all connections that use the same token.
     pub(super) fn of(&self, holder: Holder) -> Arc<TimeSlice> {
         let mut slices = self.by_holder.lock();
@@ -159,6 +175,23 @@ mod tests {
         assert!((&mut task).now_or_never().is_none() && slice.restart.try_lock().is_err());
         connection.set_authenticated(None, || None);
         assert!((&mut task).now_or_never().is_none() && slice.restart.try_lock().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_wait_of_a_token_is_a_backlog() {
+        for is_authenticated in [false, true] {
+            let limits = Limits::for_test();
+            let connection = Connection::under(limits, Origin::UNKNOWN_CLIENT, usize::MAX);
+            if is_authenticated {
+                connection.set_authenticated(None, || Some(Holder(1)));
+            }
+            connection.time_slice().unwrap().used_ns.store(SLICE_NS, Relaxed);
+            let mut task = Box::pin(Sliced::new(connection, async {}));
+            assert!((&mut task).now_or_never().is_none());
+            tokio::time::advance(2 * BACKLOG_WAIT).await;
+            task.await.unwrap();
+            assert_eq!(limits.time_slices.has_backlog.load(Relaxed), is_authenticated);
+        }
     }
 
     #[test]

@@ -47,9 +47,15 @@ impl<F: Future> Future for Sliced<F> {
             return this.task.poll(cx).map(Some);
         };
         if this.wait.is_none() && !*this.has_priority && slice.is_used_up() {
-            let (admission, queued_at) = (&this.connection.limits.admission, tokio::time::Instant::now());
-            let wait = Arc::clone(slice).wait();
-            *this.wait = Some(wait.map(move |()| admission.record_wait(queued_at)).boxed());
+            let (limits, queued_at) = (this.connection.limits, tokio::time::Instant::now());
+            let is_authenticated = this.connection.is_authenticated();
+            let record_wait = move |()| {
+                limits.admission.record_wait(queued_at);
+                if is_authenticated {
+                    limits.time_slices.record_wait(queued_at.elapsed());
+                }
+            };
+            *this.wait = Some(Arc::clone(slice).wait().map(record_wait).boxed());
         }
         if let Some(wait) = this.wait {
             ready!(wait.poll_unpin(cx));
