@@ -47,7 +47,7 @@ pub use self::{
             charged_bytes, evicted_connections,
         },
         shares::Share,
-        time_slice::take_slice_backlog,
+        take_slice_backlog,
     },
 };
 pub(crate) use self::{

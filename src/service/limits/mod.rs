@@ -25,7 +25,7 @@ mod renewal_share;
 pub(super) mod request_body;
 pub(super) mod shares;
 pub(super) mod stream_limits;
-pub(super) mod time_slice;
+mod time_slice;
 
 use std::{
     fmt,
@@ -128,6 +128,11 @@ pub(crate) fn budget_usage() -> impl Iterator<Item = (&'static str, usize)> {
     streams
         .chain(limits.heavy_writes.usage())
         .chain([limits.renewals.usage()])
+}
+
+/// Returns true if a token has had a backlog since the last call. Its tasks wait outside the runtime's queues.
+pub fn take_slice_backlog() -> bool {
+    Limits::of_process().time_slices.take_backlog()
 }
 
 impl fmt::Debug for Limits {

@@ -17,7 +17,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::yield_now};
 
-use super::{Limits, shares::Holder};
+use super::shares::Holder;
 
 const SLICE_NS: u64 = 2_000_000;
 /// The cap on the accumulated run time charged to a token. The token's tasks must yield once for each time slice that
@@ -29,11 +29,6 @@ const USED_MAX_NS: u64 = 100 * SLICE_NS;
 const WAKE_BATCH: usize = 64;
 /// A token's renewals can't get in if its tasks wait this long for their slice.
 const BACKLOG_WAIT: Duration = Duration::from_secs(1);
-
-/// Returns true if a token has had a backlog since the last call. Its tasks wait outside the runtime's queues.
-pub fn take_slice_backlog() -> bool {
-    Limits::of_process().time_slices.has_backlog.swap(false, Relaxed)
-}
 
 pub(super) fn elapsed_ns(since: Instant) -> u64 {
     since.elapsed().as_nanos().try_into().unwrap_or(u64::MAX)
@@ -64,6 +59,10 @@ impl TimeSlices {
         if wait > BACKLOG_WAIT {
             self.has_backlog.store(true, Relaxed);
         }
+    }
+
+    pub(super) fn take_backlog(&self) -> bool {
+        self.has_backlog.swap(false, Relaxed)
     }
 
     /// Returns the time slice shared by all connections that use the same token.
@@ -123,7 +122,10 @@ mod tests {
     use super::*;
     use crate::{
         fair_queue::{FairQueue, for_client},
-        service::{Origin, Sliced, limits::connection::Connection},
+        service::{
+            Origin, Sliced,
+            limits::{Limits, connection::Connection},
+        },
     };
 
     fn spawn<T: Send + 'static>(token: u64, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<Option<T>> {
@@ -190,7 +192,7 @@ mod tests {
             assert!((&mut task).now_or_never().is_none());
             tokio::time::advance(2 * BACKLOG_WAIT).await;
             task.await.unwrap();
-            assert_eq!(limits.time_slices.has_backlog.load(Relaxed), is_authenticated);
+            assert_eq!(limits.time_slices.take_backlog(), is_authenticated);
         }
     }
 
