@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sort"
+	"strconv"
 	"strings"
 )
 
@@ -17,43 +18,91 @@ func (all *nodes) canDetectAddress() bool {
 	return false
 }
 
-// detectAddress returns the local IP address that is used to reach the first routable node.
-func (all *nodes) detectAddress(ctx context.Context) (string, error) {
+const anyPort = 9
+
+var listHostAddresses = rpc("Cluster/ListMembers", object{"local": true, "withHostAddresses": true})
+
+// detectAddress returns the address under which other hosts reach this one (docs/use/addresses.md). It waits for a node
+// if all are on this host.
+func (all *nodes) detectAddress(ctx context.Context, shouldRetry func(error) bool) (string, error) {
+	source, err := all.sourceAddress(ctx)
+	if err != nil {
+		return "", newError(unavailable, "cannot detect this host's address: %w", err)
+	}
+	if source.IsLoopback() {
+		var result struct {
+			envelope
+			HostAddresses []string
+		}
+		// After a rejection, the registration gets a more specific one.
+		if err := all.call(ctx, listHostAddresses, &result, shouldRetry); err != nil && ctx.Err() != nil {
+			return "", err
+		}
+		for _, address := range result.HostAddresses {
+			// The node may be in a container, or behind a tunnel.
+			if hostHasAddress(address) {
+				return address, nil
+			}
+		}
+	}
+	return source.String(), nil
+}
+
+// sourceAddress returns the source address for the first node on another host that has a route, or else loopback.
+func (all *nodes) sourceAddress(ctx context.Context) (net.IP, error) {
 	all.prefetchNames()
-	err := errors.New("no node has an IP address")
+	var loopback net.IP
+	lastErr := errors.New("no node has an IP address")
 	for _, n := range all.list() {
 		if n.endpoint.scheme == "unix" {
 			continue
 		}
-		var address string
-		if address, err = n.sourceAddress(ctx); err == nil {
-			return address, nil
+		addresses, err := n.addressesByFamily(ctx)
+		for _, address := range addresses {
+			var source net.IP
+			if source, err = sourceFor(address); err == nil && !source.IsLoopback() {
+				return source, nil
+			}
+			if loopback == nil {
+				loopback = source
+			}
+		}
+		if err != nil {
+			lastErr = err
 		}
 	}
-	return "", newError(unavailable, "cannot detect this host's address: %w", err)
+	if loopback == nil {
+		return nil, lastErr
+	}
+	return loopback, nil
 }
 
-func (n *node) sourceAddress(ctx context.Context) (string, error) {
+// addressesByFamily puts IPv4 first, because services more often listen on IPv4 only than on IPv6 only.
+func (n *node) addressesByFamily(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, patienceMin)
 	defer cancel()
 	addresses, err := n.addresses(ctx)
-	// Services more often listen on IPv4 only than on IPv6 only.
 	sort.SliceStable(addresses, func(i, j int) bool {
 		return !strings.Contains(addresses[i], ":") && strings.Contains(addresses[j], ":")
 	})
-	for _, address := range addresses {
-		// Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
-		var probe net.Conn
-		if probe, err = net.Dial("udp", net.JoinHostPort(address, n.endpoint.port)); err == nil {
-			defer probe.Close()
-			return probe.LocalAddr().(*net.UDPAddr).IP.String(), nil
-		}
-	}
-	return "", err
+	return addresses, err
 }
 
+// sourceFor connects a UDP socket, which sends no packets, but makes the kernel choose a source address.
+func sourceFor(remote string) (net.IP, error) {
+	dialer := net.Dialer{Control: preferStableSource}
+	probe, err := dialer.Dial("udp", net.JoinHostPort(remote, strconv.Itoa(anyPort)))
+	if err != nil {
+		return nil, err
+	}
+	defer probe.Close()
+	return probe.LocalAddr().(*net.UDPAddr).IP, nil
+}
+
+// hostHasAddress also connects, because binding to any address succeeds with ip_nonlocal_bind.
 func hostHasAddress(address string) bool {
-	probe, err := net.ListenPacket("udp", net.JoinHostPort(address, "0"))
+	ip := net.ParseIP(address)
+	probe, err := net.DialUDP("udp", &net.UDPAddr{IP: ip}, &net.UDPAddr{IP: ip, Port: anyPort})
 	if err == nil {
 		probe.Close()
 	}

@@ -46,11 +46,15 @@ func (c *checker) labels(tags []string, metadata map[string]string) {
 }
 
 // address returns the canonical form of an optional address.
+func parseIP(text string) net.IP {
+	return net.ParseIP(strings.TrimSuffix(strings.TrimPrefix(text, "["), "]"))
+}
+
 func (c *checker) address(text string) string {
-	ip := net.ParseIP(strings.TrimSuffix(strings.TrimPrefix(text, "["), "]"))
+	ip := parseIP(text)
 	switch {
 	case ip.IsUnspecified():
-		c.add(fmt.Errorf("invalid address %q: other hosts can't connect to it; omit it to detect the address", text))
+		c.add(fmt.Errorf("invalid address %q: other hosts can't connect to it", text))
 	case ip != nil:
 		return ip.String()
 	case text != "" && !hostNamePattern.MatchString(text):

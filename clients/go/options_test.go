@@ -62,7 +62,7 @@ func TestInvalidOptionsNameTheCause(t *testing.T) {
 		"invalid TTL 30ns": {TTL: 30},
 		"invalid port":     {Port: 70000},
 		"not both":         {Port: 1, Ports: []Port{{Number: 2}}},
-		"can't connect":    {Address: "0.0.0.0"},
+		"can't connect":    {Ports: []Port{{Number: 1, Address: "0.0.0.0"}}},
 		"without a port":   {Address: "a:80"},
 		"invalid id":       {ID: "a/b"},
 		"invalid status":   {Status: "ready"},

@@ -35,8 +35,8 @@ type RegisterOptions struct {
 	// Port is short for Ports with one unnamed port.
 	Port  int
 	Ports []Port
-	// Address is the host name or IP address that others connect to. By default, it is the local address that
-	// reaches the cluster, and is detected again if the host loses it.
+	// Address is the host name or IP address that others connect to. If it is empty, 0.0.0.0 or ::, it is
+	// this host's address, which is detected again if the host loses it.
 	Address string
 	// ID identifies the instance within its service. The default is ADDRESS:PORT.
 	ID string
@@ -90,7 +90,10 @@ func newRecord(namespace, service string, options RegisterOptions) (record, erro
 	if options.ID != "" {
 		check.add(checkName("id", options.ID, idPunctuation))
 	}
-	r.Address = check.address(options.Address)
+	// A server listens on 0.0.0.0 or ::, but other hosts need its detected address.
+	if !parseIP(options.Address).IsUnspecified() {
+		r.Address = check.address(options.Address)
+	}
 	check.text("region", r.Region, 0, nameMaxBytes)
 	check.text("zone", r.Zone, 0, nameMaxBytes)
 	check.number("number of ports", len(r.Ports), 0, portsMax)

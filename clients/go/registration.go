@@ -108,7 +108,7 @@ func (c *Client) newRegistration(service string, options RegisterOptions) (*Regi
 	r := &Registration{
 		client:         c,
 		ttl:            orDefault(options.TTL, defaultTTL).Round(time.Millisecond),
-		detectsAddress: options.Address == "",
+		detectsAddress: record.Address == "",
 		derivesID:      options.ID == "",
 		noWait:         options.NoWait,
 		wake:           make(chan struct{}, 1),

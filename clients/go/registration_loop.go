@@ -79,12 +79,12 @@ func (r *Registration) nextAddress(ctx context.Context, current string, interval
 		if current != "" && hostHasAddress(current) {
 			continue
 		}
-		address, err := r.client.nodes.detectAddress(ctx)
+		address, err := r.client.nodes.detectAddress(ctx, r.shouldRetry)
 		// While the network is down, only a node on this host has a route.
 		if err == nil && address != current && (current == "" || !net.ParseIP(address).IsLoopback()) {
 			return address
 		}
-		if current == "" {
+		if current == "" && ctx.Err() == nil {
 			r.locked(func() { r.err = err })
 		}
 	}
@@ -125,7 +125,8 @@ func (r *Registration) stayRegistered(ctx context.Context) error {
 		own := r.current()
 		l, err := r.register(ctx, own.Incarnation, "")
 		hasSuccessor := Reason(err) == "FENCED" && details(err).incarnation > own.Incarnation
-		if hasSuccessor && own.Key.ID == own.defaultID() && r.isInBackground() {
+		// A process that has never been registered may be the successor of one whose clock was ahead.
+		if hasSuccessor && (own.Key.ID == own.defaultID() || !r.hasRegistered()) {
 			l, err = r.outliveSuccessor(ctx, err)
 		}
 		if err != nil {
@@ -191,6 +192,9 @@ func (r *Registration) outliveSuccessor(ctx context.Context, fenced error) (*lea
 		r.finishChanges(len(r.changes), 0, nil)
 		r.mu.Unlock()
 		err := r.client.nodes.call(ctx, get, &envelope{}, r.mayRecover)
+		if err == nil && !r.isInBackground() {
+			return nil, fenced
+		}
 		if err == nil {
 			continue
 		}

@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use roster_api::{transport::HANDSHAKE_FAILED, v1};
 use roster_cli::cli::{failure::Failure, session::Session, signals::Signals};
-use roster_client::{Client, Endpoints, ErrorKind, Options};
+use roster_client::{Client, ErrorKind, Options};
 use rustix::process::Signal;
 use tonic::Code;
 
@@ -82,7 +82,7 @@ impl AgentArgs {
             return result;
         }
         if settings.needs_default_address() {
-            let address = wait_for_address(session.client.endpoints()).await;
+            let address = wait_for_address(&session.client).await;
             config = validate(address.to_string())?.with_detected_address(address);
         }
         Agent::check_upgrade(&config, &session.client)
@@ -145,13 +145,13 @@ async fn read_grants(client: &Client) -> Result<Option<Vec<v1::Grant>>, Failure>
     Ok(None)
 }
 
-/// Returns the local address that this host uses to reach the cluster. Retries on failure, because there may be no
-/// route yet while the host is booting.
-async fn wait_for_address(endpoints: &Endpoints) -> IpAddr {
+/// Returns the address of this host. Retries, because there may be no route yet while the host is booting. If only a
+/// node on this host knows the address and doesn't answer, returns loopback, which the agent replaces later.
+async fn wait_for_address(client: &Client) -> IpAddr {
     let warnings = Throttle::new(WARNING_INTERVAL);
     loop {
-        match endpoints.local_address().await {
-            Ok(address) => return address,
+        match client.endpoints().source_address().await {
+            Ok(source) => return (client.with_timeout(START_CHECK_TIMEOUT).local_address().await).unwrap_or(source),
             Err(error) if warnings.allow() => {
                 tracing::warn!(
                     %error,

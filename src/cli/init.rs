@@ -11,7 +11,7 @@ use std::{
     error::Error,
     fs::{self, DirBuilder},
     io,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     os::unix::fs::DirBuilderExt as _,
     path::Path,
 };
@@ -155,8 +155,9 @@ impl Node {
     fn listener(&self, base_port: i32) -> String {
         let host = match self.hosts[0].as_str() {
             host if is_loopback(host) => host,
-            host if host.contains(':') => "::",
-            _ => "0.0.0.0",
+            host if host.parse::<Ipv4Addr>().is_ok() => "0.0.0.0",
+            // A name may have addresses of either family.
+            _ => "::",
         };
         host_port(host, base_port + self.port_offset)
     }

@@ -31,7 +31,10 @@ pub(super) async fn check_host(head: &Parts, allowed_hosts: &AllowedHosts, api: 
     let Some(host) = host.filter(|host| !has_token && !allowed_hosts.contains(host)) else {
         return Ok(());
     };
-    let request = v1::ListMembersRequest { local: true };
+    let request = v1::ListMembersRequest {
+        local: true,
+        ..Default::default()
+    };
     let api = api.for_connection(Connection::new(Origin::Node));
     let response: v1::ListMembersResponse = grpc::call(&api, "Cluster/ListMembers", &request).await?;
     let mut member_hosts = response

@@ -97,6 +97,12 @@ impl Ports {
             .api
             .last_backup()
             .keep_in(sources.storage.data_dir.last_backup_path());
+        if clients
+            .iter()
+            .any(|it| it.local_addr().is_ok_and(|at| at.ip().is_unspecified()))
+        {
+            ports.api.host_addresses().listen_everywhere();
+        }
         ports.api.set_readiness(Readiness::NotReady).await;
         let monitoring = monitoring::router(ports.monitored_node.clone(), ports.api.clone(), sources.clone());
         let metrics::Sources {

@@ -42,7 +42,7 @@ use super::{
     status,
     v1::{
         auth::AuthService, cluster::ClusterService, datacenters::DatacentersService, history::HistoryService,
-        last_backup::LastBackup, leases::LeasesService, registry::RegistryService,
+        host_addresses::HostAddresses, last_backup::LastBackup, leases::LeasesService, registry::RegistryService,
     },
     xds::{Failover, XdsService},
 };
@@ -95,6 +95,7 @@ struct Shared {
     requests: Arc<RequestMetrics>,
     xds_failover: Arc<Failover>,
     last_backup: Arc<LastBackup>,
+    host_addresses: Arc<HostAddresses>,
 }
 
 struct Services {
@@ -178,6 +179,7 @@ impl Default for Api {
                 requests: Arc::default(),
                 xds_failover: Arc::default(),
                 last_backup: Arc::default(),
+                host_addresses: Arc::default(),
             }),
             connection: Connection::new(Origin::UNKNOWN_CLIENT),
             authorization: None,
@@ -190,6 +192,10 @@ impl Api {
     pub fn start(&self, node: Node) {
         let (etcd_kv, etcd_others) = etcd::services();
         let failover = Arc::clone(&self.shared.xds_failover);
+        let cluster = ClusterService::new(
+            Arc::clone(&self.shared.last_backup),
+            Arc::clone(&self.shared.host_addresses),
+        );
         self.shared.services.get_or_init(|| Services {
             cluster_id: node.cluster_id().to_string(),
             registry: RegistryServer::new(RegistryService)
@@ -204,7 +210,7 @@ impl Api {
             history: HistoryServer::new(HistoryService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             datacenters: DatacentersServer::new(DatacentersService).max_decoding_message_size(MESSAGE_MAX_BYTES),
             auth: AuthServer::new(AuthService).max_decoding_message_size(MESSAGE_MAX_BYTES),
-            cluster: ClusterServer::new(ClusterService::new(Arc::clone(&self.shared.last_backup)))
+            cluster: ClusterServer::new(cluster)
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
             node,
@@ -258,6 +264,10 @@ impl Api {
         let holder = Caller::identify(&services.node, &self.connection, &head).holder();
         let share = self.connection.limits.streams.reserve_event_stream(holder, limit);
         share.map_err(|error| error.into_status())
+    }
+
+    pub(crate) fn host_addresses(&self) -> &HostAddresses {
+        &self.shared.host_addresses
     }
 
     pub(crate) fn last_backup(&self) -> &LastBackup {

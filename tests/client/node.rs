@@ -716,7 +716,7 @@ impl Cluster for NodeService {
         Ok(Response::new(v1::ListMembersResponse {
             header: self.header(),
             members: lock(&self.members).clone(),
-            change_in_progress: false,
+            ..Default::default()
         }))
     }
 

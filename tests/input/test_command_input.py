@@ -7,7 +7,6 @@ import os
 import pytest
 
 from clients.mounted import OUTAGE_LOGS
-from prove.checks import poll
 
 pytestmark = pytest.mark.expected_logs(OUTAGE_LOGS)
 
@@ -64,14 +63,6 @@ def test_empty_variables_are_unset(roster, node):
 )
 def test_usage_error_names_the_cause(roster, arguments, cause):
     assert cause in roster(*arguments, code=USAGE_ERROR).stderr
-
-
-@pytest.mark.expected_logs({"at a wildcard address": "the test expects this warning"})
-def test_agent_warns_of_a_wildcard_address(harness, node):
-    agent = harness.new_process("agent")
-    agent.spawn([harness.binary, "agent", "--endpoints", node.client_address, "--dns=127.0.0.1:0", "--address=0.0.0.0"])
-    poll("the agent warns", lambda: "wildcard address" in agent.output(), 60)
-    assert agent.alive
 
 
 @pytest.mark.parametrize("command", ["server", "agent"])

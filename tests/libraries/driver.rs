@@ -85,6 +85,9 @@ async fn register(client: &Client, request: &Request) -> Result<Registration> {
     if let Some(id) = request.text("id") {
         instance.key.get_or_insert_default().id = id.into();
     }
+    if let Some(address) = request.text("address") {
+        instance.address = address.into();
+    }
     instance.weight = request.number("weight");
     instance.zone = request.text("zone").unwrap_or_default().into();
     let ttl = request.duration("ttl_ms");

@@ -8,7 +8,8 @@ Each request has an `op`, and the `name` by which the test refers to a registrat
 fields, which default to the library's defaults.
 
     op        further fields of the request                       response
-    register  service, port, id?, ttl_ms?, weight?, zone?         {"id": ID}, once the instance is registered
+    register  service, port, id?, ttl_ms?, weight?, zone?,        {"id": ID}, once the instance is registered
+              address?
     update    weight?, status? ("up" or "down")                   {}; the change may still be on its way
     state                                                         {"state": STATE, "reason": REASON or null}
     drain                                                         {}, once the library's drain has returned
@@ -75,14 +76,14 @@ def library_env(**variables) -> dict:
 class Driver:
     """A running driver. `driver.OP(name, **fields)` sends a request and returns the response."""
 
-    def __init__(self, kind: str, log: Path, **variables):
+    def __init__(self, kind: str, log: Path, prefix=(), **variables):
         self.log = log
         if kind == "go":
             go_tools.build_driver(*COMMANDS[kind])
             variables = {**go_tools.RUN_VARIABLES, **variables}
         with log.open("ab") as stderr:
             self.process = subprocess.Popen(
-                COMMANDS[kind],
+                [*prefix, *COMMANDS[kind]],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,

@@ -93,7 +93,6 @@ def test_endpoints_have_the_syntax_of_the_cli(text, expected):
         ({"ttl": timedelta(milliseconds=500)}, "1 to 86400"),
         ({"ttl": float("nan")}, "ttl"),
         ({"address": "127.0.0.1:80"}, "without a port"),
-        ({"address": "0.0.0.0"}, "can't connect"),
         ({"id": "订单"}, "ASCII"),
         ({"status": "healthy"}, "'up'"),
         ({"weight": -1}, "0 to 65535"),

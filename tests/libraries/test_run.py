@@ -132,14 +132,6 @@ def test_invalid_record_is_a_usage_error(harness, arguments, field):
     assert field in result.stderr
 
 
-@pytest.mark.parametrize("address", ["0.0.0.0", "::"])
-def test_wildcard_address_gets_a_warning(cluster, service, address):
-    for command in (["register", service.name], ["run", service.name, "--", "true"]):
-        result = run_cli(cluster.binary, cluster.endpoints, *command[:2], "--address", address, *command[2:])
-        assert result.returncode == 0
-        assert f"can't connect to {address}" in result.stderr
-
-
 @pytest.mark.parametrize("command", [["run", "orphans", "--check", "exec:true"], ["lock", "orphans"]])
 def test_pid_1_reaps_orphans_and_forwards_signals(start, command):
     if subprocess.run([*AS_PID_1, "true"], capture_output=True, check=False).returncode != 0:

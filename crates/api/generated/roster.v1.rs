@@ -712,6 +712,9 @@ pub struct ListMembersRequest {
     /// If true, the node responds from its own log, without asking the leader or other members.
     #[prost(bool, tag = "1")]
     pub local: bool,
+    /// If true, the response has `host_addresses`. Fails with NO_QUORUM if the node has no route to any other member.
+    #[prost(bool, tag = "2")]
+    pub with_host_addresses: bool,
 }
 impl ::prost::Name for ListMembersRequest {
     const NAME: &'static str = "ListMembersRequest";
@@ -735,6 +738,10 @@ pub struct ListMembersResponse {
     /// True if a membership change has started and isn't complete yet.
     #[prost(bool, tag = "3")]
     pub change_in_progress: bool,
+    /// The IP addresses under which other hosts know the host of this node, best first. A program that reaches the node
+    /// over loopback registers the first that its own host has. Empty if the whole cluster is on loopback.
+    #[prost(string, repeated, tag = "4")]
+    pub host_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for ListMembersResponse {
     const NAME: &'static str = "ListMembersResponse";

@@ -14,6 +14,8 @@ pub mod limits;
 pub mod raw;
 #[doc(hidden)]
 pub mod resolver;
+#[doc(hidden)]
+pub mod route;
 pub mod time;
 #[cfg(feature = "tls")]
 pub mod tls;

@@ -112,7 +112,8 @@ pub(crate) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+/// Connects to the first address that accepts. One that doesn't answer only delays the next for a moment.
+pub async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     if let [address] = addresses[..] {
         return TcpStream::connect(address).await;
     }

@@ -8,7 +8,7 @@ use tonic::transport::{Server, server::TcpIncoming};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut sigterm = signal(SignalKind::terminate())?;
     let client = Client::from_env()?;
-    let address = client.endpoints().local_address().await?;
+    let address = client.local_address().await?;
     let incoming = TcpIncoming::bind((address, 0).into())?;
     let mut registration = client.register_port("greeter", incoming.local_addr()?.port()).await?;
 

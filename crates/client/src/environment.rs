@@ -1,6 +1,10 @@
 //! Defaults for applications: the client's settings from the environment, and the record for a port of this host.
 
-use std::{env, io, net::Ipv4Addr, path::Path};
+use std::{
+    env, io,
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+};
 
 use roster_api::{input::boolean::parse_bool, transport::Connector, v1};
 
@@ -67,15 +71,21 @@ impl Client {
         Ok(client)
     }
 
-    /// Returns the record of a service on a port of this host. Its address is the one through which this host reaches
-    /// the cluster. Its id is `ADDRESS:PORT`, so a restarted process replaces its own record.
+    /// Returns the record of a service on a port of this host, at [`Client::local_address`]. Its id is `ADDRESS:PORT`, so
+    /// a restarted process replaces its own record. If that address needs a node and none answers, the record has the
+    /// address `0.0.0.0`, which a [`Registration`] replaces.
     pub async fn local_instance(&self, service: &str, port: u16) -> Result<v1::Instance, Error> {
         let address = if self.registers {
-            self.local_address().await?
+            self.endpoints().source_address().await?;
+            self.local_address().await.unwrap_or(Ipv4Addr::UNSPECIFIED.into())
         } else {
             Ipv4Addr::LOCALHOST.into()
         };
-        Ok(v1::Instance {
+        Ok(self.instance_at(address, service, port))
+    }
+
+    fn instance_at(&self, address: IpAddr, service: &str, port: u16) -> v1::Instance {
+        v1::Instance {
             key: Some(v1::InstanceKey {
                 namespace: self.namespace.clone(),
                 service: service.into(),
@@ -87,12 +97,17 @@ impl Client {
                 ..Default::default()
             }],
             ..Default::default()
-        })
+        }
     }
 
     /// Registers [`Client::local_instance`] with the default TTL. Call this once the port accepts connections.
     pub async fn register_port(&self, service: &str, port: u16) -> Result<Registration, Error> {
-        let instance = self.local_instance(service, port).await?;
+        let address = if self.registers {
+            self.local_address().await?
+        } else {
+            Ipv4Addr::LOCALHOST.into()
+        };
+        let instance = self.instance_at(address, service, port);
         Ok(Registration::start(self.clone(), instance, None).await?.0)
     }
 }
@@ -102,11 +117,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn local_instance_is_on_loopback_for_a_local_cluster() {
-        let client = Client::new("127.0.0.1:7400".parse().unwrap(), Options::default()).with_namespace("prod");
-        let instance = client.local_instance("web", 8080).await.unwrap();
-        assert_eq!(instance.address, "127.0.0.1");
-        let key = instance.key.unwrap();
-        assert_eq!([key.namespace, key.service, key.id], ["prod", "web", "127.0.0.1:8080"]);
+    async fn local_instance_needs_no_node() {
+        let client = Client::new("127.0.0.1:1".parse().unwrap(), Options::default()).with_namespace("prod");
+        let client = client.with_timeout(std::time::Duration::from_millis(1));
+        let key = client.local_instance("web", 8080).await.unwrap().key.unwrap();
+        assert_eq!([key.namespace, key.service, key.id], ["prod", "web", "0.0.0.0:8080"]);
     }
 }

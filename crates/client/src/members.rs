@@ -65,7 +65,13 @@ impl Client {
     pub async fn local_header(&self) -> Result<v1::Header, Error> {
         let send = |channel, request| async move { ClusterClient::new(channel).list_members(request).await };
         let (response, _) = self
-            .call_idempotent(v1::ListMembersRequest { local: true }, send)
+            .call_idempotent(
+                v1::ListMembersRequest {
+                    local: true,
+                    ..Default::default()
+                },
+                send,
+            )
             .await?;
         Ok(response.header.unwrap_or_default())
     }
@@ -74,7 +80,10 @@ impl Client {
     async fn local_members(&self, node: &Node) -> Result<(String, Vec<v1::Member>), Error> {
         let timeout = self.nodes.patience().timeout();
         let mut stub = ClusterClient::new(node.channel(&self.options, timeout).await?);
-        let call = stub.list_members(node.request(v1::ListMembersRequest { local: true }));
+        let call = stub.list_members(node.request(v1::ListMembersRequest {
+            local: true,
+            ..Default::default()
+        }));
         let response = node.await_response(timeout, call).await?.into_inner();
         Ok((response.header.unwrap_or_default().cluster_id, response.members))
     }

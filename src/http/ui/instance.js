@@ -84,6 +84,8 @@ function instanceHeading(key, instance, actions) {
 function trafficSummary(instance) {
   if (instance.drain) return `This instance is drained. Its owner reports ${instance.drain.ownerStatus}.`;
   if (instance.kept) return "This instance's lease ran out. The expiry guard is keeping the instance for now.";
+  const reason = instance.metadata?.check;
+  if (instance.status !== "UP" && reason) return `This instance fails its check: ${reason}`;
   if (instance.status !== "UP") return "This instance gets no new traffic, because it isn't up.";
   if (instance.weight === 0) return "This instance gets no traffic, because its weight is 0.";
   return "This instance can receive traffic.";

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::SystemTime};
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
 
-use super::{backup, last_backup::LastBackup, members};
+use super::{backup, host_addresses::HostAddresses, last_backup::LastBackup, members};
 use crate::{
     blocking,
     budget::Budget,
@@ -41,6 +41,7 @@ pub(in crate::service) struct ClusterService {
     /// Allows only one backup at a time, because each backup pins an old version of the state in memory.
     backups: Budget,
     last_backup: Arc<LastBackup>,
+    host_addresses: Arc<HostAddresses>,
 }
 
 pub(in crate::service) fn local_status(node: &Node) -> v1::GetNodeStatusResponse {
@@ -81,10 +82,11 @@ fn alarm_to_proto(alarm: &Alarm) -> v1::Alarm {
 }
 
 impl ClusterService {
-    pub(in crate::service) fn new(last_backup: Arc<LastBackup>) -> Self {
+    pub(in crate::service) fn new(last_backup: Arc<LastBackup>, host_addresses: Arc<HostAddresses>) -> Self {
         Self {
             backups: Budget::new(1),
             last_backup,
+            host_addresses,
         }
     }
 }
@@ -176,6 +178,14 @@ impl Cluster for ClusterService {
             if let Some(member) = response.members.iter_mut().find(|member| member.member_id == id) {
                 member.version = status.unwrap_or_default().version;
             }
+        }
+        if request.get_ref().with_host_addresses {
+            let addresses = self
+                .host_addresses
+                .find(node.node_id().as_i64(), &response.members)
+                .await
+                .map_err(read_error)?;
+            response.host_addresses = addresses.iter().map(ToString::to_string).collect();
         }
         response.header = Some(stale_header(node));
         Ok(Response::new(response))

@@ -113,6 +113,7 @@ pub(in crate::service) fn list_locally(node: &Node) -> v1::ListMembersResponse {
         header: None,
         members: members.iter().map(to_proto).collect(),
         change_in_progress: is_changing,
+        host_addresses: Vec::new(),
     }
 }
 

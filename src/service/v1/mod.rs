@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `registry`, `leases`, `cluster`, `datacenters`, `history`, `auth` | the services |
-//! | `members`, `backup` | membership changes and backups, for `cluster` |
+//! | `members`, `backup`, `host_addresses` | membership changes, backups and the host's addresses, for `cluster` |
 //! | `watch`, `watch_feed`, `watch_many`, `watch_progress`, `watch_services`, `keep_alive` | long-lived streams |
 //! | `drains` | the list of drains, and the number of watchers that have seen a change |
 //! | `explain` | the recent changes of an instance |
@@ -16,6 +16,7 @@ pub(super) mod datacenters;
 pub(super) mod drains;
 mod explain;
 pub(super) mod history;
+pub(super) mod host_addresses;
 mod keep_alive;
 pub(super) mod last_backup;
 pub(super) mod leases;

@@ -86,7 +86,14 @@ impl Image {
 async fn acknowledged_index(test: &TestRun, leader: usize, node: usize) -> Option<i64> {
     let log_index = test.cluster.status(leader).await?.log_index;
     let mut client = ClusterClient::new(test.cluster.channel(leader));
-    let response = timeout(CALL_TIMEOUT, client.list_members(ListMembersRequest { local: true })).await;
+    let response = timeout(
+        CALL_TIMEOUT,
+        client.list_members(ListMembersRequest {
+            local: true,
+            ..Default::default()
+        }),
+    )
+    .await;
     let mut members = response.ok()?.ok()?.into_inner().members.into_iter();
     Some(log_index - members.find(|it| it.name == test.cluster.servers[node].name)?.lag?)
 }

@@ -171,7 +171,10 @@ async fn invalid_peer_messages_change_nothing() {
         .await
         .expect("the node is running");
     let members = client
-        .list_members(ListMembersRequest { local: true })
+        .list_members(ListMembersRequest {
+            local: true,
+            ..Default::default()
+        })
         .await
         .expect("the node lists its members")
         .into_inner();

@@ -73,6 +73,10 @@ func (p *Proxy) countConnection(_ net.Conn, state http.ConnState) {
 func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	data, _ := io.ReadAll(req.Body)
 	body := string(data)
+	if strings.Contains(body, "withHostAddresses") {
+		fmt.Fprint(w, "{}")
+		return
+	}
 	// The client would otherwise learn the node's own address.
 	if strings.HasSuffix(req.URL.Path, "/ListMembers") {
 		http.Error(w, "hidden", http.StatusServiceUnavailable)

@@ -648,20 +648,24 @@ class Lease(_message.Message):
     def __init__(self, lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., instances: _Optional[int] = ..., own: _Optional[bool] = ...) -> None: ...
 
 class ListMembersRequest(_message.Message):
-    __slots__ = ("local",)
+    __slots__ = ("local", "with_host_addresses")
     LOCAL_FIELD_NUMBER: _ClassVar[int]
+    WITH_HOST_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     local: bool
-    def __init__(self, local: _Optional[bool] = ...) -> None: ...
+    with_host_addresses: bool
+    def __init__(self, local: _Optional[bool] = ..., with_host_addresses: _Optional[bool] = ...) -> None: ...
 
 class ListMembersResponse(_message.Message):
-    __slots__ = ("header", "members", "change_in_progress")
+    __slots__ = ("header", "members", "change_in_progress", "host_addresses")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     CHANGE_IN_PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    HOST_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     header: Header
     members: _containers.RepeatedCompositeFieldContainer[Member]
     change_in_progress: bool
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., change_in_progress: _Optional[bool] = ...) -> None: ...
+    host_addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., change_in_progress: _Optional[bool] = ..., host_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
     __slots__ = ("selector", "read", "page_size", "page_token")

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -144,27 +143,6 @@ class Nodes:
         elif now() > late_at:
             self.patience.on_timeout(now())
         return response
-
-    async def local_address(self) -> str:
-        """Returns the local IP address that is used to reach the first routable node."""
-        problem = "no node has an IP address"
-        for node in [node for node in self._nodes if node.endpoint.scheme != "unix"]:
-            endpoint, addresses = node.endpoint, []
-            try:
-                addresses = await node.name.resolve() if node.name else [endpoint.host]
-            except OSError as error:
-                problem = f"cannot resolve {endpoint}: {error}"
-            # Services more often listen on IPv4 only than on IPv6 only.
-            for address in sorted(addresses, key=lambda address: ":" in address):
-                family = socket.AF_INET6 if ":" in address else socket.AF_INET
-                try:
-                    # Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
-                    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                        probe.connect((address, endpoint.port))
-                        return str(probe.getsockname()[0])
-                except OSError as error:
-                    problem = f"no route to {endpoint}: {error}"
-        raise UnavailableError(f"cannot detect this host's address: {problem}")
 
     async def learn_members(self) -> None:
         """Keeps the nodes up to date, so that the client outlives those that it was configured with."""

@@ -54,9 +54,8 @@ def _address(text: str) -> str:
         if is_host_name(text):
             return text.removesuffix(".")
         raise ValueError(f"invalid address {text!r}: expected an IP address or a host name, without a port") from None
-    if address.is_unspecified:
-        raise ValueError(f"invalid address {text!r}: other hosts can't connect to it; omit it to detect the address")
-    return str(address)
+    # A server listens on these, but other hosts need its detected address.
+    return "" if address.is_unspecified else str(address)
 
 
 def _ports(options: RegisterOptions) -> list[pb.Port]:

@@ -8,14 +8,14 @@ import asyncio
 import time
 import warnings
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Literal, Self, Unpack
 
 from . import _api as pb
 from . import _exit, _failure, _options, _record, _survivor
-from ._address import wait_for_new_address
+from ._address import detect, wait_for_new_address
 from ._clock import now
 from ._config import is_registration_enabled, load_config
 from ._drain import Drain
@@ -200,15 +200,15 @@ class Registration:
         self._running = spawn(self._run(has_tried_key))
         _exit.track(self._exit_handle())
         _exit.postpone_sigterm()
-        if not await wait_for(has_tried_key, self._config.timeout_s) and not self.address:
+        if not await wait_for(has_tried_key, self._config.timeout_s) and not self.address and self._error is None:
             self._error = UnavailableError("cannot detect this host's address: no answer from DNS")
         if self._waits and not await self._settle(deadline - now()):
             raise self._timeout_error("register")
 
-    async def _complete_key(self) -> bool:
+    async def _complete_key(self, on_error: Callable[[Error], None]) -> bool:
         """Fills in the address and the id, unless no node's name resolves. In Docker, a stopped node's name doesn't."""
         try:
-            self._record.address = self.address or await self._session.nodes.local_address()
+            self._record.address = self.address or await detect(self._session.nodes, on_error)
         except UnavailableError as error:
             self._error = error
             return False
@@ -224,8 +224,12 @@ class Registration:
         return is_settled
 
     async def _run(self, has_tried_key: asyncio.Event) -> None:
+        def on_error(error: Error) -> None:
+            self._on_error(error)
+            has_tried_key.set()
+
         try:
-            while not await self._complete_key():
+            while not await self._complete_key(on_error):
                 has_tried_key.set()
                 await asyncio.sleep(_KEY_INTERVAL_S)
             has_tried_key.set()
@@ -268,14 +272,17 @@ class Registration:
         if self._has_default_id:
             self._record.incarnation = max(time.time_ns(), self._record.incarnation + 1)
             self._start_removal()
-            await self._complete_key()
+            await self._complete_key(self._on_error)
 
     async def _keep_registered(self) -> None:
         while not self._is_retired:
             try:
                 lease = await self._register(self._record.incarnation)
             except RejectedError as error:
-                if (self._waits and not self._settled.is_set()) or not _survivor.may_return(self._record, error):
+                is_first = not self._settled.is_set()
+                if not _survivor.may_return(self._record, error, is_first):
+                    raise
+                if self._waits and is_first and not await _survivor.is_vacant(self._session.nodes, self._record):
                     raise
                 lease = await self._outlast_successor(error)
             self._session.renewer.add(lease)
@@ -288,7 +295,7 @@ class Registration:
 
     async def _outlast_successor(self, fenced: Error) -> Lease:
         """Registers the instance again once no other process has its id."""
-        log.warning("a later process has registered %s; waiting until it has gone: %s", self._name(), fenced)
+        log.warning("another process has registered %s; waiting until it has gone: %s", self._name(), fenced)
         fence = _survivor.fence(fenced)
         interval_s = min(_VACANCY_INTERVAL_S, self._ttl_s / 3)
         while True:

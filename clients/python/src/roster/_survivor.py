@@ -19,9 +19,10 @@ def fence(error: Error) -> int:
     return int(error._metadata.get("incarnation", 0)) if error.reason == "FENCED" else 0
 
 
-def may_return(record: pb.Instance, error: Error) -> bool:
+def may_return(record: pb.Instance, error: Error, is_first: bool) -> bool:
+    """A process that has never been registered may be the successor of one whose clock was ahead."""
     # A fence at the record's own incarnation means that an operator has deregistered it.
-    return record.key.id == default_id(record) and fence(error) > record.incarnation
+    return (is_first or record.key.id == default_id(record)) and fence(error) > record.incarnation
 
 
 def incarnation_after(fenced_by: int) -> int:
@@ -29,14 +30,17 @@ def incarnation_after(fenced_by: int) -> int:
     return min(fenced_by + jitter.randrange(2, 1000), 2**63 - 1)
 
 
+async def is_vacant(nodes: Nodes, record: pb.Instance) -> bool:
+    try:
+        await nodes.call(GET, pb.GetRequest(key=record.key), has_succeeded=True)
+    except RejectedError as error:
+        if error.reason != "INSTANCE_NOT_FOUND":
+            raise
+        return True
+    return False
+
+
 async def wait_until_vacant(nodes: Nodes, record: pb.Instance, interval_s: float) -> None:
     """Never returns while `record` is drained: it would serve nobody, and fence a successor that is only paused."""
-    while True:
-        try:
-            await nodes.call(GET, pb.GetRequest(key=record.key), has_succeeded=True)
-        except RejectedError as error:
-            if error.reason != "INSTANCE_NOT_FOUND":
-                raise
-            if record.status != pb.Instance.DRAINING:
-                return
+    while not await is_vacant(nodes, record) or record.status == pb.Instance.DRAINING:
         await asyncio.sleep(interval_s)

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use roster_api::input::address::normalize_host;
+use roster_api::input::address::{is_wildcard, normalize_host};
 use serde::Deserialize;
 
 use super::consul_model::{CheckKind, CheckSpec, Extras, Registration, ServiceDefinition};
@@ -20,7 +20,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct ServiceSettings {
     pub(super) name: String,
     id: Option<String>,
-    pub(super) address: Option<String>,
+    address: Option<String>,
     port: Option<u16>,
     weight: Option<u32>,
     #[serde(default, deserialize_with = "config_file::list")]
@@ -43,9 +43,14 @@ impl ServiceSettings {
         self.id.as_ref().unwrap_or(&self.name).clone()
     }
 
+    /// Returns the service's own address, if it has one that others can connect to.
+    pub(super) fn address(&self) -> Option<&str> {
+        self.address.as_deref().filter(|address| !is_wildcard(address))
+    }
+
     pub(super) fn into_registration(self, default_address: &str) -> Result<Registration, String> {
         let id = self.id();
-        let address = parse_service_address(self.address.as_deref().unwrap_or(default_address));
+        let address = parse_service_address(self.address().unwrap_or(default_address));
         let address = address.map_err(|reason| format!("address: {reason}"))?;
         let mut checks = Vec::new();
         if let Some(check) = self.check {

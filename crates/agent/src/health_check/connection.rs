@@ -23,7 +23,7 @@ pub(super) const NO_FILE_DESCRIPTORS: &str = "out of file descriptors";
 pub(super) const RESPONSE_MAX_BYTES: u16 = 16 << 10;
 /// The maximum number of bytes that a probe reads. A target could otherwise occupy a thread with endless 1xx responses
 /// or HTTP/2 pings.
-const INPUT_MAX_BYTES: u64 = 64 << 10;
+pub(super) const INPUT_MAX_BYTES: u64 = 64 << 10;
 
 pub(super) fn lacks_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
@@ -44,23 +44,23 @@ impl Dialer {
     /// Tries each address of a host that is within reach. It resolves the name once, so that it connects to the same
     /// addresses that it checks.
     pub(super) async fn connect(&self, address: &str, effect: Effect) -> Result<TcpStream, String> {
-        let mut result = Err("cannot connect".into());
-        for target in resolver::resolve_target(address)
-            .await
-            .map_err(|error| connect_failure(&error))?
-        {
-            result = match self.reach.refusal(target, effect) {
-                Ok(None) => TcpStream::connect(target)
-                    .await
-                    .map_err(|error| connect_failure(&error)),
-                Ok(Some(refusal)) => Err(refusal.into()),
-                Err(error) => Err(connect_failure(&error)),
-            };
-            if result.is_ok() {
-                break;
+        let targets = resolver::resolve_target(address).await;
+        let (mut allowed, mut refusal) = (Vec::new(), "cannot connect");
+        for target in targets.map_err(|error| connect_failure(&error))? {
+            match self
+                .reach
+                .refusal(target, effect)
+                .map_err(|error| connect_failure(&error))?
+            {
+                None => allowed.push(target),
+                Some(reason) => refusal = reason,
             }
         }
-        result
+        if allowed.is_empty() {
+            return Err(refusal.into());
+        }
+        let result = resolver::connect_to_any(allowed).await;
+        result.map_err(|error| connect_failure(&error))
     }
 
     pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
@@ -87,9 +87,9 @@ fn connect_failure(error: &io::Error) -> String {
     }
 }
 
-pub(super) fn limit_input(stream: TcpStream) -> impl AsyncRead + AsyncWrite + Send + Unpin {
+pub(super) fn limit_input(stream: TcpStream, max_bytes: u64) -> impl AsyncRead + AsyncWrite + Send + Unpin {
     let (input, output) = stream.into_split();
-    tokio::io::join(input.take(INPUT_MAX_BYTES), output)
+    tokio::io::join(input.take(max_bytes), output)
 }
 
 /// Returns a function that logs an error's details and maps the error to `reason`.

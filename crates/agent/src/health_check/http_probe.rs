@@ -4,12 +4,16 @@ use std::fmt;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header, response::Parts};
+use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use iri_string::types::{UriAbsoluteStr, UriReferenceStr};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use percent_encoding::{AsciiSet, percent_decode_str, percent_encode};
 use roster_client::host_port;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, timeout_at},
+};
 
 use super::{
     connection::{Dialer, RESPONSE_MAX_BYTES, limit_input, log_and_map_error},
@@ -18,13 +22,29 @@ use super::{
 };
 
 const USER_AGENT: &str = concat!("roster-check/", env!("CARGO_PKG_VERSION"));
+const ACCEPT: &str = "text/plain, text/*, */*";
+/// The number of bytes after which a probe hangs up. Servers log an error if that happens before the body has ended.
+const INPUT_MAX_BYTES: u64 = 1 << 20;
+const RESPONSE_HEADERS_MAX: usize = 512;
 /// The maximum number of requests in one probe, which ends a loop of redirects.
 const REQUESTS_MAX: usize = 10;
 const HEADERS_MAX: usize = 64;
 /// The maximum total size of a probe's headers and body.
 const REQUEST_MAX_BYTES: usize = 16 << 10;
-/// Characters that servers put into a `Location`, although a URL must not contain them.
-const NOT_IN_URLS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'{').add(b'}').add(b'|').add(b'^');
+/// Characters that people and servers put into a URL, although it must not contain them.
+const NOT_IN_URLS: &AsciiSet = &AsciiSet::EMPTY
+    .add(b' ')
+    .add(b'"')
+    .add(b'<')
+    .add(b'>')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');
+/// A URL may only have these around an IPv6 address, but queries such as `?a[]=1` are common.
+const BRACKETS: &AsciiSet = &AsciiSet::EMPTY.add(b'[').add(b']');
 
 /// The settings of an HTTP probe besides its address and path. `Debug` doesn't show them, because they hold secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,7 +122,7 @@ pub struct HttpTarget {
 impl HttpTarget {
     /// Parses a URL, whose host may be empty.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let uri: Uri = text.parse().ok()?;
+        let uri: Uri = percent_encode(text.as_bytes(), NOT_IN_URLS).to_string().parse().ok()?;
         let authority = uri.authority()?;
         let (credentials, address) = authority.as_str().rsplit_once('@').unzip();
         let options = HttpOptions {
@@ -110,7 +130,7 @@ impl HttpTarget {
             basic_auth: credentials.map(basic_auth),
             ..HttpOptions::default()
         };
-        let port = if address.unwrap_or(authority.as_str()) == authority.host() {
+        let port = if address.unwrap_or(authority.as_str()).trim_end_matches(':') == authority.host() {
             options.scheme_and_default_port().1
         } else {
             authority.port_u16().filter(|&port| port > 0)?
@@ -149,17 +169,23 @@ impl HttpTarget {
         headers
             .entry(header::USER_AGENT)
             .or_insert(HeaderValue::from_static(USER_AGENT));
+        headers
+            .entry(header::ACCEPT)
+            .or_insert(HeaderValue::from_static(ACCEPT));
         if let Some(value) = &options.basic_auth {
             headers.entry(header::AUTHORIZATION).or_insert(value.try_into()?);
         }
         Ok(request)
     }
 
-    async fn send(&self, dialer: &Dialer, presents_certificate: bool) -> Result<Parts, String> {
+    async fn send(&self, dialer: &Dialer, presents_certificate: bool, body_deadline: Instant) -> Result<Parts, String> {
         let request = self.to_request().map_err(log_and_map_error("invalid address"))?;
-        let stream = limit_input(dialer.connect(&self.address(), self.options.effect()).await?);
+        let stream = limit_input(
+            dialer.connect(&self.address(), self.options.effect()).await?,
+            INPUT_MAX_BYTES,
+        );
         if !self.options.uses_tls {
-            return exchange(stream, request).await;
+            return exchange(stream, request, body_deadline).await;
         }
         let handshake = Handshake {
             server_name: self.options.tls_server_name.as_ref().unwrap_or(&self.host),
@@ -167,20 +193,19 @@ impl HttpTarget {
             presents_certificate,
             is_http2: false,
         };
-        let over_tls = async { exchange(dialer.handshake(stream, handshake).await?, request).await };
+        let over_tls = async { exchange(dialer.handshake(stream, handshake).await?, request, body_deadline).await };
         // The state of TLS is large, and would otherwise be part of every check's task.
         Box::pin(over_tls).await
     }
 
     /// Returns the request that follows a redirect.
     fn redirect(self, status: StatusCode, location: &[u8]) -> Option<Self> {
-        let base = format!(
-            "{}://{}{}",
-            self.options.scheme_and_default_port().0,
-            self.address(),
-            self.path
-        );
-        let [base, location] = [base.as_bytes(), location].map(|url| percent_encode(url, NOT_IN_URLS).to_string());
+        let (scheme, _) = self.options.scheme_and_default_port();
+        let base = format!("{scheme}://{}{}", self.address(), encode_brackets(&self.path));
+        let mut location = percent_encode(location, NOT_IN_URLS).to_string();
+        if UriReferenceStr::new(&location).is_err() {
+            location = encode_brackets(&location);
+        }
         let url = UriReferenceStr::new(&location)
             .ok()?
             .resolve_against(UriAbsoluteStr::new(&base).ok()?);
@@ -202,14 +227,25 @@ impl HttpTarget {
     }
 }
 
+fn encode_brackets(text: &str) -> String {
+    percent_encode(text.as_bytes(), BRACKETS).to_string()
+}
+
 fn basic_auth(credentials: &str) -> String {
     let mut bytes: Vec<u8> = percent_decode_str(credentials).collect();
     bytes.extend((!credentials.contains(':')).then_some(b':'));
     format!("Basic {}", BASE64_STANDARD.encode(bytes))
 }
 
-/// Succeeds if the request, after any redirects, gets a 2xx status.
-pub(super) async fn run(dialer: &Dialer, address: &str, path: &str, options: &HttpOptions) -> Result<(), String> {
+/// Succeeds if the request, after any redirects, gets a 2xx status. A body that hasn't ended by `body_deadline` doesn't
+/// change the result.
+pub(super) async fn run(
+    dialer: &Dialer,
+    address: &str,
+    path: &str,
+    options: &HttpOptions,
+    body_deadline: Instant,
+) -> Result<(), String> {
     let mut target = HttpTarget::parse(&format!("http://{address}{path}")).ok_or("invalid address")?;
     target.options = options.clone();
     let first_host = target.host.clone();
@@ -217,7 +253,7 @@ pub(super) async fn run(dialer: &Dialer, address: &str, path: &str, options: &Ht
     for _ in 0..REQUESTS_MAX {
         // Like the other credentials, the certificate doesn't follow a redirect to another host.
         presents_certificate &= target.host.eq_ignore_ascii_case(&first_host);
-        let Parts { status, headers, .. } = target.send(dialer, presents_certificate).await?;
+        let Parts { status, headers, .. } = target.send(dialer, presents_certificate, body_deadline).await?;
         match (status.as_u16(), headers.get(header::LOCATION)) {
             (200..=299, _) => return Ok(()),
             (301..=303 | 307 | 308, Some(location)) if !options.disable_redirects => {
@@ -229,24 +265,37 @@ pub(super) async fn run(dialer: &Dialer, address: &str, path: &str, options: &Ht
     Err("too many redirects".into())
 }
 
-async fn exchange(stream: impl AsyncRead + AsyncWrite + Unpin, request: Request<String>) -> Result<Parts, String> {
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<String>,
+    body_deadline: Instant,
+) -> Result<Parts, String> {
+    // Go's client, which Consul uses, tolerates these headers.
     let handshake = hyper::client::conn::http1::Builder::new()
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(RESPONSE_HEADERS_MAX)
         .max_buf_size(RESPONSE_MAX_BYTES.into())
         .handshake(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(log_and_map_error("http error"))?;
-    let response = sender.send_request(request);
+    let response = async {
+        let (head, mut body) = sender.send_request(request).await?.into_parts();
+        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+        let _ = timeout_at(body_deadline, discard).await;
+        Ok(head)
+    };
     tokio::pin!(response);
     // Poll the connection future too, because it drives the I/O. Once it completes, `response` is ready, possibly with
     // an error.
-    let response = tokio::select! {
+    let response: hyper::Result<Parts> = tokio::select! {
         response = &mut response => response,
         _ = connection => response.await,
     };
-    let response = response.map_err(|error| match error.is_parse_too_large() {
+    response.map_err(|error| match error.is_parse_too_large() {
         true => "http headers too large".into(),
         false => log_and_map_error("no http response")(error),
-    })?;
-    Ok(response.into_parts().0)
+    })
 }
 
 #[cfg(test)]
@@ -260,6 +309,7 @@ mod tests {
         first.options.headers.push(("X-Key".into(), "secret".into()));
         for (location, url, has_credentials) in [
             ("../d e#f", "web:443/d%20e", true),
+            ("?d[]=<e>", "web:443/a/b?d%5B%5D=%3Ce%3E", true),
             ("?d", "web:443/a/b?d", true),
             ("//other/", "other:443/", false),
             ("http://web", "web:80/", false),

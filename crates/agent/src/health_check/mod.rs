@@ -3,6 +3,7 @@
 //! [`HealthCheck::run`] probes the instance and reports each change in its [`Health`]. A [`Publisher`] writes the
 //! health to the registry. The two run concurrently, so probes continue while the cluster is unreachable.
 
+mod command;
 mod connection;
 mod credentials;
 mod http_probe;
@@ -11,6 +12,7 @@ mod publish;
 mod reach;
 mod tls;
 mod tracker;
+mod trust;
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
@@ -38,6 +40,8 @@ pub use self::{
 /// The initial probe interval while an instance is starting. The interval doubles until it reaches the normal probe
 /// interval.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
+/// The limit on the reason for a failure, for which a record has to leave space.
+pub(crate) const REASON_MAX_BYTES: usize = 256;
 pub const FALL_DEFAULT: u32 = 2;
 pub const RISE_DEFAULT: u32 = 1;
 /// The maximum time that a probe holds its permit, so that hung probes can't block all other checks.
@@ -45,6 +49,11 @@ const PERMIT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the number of probes that a process runs at a time.
 static PROBES: Semaphore = Semaphore::const_new(256);
+
+/// Returns a reason without a command's output, which may differ with each probe.
+fn summary(reason: &str) -> &str {
+    reason.split_once(':').map_or(reason, |(summary, _)| summary)
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {

@@ -1,27 +1,29 @@
 //! The probes of a health check: TCP, HTTP, gRPC and commands.
 
-use std::{process::Stdio, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use http::{Response, Uri};
 use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use roster_api::{transport::ByteStream, v1};
 use roster_client::host_port;
-use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
-use tokio::process::{Child, Command};
+use tokio::{process::Command, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body, transport::Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 use tower::ServiceExt as _;
 
 use super::{
-    connection::{Dialer, NO_FILE_DESCRIPTORS, RESPONSE_MAX_BYTES, lacks_descriptors, limit_input, log_and_map_error},
+    command,
+    connection::{Dialer, INPUT_MAX_BYTES, RESPONSE_MAX_BYTES, limit_input, log_and_map_error},
     http_probe::{self, HttpOptions, HttpTarget},
     reach::Effect,
+    summary,
     tls::Handshake,
 };
 
+const BODY_WAIT_MAX: Duration = Duration::from_secs(10);
 const SYNTAX: &str = "tcp, http[s]://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
 
 /// A probe as the user wrote it. An omitted host or port may be filled in from the instance.
@@ -174,27 +176,30 @@ impl Probe {
     /// Returns true if a failure of [`Self::run`] is only a warning, as in Consul.
     pub(super) fn is_warning(&self, reason: &str) -> bool {
         matches!(
-            (self, reason),
+            (self, summary(reason)),
             (Self::Http { .. }, "http 429") | (Self::Script { .. }, "exit 1")
         )
     }
 
-    /// Runs the probe once, on a new connection. On failure, returns a short reason that never includes output from the
-    /// instance.
+    /// Runs the probe once, on a new connection. On failure, returns a short reason. It never includes a response,
+    /// which whoever registers a check might not be allowed to read.
     pub(super) async fn run(&self, dialer: &Dialer, timeout: Duration) -> Result<(), String> {
+        let body_deadline = Instant::now() + timeout.min(BODY_WAIT_MAX) / 10 * 9;
         let probe = async {
             match self {
                 Self::Tcp { address } => dialer.connect(address, Effect::Read).await.map(drop),
                 Self::Tls { address, tls } => {
-                    let stream = limit_input(dialer.connect(address, Effect::Read).await?);
+                    let stream = limit_input(dialer.connect(address, Effect::Read).await?, INPUT_MAX_BYTES);
                     Box::pin(dialer.handshake(stream, tls.handshake(address, false)))
                         .await
                         .map(drop)
                 }
-                Self::Http { address, path, options } => http_probe::run(dialer, address, path, options).await,
+                Self::Http { address, path, options } => {
+                    http_probe::run(dialer, address, path, options, body_deadline).await
+                }
                 Self::Grpc { address, service, tls } => grpc_check(dialer, address, service, tls.as_ref()).await,
-                Self::Exec { command } => exec(Command::new("sh").args(["-c", command])).await,
-                Self::Script { program, arguments } => exec(Command::new(program).args(arguments)).await,
+                Self::Exec { command } => command::run(Command::new("sh").args(["-c", command])).await,
+                Self::Script { program, arguments } => command::run(Command::new(program).args(arguments)).await,
             }
         };
         tokio::time::timeout(timeout, probe)
@@ -208,7 +213,7 @@ async fn grpc_check(dialer: &Dialer, address: &str, service: &str, tls: Option<&
     let mut endpoint = endpoint.initial_stream_window_size(u32::from(RESPONSE_MAX_BYTES));
     let stream = dialer.connect(address, Effect::Read).await?;
     stream.set_nodelay(true).map_err(log_and_map_error("cannot connect"))?;
-    let mut stream: Box<dyn ByteStream> = Box::new(limit_input(stream));
+    let mut stream: Box<dyn ByteStream> = Box::new(limit_input(stream, INPUT_MAX_BYTES));
     if let Some(tls) = tls {
         stream = Box::new(Box::pin(dialer.handshake(stream, tls.handshake(address, true))).await?);
         let origin = format!("https://{address}").parse::<Uri>();
@@ -260,39 +265,6 @@ fn without_error_details(mut response: Response<Body>) -> Response<Body> {
             frame
         }))
     })
-}
-
-async fn exec(command: &mut Command) -> Result<(), String> {
-    command.process_group(0);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut group = match command.spawn() {
-        Err(error) if lacks_descriptors(&error) => return Err(NO_FILE_DESCRIPTORS.into()),
-        result => ProcessGroup(result.map_err(log_and_map_error("cannot start the command"))?),
-    };
-    match group
-        .0
-        .wait()
-        .await
-        .map_err(log_and_map_error("cannot wait for the command"))?
-        .code()
-    {
-        Some(0) => Ok(()),
-        Some(code) => Err(format!("exit {code}")),
-        None => Err("killed by a signal".into()),
-    }
-}
-
-/// The leader of a process group. Dropping this value kills the whole group, unless the leader has already been reaped.
-struct ProcessGroup(Child);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(id) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
-            && let Err(error) = kill_process_group(id, Signal::KILL)
-        {
-            tracing::debug!(target: "roster::health_check::probe", %error, "cannot kill a check command");
-        }
-    }
 }
 
 #[cfg(test)]
@@ -347,6 +319,7 @@ mod tests {
             })
         );
         assert_eq!(resolve("http://:81/health?full"), http("[::1]:81", "/health?full"));
+        assert_eq!(resolve("http://web:/a b?\"ä\""), http("web:80", "/a%20b?%22%C3%A4%22"));
         assert_eq!(resolve("http://web"), http("web:80", "/"));
         assert_eq!(resolve("http://[::2]:81"), http("[::2]:81", "/"));
         assert_eq!(ProbeSpec::Tcp.resolve("::1", &[]), None);
@@ -374,6 +347,8 @@ mod tests {
         for (response, expected) in [
             ("HTTP/1.1 204 No Content\r\n\r\n", Ok(())),
             ("HTTP/1.0 200 OK\r\n\r\nbody", Ok(())),
+            ("HTTP/1.1 200 OK\r\nA: b\r\n c\r\nD : e\r\nF G: h\r\n\r\n", Ok(())),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut", Ok(())),
             ("HTTP/1.1 302 Found\r\n\r\n", Err("http 302")),
             ("secret\r\n", Err("no http response")),
             ("", Err("no http response")),
@@ -424,21 +399,12 @@ mod tests {
         let router = axum::Router::new().route("/", axum::routing::get(header));
         tokio::spawn(axum::serve(listener, router.fallback(message)).into_future());
         assert_eq!(
-            http_probe::run(&DIALER, &address, "/", &HttpOptions::default()).await,
+            http_probe::run(&DIALER, &address, "/", &HttpOptions::default(), Instant::now()).await,
             Err("http headers too large".into())
         );
         assert_eq!(
             grpc_check(&DIALER, &address, "", None).await,
             Err("grpc OUT_OF_RANGE".into())
-        );
-    }
-
-    #[tokio::test]
-    async fn exec_probe_reports_the_exit_code() {
-        assert_eq!(resolve("exec:true").unwrap().run(&DIALER, TIMEOUT).await, Ok(()));
-        assert_eq!(
-            resolve("exec:exit 3").unwrap().run(&DIALER, TIMEOUT).await,
-            Err("exit 3".into())
         );
     }
 

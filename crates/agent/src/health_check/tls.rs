@@ -7,15 +7,15 @@ use std::{
 
 use roster_api::tls::{ALPN_HTTP2, provider};
 use rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-    client::{
-        Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion},
+    ClientConfig, Error, RootCertStore,
+    client::Resumption,
+    pki_types::ServerName,
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use tokio_rustls::TlsConnector;
+
+use super::trust::Verifier;
 
 /// The choices of one probe.
 #[derive(Clone, Copy)]
@@ -38,7 +38,9 @@ impl Connectors {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let builder = builder.expect("the provider supports the default versions");
-        let mut verifying = builder.with_root_certificates(roots).with_no_client_auth();
+        let mut verifying = (builder.dangerous())
+            .with_custom_certificate_verifier(Arc::new(Verifier::Roots(roots)))
+            .with_no_client_auth();
         // A resumed session would hide an expired certificate, and pass on the identity of another probe.
         verifying.resumption = Resumption::disabled();
         let pair = pair.map(|pair| Arc::new(pair.into()));
@@ -53,7 +55,7 @@ impl Connectors {
     pub(super) fn choose(&self, handshake: Handshake<'_>) -> TlsConnector {
         let mut config = self.verifying.clone();
         if handshake.skip_verify {
-            config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
+            config.dangerous().set_certificate_verifier(Arc::new(Verifier::Off));
         }
         if let Some(pair) = self.pair.clone().filter(|_| handshake.presents_certificate) {
             config.client_auth_cert_resolver = pair;
@@ -75,45 +77,13 @@ pub(crate) fn validate_server_name(name: &str) -> Result<(), String> {
 pub(super) fn failure_reason(error: &io::Error) -> &'static str {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(_)) => "tls certificate not trusted",
+        Some(
+            Error::PeerIncompatible(_)
+            | Error::AlertReceived(ProtocolVersion | HandshakeFailure | InsufficientSecurity),
+        ) => {
+            "tls handshake refused: the server may want a client certificate, or only have what probes lack: \
+             TLS 1.0, TLS 1.1, and suites with CBC, DHE or RSA key exchange"
+        }
         _ => "tls handshake failed",
-    }
-}
-
-/// Accepts every server, for checks that have turned verification off.
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::Health;
+use super::{Health, summary};
 
 /// An instance is flapping if its health changes more often than this within [`FLAP_WINDOW`].
 const CHANGES_MAX: usize = 5;
@@ -82,6 +82,7 @@ impl Tracker {
         let was_starting = matches!(self.probed, Health::Starting(_));
         self.probed = match (&self.probed, result) {
             (Health::Starting(_) | Health::Down(_), Ok(())) if self.successes >= self.rise => Health::Up,
+            (Health::Starting(Some(old)), Err(reason)) if summary(old) == summary(&reason) => return false,
             (Health::Starting(_), Err(reason)) => Health::Starting(Some(reason)),
             (Health::Up, Err(reason)) if self.failures >= self.fall => Health::Down(reason),
             // An instance that is already down keeps its original failure reason, so that varying error messages don't
@@ -151,6 +152,7 @@ mod tests {
     #[test]
     fn changing_errors_are_not_a_change() {
         let (mut tracker, now) = (Tracker::new(1, 1), Instant::now());
+        assert!(tracker.record(Err("exit 2: 1 s".into()), now) && !tracker.record(Err("exit 2: 2 s".into()), now));
         assert!(tracker.record(Ok(()), now) && tracker.record(Err("http 503".into()), now));
         assert!(!tracker.record(Err("timeout".into()), now));
         assert_eq!(tracker.health(), &Health::Down("http 503".into()));

@@ -123,7 +123,7 @@ pub fn normalize_host(text: &str) -> &str {
 /// Returns true for `0.0.0.0` and `::`, on which a server can listen, but to which no other host can connect.
 #[must_use]
 pub fn is_wildcard(host: &str) -> bool {
-    host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
+    (normalize_host(host).parse()).is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified())
 }
 
 #[cfg(test)]

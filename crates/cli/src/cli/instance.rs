@@ -14,12 +14,12 @@ use roster_client::host_port;
 use super::{
     failure::Failure,
     lookalikes,
-    output::Output,
     session::Session,
     table::{Table, age_or_dash, duration_or_dash, or_dash},
     values::{parse_address, parse_duration, parse_instance_key, parse_metadata_entry, parse_port, parse_status},
 };
 use crate::{
+    health_check::REASON_KEY,
     model::InstanceId,
     wire::command::{Write, WriteRequest},
 };
@@ -33,9 +33,9 @@ pub(super) struct InstanceArgs {
     /// Id of the instance within the service [default: ADDRESS:PORT, or a generated id if there is no port]
     #[arg(long)]
     id: Option<String>,
-    /// IP address or host name of the instance [default: the local address used to reach the cluster]
+    /// IP address or host name of the instance [default: this host's address, which also replaces 0.0.0.0]
     #[arg(long, value_parser = parse_address)]
-    pub(super) address: Option<String>,
+    address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
     #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]
     pub(super) ports: Vec<v1::Port>,
@@ -77,22 +77,26 @@ impl InstanceArgs {
         parse_instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref())
     }
 
-    /// Builds the instance record from the options. Fails if `--address` is missing and there is no route to the
-    /// cluster.
+    /// Returns `--address`, unless the address has to be detected.
+    pub(super) fn address(&self) -> Option<&str> {
+        self.address.as_deref().filter(|address| !is_wildcard(address))
+    }
+
+    /// Builds the instance record from the options. Fails if the address can't be detected.
     pub(super) async fn build_record(&self, session: &Session) -> Result<v1::Instance, Failure> {
+        if let Some(address) = self.address() {
+            return self.record_at(session, address.into());
+        }
         let no_route = |error| Failure::Unavailable(format!("{error}; set the address of the instance with --address"));
-        let address = match &self.address {
-            Some(address) => address.clone(),
-            None => session.client.local_address().await.map_err(no_route)?.to_string(),
-        };
-        self.record_at(session, address)
+        session.client.endpoints().source_address().await.map_err(no_route)?;
+        self.record_at(session, session.client.local_address().await?.to_string())
     }
 
     /// Builds the record, and checks it as a node would. Without `--address`, its address is empty, because detecting
     /// it may block on DNS.
     pub(super) fn validated_record(&self, session: &Session) -> Result<v1::Instance, Failure> {
         const ANY_NAME: &str = "localhost";
-        let record = self.record_at(session, self.address.clone().unwrap_or_else(|| ANY_NAME.into()))?;
+        let record = self.record_at(session, self.address().unwrap_or(ANY_NAME).into())?;
         let ttl = self.ttl.map(duration_to_proto);
         let request = WriteRequest::Register(v1::RegisterRequest {
             instance: Some(record.clone()),
@@ -101,23 +105,8 @@ impl InstanceArgs {
         });
         let any_id = || InstanceId::parse(ANY_NAME).expect("the name is a valid id");
         Write::new(request, any_id).map_err(|errors| Failure::Usage(format!("invalid instance: {errors}")))?;
-        let address = self
-            .address
-            .as_ref()
-            .map(|_| record.address.clone())
-            .unwrap_or_default();
+        let address = self.address().unwrap_or_default().into();
         Ok(v1::Instance { address, ..record })
-    }
-
-    /// Warns of valid options that are probably not what the user meant.
-    pub(super) fn print_warnings(&self, output: &mut Output) {
-        let address = self.address.as_deref().unwrap_or_default();
-        if is_wildcard(address) {
-            output.print_note(&format!(
-                "warning: other hosts can't connect to {address}, and replicas with this address replace each other; \
-                 leave out --address to register this host's address"
-            ));
-        }
     }
 
     /// Explains an argument of the form `SERVICE/ID`, which is easily mistaken for `NAMESPACE/SERVICE`.
@@ -221,11 +210,17 @@ pub fn status_name(instance: &v1::Instance) -> &'static str {
     }
 }
 
-/// Returns a note if the instance is drained or kept by the expiry guard, and otherwise an empty string.
+/// Returns the reason why the instance fails its check, unless it is UP.
+pub(super) fn check_failure(instance: &v1::Instance) -> Option<&String> {
+    (instance.metadata.get(REASON_KEY)).filter(|_| instance.status() != v1::instance::Status::Up)
+}
+
+/// Returns a note if the instance is drained, is kept by the expiry guard, or fails its check.
 pub(super) fn note(instance: &v1::Instance) -> String {
     let drain = (instance.drain).map(|drain| format!("drained (owner: {})", drain.owner_status().as_str_name()));
     let kept = instance.kept.then(|| "kept by expiry guard".to_owned());
-    Vec::from_iter(drain.into_iter().chain(kept)).join(", ")
+    let check = check_failure(instance).map(|reason| format!("check: {reason}"));
+    Vec::from_iter(drain.into_iter().chain(kept).chain(check)).join(", ")
 }
 
 fn ttl_or_permanent(instance: &v1::Instance) -> String {

@@ -68,7 +68,6 @@ impl RegisterArgs {
             return self.hold_and_drain(session).await;
         }
         let mut instance = self.instance.build_record(session).await?;
-        self.instance.print_warnings(&mut session.output);
         if self.hold {
             ensure_id(&mut instance);
             return register_and_keep_alive(session, instance, &self.instance).await;
@@ -98,7 +97,6 @@ impl RegisterArgs {
             return Err(Failure::Usage("--check, --drain and --stop-delay need --hold".into()));
         }
         let mut interrupts = Signals::interrupts()?;
-        self.instance.print_warnings(&mut session.output);
         let args = RegistrarArgs {
             instance: &self.instance,
             check: &self.check,

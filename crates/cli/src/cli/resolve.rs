@@ -1,5 +1,7 @@
 //! `roster resolve`: prints the addresses of a service, for scripts.
 
+use std::collections::HashSet;
+
 use clap::Args;
 use rand::{Rng, seq::IndexedRandom as _};
 use roster_api::v1;
@@ -61,7 +63,11 @@ impl ResolveArgs {
         if self.one {
             response.instances = vec![choose_by_weight(&response.instances, &mut rand::rng()).clone()];
         }
-        let render = || response.instances.iter().filter_map(address_of).collect();
+        let render = || {
+            // The workers of one server share its address.
+            let (addresses, mut seen) = (response.instances.iter().filter_map(address_of), HashSet::new());
+            addresses.filter(|address| seen.insert(address.clone())).collect()
+        };
         session.output.print_instances(&response, render)
     }
 

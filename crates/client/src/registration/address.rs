@@ -18,6 +18,14 @@ pub(super) fn has_default_id(record: &v1::Instance) -> bool {
     key_and_port.is_some_and(|(key, port)| key.id == default_id(&record.address, port.number))
 }
 
+/// Sets the address, and the id if that is made of the address.
+pub(super) fn replace_with_id(record: &mut v1::Instance, address: IpAddr) {
+    if has_default_id(record) {
+        record.key.get_or_insert_default().id = default_id(address, record.ports[0].number);
+    }
+    record.address = address.to_string();
+}
+
 pub(super) fn replace(client: &Client, record: &mut v1::Instance, address: IpAddr) {
     record.address = address.to_string();
     if client.starts_over_after_move && record.status() == Status::Up {

@@ -14,8 +14,8 @@
 //! also registered again when a renewal returns another cluster id.
 //!
 //! If two processes register the same instance, the one with the higher incarnation wins. The other fails with `FENCED`,
-//! unless the id is `ADDRESS:PORT`. It then waits in `Registering` until the winner's record is gone
-//! (docs/design/clients.md).
+//! unless the id is `ADDRESS:PORT`, or it has never been registered. It then waits in `Registering` until the winner's
+//! record is gone (docs/design/clients.md).
 
 mod address;
 mod failure;
@@ -42,7 +42,7 @@ pub const DEFAULT_TTL: Duration = Duration::from_millis(TTL_DEFAULT_MS as u64);
 pub enum RegistrationState {
     /// The instance isn't registered, or its token may no longer renew it. The client keeps trying.
     Registering {
-        /// The error of the last attempt, if there was one. `FENCED` while a later process has this address and port.
+        /// The error of the last attempt, if there was one. `FENCED` while another process has the id.
         last_error: Option<Arc<Error>>,
     },
     /// The instance is registered, and its lease is valid.
@@ -82,7 +82,8 @@ impl Registration {
     /// Starts registering the instance with a dedicated lease, and returns immediately. While the cluster is
     /// unavailable, the client keeps trying.
     ///
-    /// The instance must have an id. An incarnation of 0 is replaced by the current time. The default TTL is 15 s.
+    /// The instance must have an id. An incarnation of 0 is replaced by the current time, and the address `0.0.0.0` or
+    /// `::` by [`Client::local_address`]. The default TTL is 15 s.
     #[must_use]
     pub fn spawn(client: Client, mut instance: v1::Instance, ttl: Option<Duration>) -> Self {
         let chooses_incarnation = instance.incarnation == 0;

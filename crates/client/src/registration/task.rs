@@ -13,6 +13,7 @@ use std::{
 
 use roster_api::{
     error::{ApiError, Reason, WriteOutcome},
+    input::address::is_wildcard,
     time::{duration_from_proto, duration_to_proto},
     v1::{self, instance::Status, register_request::Hold},
 };
@@ -133,11 +134,30 @@ impl RegistrationTask {
     /// Keeps the instance registered at the host's address. Returns only after a permanent error.
     async fn follow_host(&mut self) -> Result<Infallible, Error> {
         let (client, record, ttl) = (self.client.clone(), self.record_writer.clone(), self.ttl);
+        self.replace_wildcard().await;
         loop {
             tokio::select! {
                 biased;
                 result = self.keep_registered() => return result,
                 (address, id) = address::follow(&client, &record, ttl) => self.move_to(address, id),
+            }
+        }
+    }
+
+    /// Waits until the host's address is known, if the record has one on which a server only listens.
+    async fn replace_wildcard(&mut self) {
+        let mut backoff = self.client.backoff(BACKOFF_MAX.min(self.ttl / 4));
+        while is_wildcard(&self.record.borrow().address) {
+            match self.client.local_address().await {
+                Ok(address) => self.record_writer.send_modify(|record| {
+                    address::replace_with_id(record, address);
+                    self.key.set(record.key.clone().unwrap_or_default());
+                }),
+                Err(error) => {
+                    let last_error = Some(Arc::new(error));
+                    self.state.send_replace(RegistrationState::Registering { last_error });
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
             }
         }
     }
@@ -201,8 +221,10 @@ impl RegistrationTask {
     async fn wait_for_successor(&mut self, error: Error) -> Result<(), Error> {
         let may_return = |successor: &i64| {
             let record = self.record.borrow();
-            // An equal incarnation means that an operator has removed this very process.
-            self.chooses_incarnation && *successor > record.incarnation && address::has_default_id(&record)
+            // An equal incarnation means that an operator has removed this very process. Before the first success, a
+            // higher one may be that of a predecessor whose clock was ahead.
+            let may_take_id = !self.has_succeeded || address::has_default_id(&record);
+            self.chooses_incarnation && *successor > record.incarnation && may_take_id
         };
         let comeback = match error
             .detail()
@@ -227,7 +249,7 @@ impl RegistrationTask {
                 Ok(_) | Err(_) => {}
             }
             if let Some(error) = unreported.take() {
-                tracing::warn!(%error, "a later process has this address and port, waiting until it is gone");
+                tracing::warn!(%error, "another process has this id, waiting until it is gone");
                 self.state.send_replace(RegistrationState::Registering {
                     last_error: Some(error),
                 });

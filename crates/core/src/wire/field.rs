@@ -6,7 +6,7 @@
 
 use std::{fmt, net::IpAddr};
 
-use roster_api::input::address::normalize_host;
+use roster_api::input::address::{is_wildcard, normalize_host};
 
 use super::{ApiError, Reason};
 use crate::model::{LeaseId, limits::ADDRESS_MAX_BYTES};
@@ -294,7 +294,7 @@ pub fn address_violation(text: &str) -> Option<&'static str> {
         return Some("is too long; at most 253 bytes are allowed");
     }
     if text.parse::<IpAddr>().is_ok() {
-        return None;
+        return is_wildcard(text).then_some("must be an address that other hosts can connect to, not 0.0.0.0 or ::");
     }
     let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())

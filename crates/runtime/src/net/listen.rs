@@ -1,6 +1,10 @@
 //! Opens the TCP ports of nodes and agents, and accepts their connections.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -26,9 +30,14 @@ pub fn bind<'a>(address: SocketAddr, others: impl IntoIterator<Item = &'a TcpSoc
         return Err(add_hint(rustix::io::Errno::ADDRINUSE.into()));
     }
     let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        SocketAddr::V4(_) => TcpSocket::new_v4(),
+        SocketAddr::V6(_) => TcpSocket::new_v6(),
     };
+    // `[::]` also covers IPv4, which is all that a kernel without IPv6 has.
+    if socket.is_err() && address.ip() == Ipv6Addr::UNSPECIFIED {
+        return bind((Ipv4Addr::UNSPECIFIED, address.port()).into(), Vec::new());
+    }
+    let socket = socket?;
     // Let a restarted process bind while the previous one's connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address).map_err(add_hint)?;

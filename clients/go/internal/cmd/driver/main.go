@@ -16,7 +16,7 @@ import (
 type object = map[string]any
 
 type request struct {
-	Op, Name, Service, ID, Zone, Datacenter, Version, Then string
+	Op, Name, Service, ID, Address, Zone, Datacenter, Version, Then string
 
 	Port, Count  int
 	Weight       *int
@@ -70,6 +70,7 @@ func (d *driver) handle(ctx context.Context, r request) (response object, err er
 	case "register":
 		ttl := time.Duration(r.TTLMs) * time.Millisecond
 		options := roster.RegisterOptions{Port: r.Port, ID: r.ID, TTL: ttl, Weight: r.Weight, Zone: r.Zone}
+		options.Address = r.Address
 		if registration, err = d.client.Register(ctx, r.Service, options); err == nil {
 			d.registrations[r.Name], response["id"] = registration, registration.ID()
 		}

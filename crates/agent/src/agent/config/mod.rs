@@ -44,8 +44,8 @@ pub struct Config {
     pub(super) keys: bool,
     /// Set if the node's address, which is the default for local services, follows the host.
     pub(super) detected_address: Option<IpAddr>,
-    /// The ids of the configured services that have no address of their own.
-    pub(super) services_at_node: Vec<String>,
+    /// The configured services that have no address of their own.
+    pub(super) services_at_node: Vec<ServiceSettings>,
     /// The namespace of the services that are exposed to Consul clients.
     pub(super) namespace: Namespace,
     pub(super) data_dir: Option<PathBuf>,
@@ -99,13 +99,6 @@ impl Config {
     pub(super) fn serves_consul_or_dns(&self) -> bool {
         self.serves(Protocol::Consul) || self.serves(Protocol::Dns)
     }
-
-    /// Returns an address for services, such as `0.0.0.0`, that other hosts can't connect to.
-    pub(super) fn wildcard_address(&self) -> Option<&str> {
-        let services = self.services.iter().map(|service| &service.definition.address);
-        let mut addresses = services.chain([&self.identity.node().address]).map(String::as_str);
-        addresses.find(|address| is_wildcard(address))
-    }
 }
 
 impl Settings {
@@ -123,13 +116,13 @@ impl Settings {
         let policy = self.policy()?;
         self.reject_ineffective()?;
         let has_own_node = first_consul.is_some() || self.has_services();
-        let without_address = self.services.iter().filter(|service| service.address.is_none());
-        let services_at_node = without_address.map(ServiceSettings::id).collect();
+        let without_address = self.services.iter().filter(|service| service.address().is_none());
+        let services_at_node = without_address.cloned().collect();
         if self.keys && !self.all && self.consul.is_none() && self.zookeeper.is_none() {
             return Err("--keys: only Consul and ZooKeeper use keys: add --consul, --zookeeper or --all".into());
         }
         let name = parse_name(self.name)?;
-        let address = parse_service_address(&self.address.unwrap_or(default_address));
+        let address = parse_service_address(&self.address.filter(|it| !is_wildcard(it)).unwrap_or(default_address));
         let address = address.map_err(|reason| format!("--address: {reason}"))?;
         let duration = |flag: &str, text: Option<String>| {
             let duration = text.as_deref().map(parse_duration).transpose();
@@ -187,7 +180,8 @@ impl Settings {
     /// Returns true if `--address` isn't set and the agent needs an address for its node or its services.
     pub fn needs_default_address(&self) -> bool {
         let listeners = [self.consul, self.consul_https, self.dns];
-        self.address.is_none() && (self.all || listeners.iter().any(Option::is_some) || self.has_services())
+        self.address.as_deref().is_none_or(is_wildcard)
+            && (self.all || listeners.iter().any(Option::is_some) || self.has_services())
     }
 
     fn has_services(&self) -> bool {

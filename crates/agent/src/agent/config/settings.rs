@@ -68,7 +68,7 @@ pub struct Settings {
     /// This agent's name, which must be unique among the agents [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
-    /// Address for local services that don't specify an address [default: the local address used to reach the cluster]
+    /// Address for local services that don't specify an address [default: this host's address]
     #[arg(long, value_name = "HOST")]
     pub address: Option<String>,
     /// Directory for Consul's registrations [default: agent-PORT in $STATE_DIRECTORY, or in ~/.local/state/roster]

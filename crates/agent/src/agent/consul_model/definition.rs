@@ -9,7 +9,7 @@ use super::{
     names::{instance_id, service_name},
 };
 use crate::{
-    health_check::REASON_KEY,
+    health_check::{REASON_KEY, REASON_MAX_BYTES},
     model::{
         InstanceKey, Namespace,
         limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES},
@@ -19,9 +19,6 @@ use crate::{
         v1,
     },
 };
-
-/// The number of bytes reserved in a record's metadata for a check's failure reason.
-const REASON_MAX_BYTES: usize = 64;
 
 /// The definition of a service, as supplied by its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +50,7 @@ impl ServiceDefinition {
     }
 
     /// Returns the ports, of which the default comes first.
-    fn ports(&self) -> Vec<v1::Port> {
+    pub(in crate::agent) fn ports(&self) -> Vec<v1::Port> {
         let port = |name: &str, number: u16| v1::Port {
             name: name.into(),
             number: number.into(),

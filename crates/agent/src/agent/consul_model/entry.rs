@@ -71,8 +71,16 @@ impl<'a> Entry<'a> {
             return (&annotation.node.name, &annotation.id);
         }
         let id = self.instance.key().id.as_str();
+        let is_number = |text: &str| text.parse::<u16>().is_ok();
+        // The further workers of a server have ids such as `10.0.0.7:8080-2`.
+        let is_port = |text: &str| {
+            is_number(text)
+                || text
+                    .split_once('-')
+                    .is_some_and(|(a, b)| is_number(a) && b.parse::<u32>().is_ok())
+        };
         match id.rsplit_once(':') {
-            Some((id, host)) if host.parse::<u16>().is_err() => (host, id),
+            Some((id, host)) if !is_port(host) => (host, id),
             _ => (self.instance.spec.host(), id),
         }
     }

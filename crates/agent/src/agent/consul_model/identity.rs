@@ -1,7 +1,9 @@
 //! The agent as Consul's clients see it.
 
-use std::{borrow::Cow, net::IpAddr};
+use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
 
+use parking_lot::Mutex;
+use roster_api::route;
 use roster_client::Latest;
 use sha2::{Digest as _, Sha256};
 
@@ -27,6 +29,7 @@ const CONSUL_SERVICE_PORT: u16 = 8300;
 pub(in crate::agent) struct Identity {
     namespace: Namespace,
     record: Latest<Record>,
+    former_addresses: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
@@ -82,16 +85,33 @@ impl Identity {
         Self {
             namespace: namespace.clone(),
             record: Latest::new(Record::new(namespace, node)),
+            former_addresses: Mutex::default(),
         }
     }
 
     pub(in crate::agent) fn move_to(&self, address: String) {
+        self.former_addresses.lock().insert(self.node().address.clone());
         let node = Node {
             address,
             ..self.node().clone()
         };
         let node = node.with_details();
         self.record.set(Record::new(&self.namespace, &node));
+    }
+
+    /// Returns true if the node has had this address since the agent started.
+    pub(in crate::agent) fn has_left(&self, address: &str) -> bool {
+        self.former_addresses.lock().contains(address)
+    }
+
+    /// Returns true if the entry is from a twin: an agent that has this agent's name, but is on another host.
+    pub(in crate::agent) fn is_from_twin(&self, entry: Entry<'_>) -> bool {
+        let (own, theirs) = (self.node(), entry.node());
+        entry.annotation.is_some_and(|it| !it.is_external)
+            && theirs.name == own.name
+            && theirs.address != own.address
+            && !self.has_left(theirs.address)
+            && !theirs.address.parse().is_ok_and(route::is_local)
     }
 
     pub(in crate::agent) fn node(&self) -> &Node {

@@ -24,6 +24,6 @@ pub(super) use self::{
     definition::ServiceDefinition,
     entry::{Entry, NodeRef, agreed_node, has_failed},
     identity::{CONSUL_SERVICE, Identity},
-    names::{remote_host, service_name, unscoped_instance_id},
+    names::{container_host, remote_host, service_name, unscoped_instance_id},
     registration::{ALIAS_KIND, CheckKind, CheckSpec, Inheritance, Registration, ServiceFiles},
 };

@@ -18,6 +18,7 @@ pub const NODES_SERVICE: &str = crate::mount::NODES_SERVICE;
 pub const AGENT_NODE_ID: &str = "agent";
 const READABLE_MAX_BYTES: usize = 110;
 const IPV6_SUFFIX: &str = ".ip6";
+const CONTAINER_INFIX: &str = ".on.";
 
 /// Returns the name of a Consul service in the registry. Names that differ only in case still do afterwards.
 pub(in crate::agent) fn service_name(name: &str) -> Cow<'_, str> {
@@ -68,8 +69,14 @@ pub(in crate::agent) fn remote_host(address: IpAddr) -> String {
     }
 }
 
-/// Reverses [`remote_host`].
+/// Returns the host name for a caller whose address only means something on the host of `agent`.
+pub(in crate::agent) fn container_host(address: IpAddr, agent: &str) -> String {
+    format!("{}{CONTAINER_INFIX}{agent}", remote_host(address))
+}
+
+/// Reverses [`remote_host`] and [`container_host`].
 pub(super) fn remote_address(host: &str) -> String {
+    let host = host.split_once(CONTAINER_INFIX).map_or(host, |(host, _)| host);
     let bits = host
         .strip_suffix(IPV6_SUFFIX)
         .and_then(|hex| u128::from_str_radix(hex, 16).ok());
@@ -101,6 +108,10 @@ mod tests {
     fn remote_host_leads_back_to_its_address() {
         for address in ["10.0.0.7", "fd00::7"] {
             assert_eq!(remote_address(&remote_host(address.parse().unwrap())), address);
+            assert_eq!(
+                remote_address(&container_host(address.parse().unwrap(), "a.on.b")),
+                address
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::check::Check;
+use super::{check::Check, claim::Claim};
 use crate::{
     agent::consul_model::{Annotation, CheckSpec, CheckState, Entry, Node, ServiceDefinition},
     health_check::{Health, REASON_KEY, apply_health},
@@ -117,6 +117,8 @@ pub(super) enum Action {
     Deregister,
     /// The service has been registered again elsewhere.
     Forget,
+    /// The service needs a higher incarnation than this one.
+    Exceed(i64),
 }
 
 /// The place to which a host's records are written.
@@ -125,6 +127,8 @@ pub(super) struct Destination<'a> {
     pub(super) node: &'a Node,
     /// True if the records stay listed when the agent dies.
     pub(super) lingers: bool,
+    /// True if an agent with the same name on another host has written the record.
+    pub(super) has_twin: bool,
 }
 
 /// The registrations of one caller: the agent's own host, or a remote address.
@@ -298,8 +302,11 @@ impl Host {
         entry: Option<Entry<'_>>,
     ) -> Option<Action> {
         let record = entry.map(|entry| entry.instance);
-        if record.is_some_and(|record| record.spec.incarnation.as_i64() > service.incarnation) {
-            return Some(Action::Forget);
+        match entry.map_or(Claim::Holds, |entry| service.claim(entry, to.has_twin)) {
+            Claim::Holds => {}
+            Claim::Exceeds(incarnation) => return Some(Action::Exceed(incarnation)),
+            Claim::Waits => return None,
+            Claim::Lost => return Some(Action::Forget),
         }
         if service.checks.values().any(Check::is_due_for_deregistration) {
             return Some(Action::Deregister);

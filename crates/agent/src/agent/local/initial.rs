@@ -5,6 +5,7 @@ use std::{
     io,
 };
 
+use roster_api::input::address::is_wildcard;
 use roster_client::new_incarnation;
 use serde::{Deserialize, Serialize};
 
@@ -110,6 +111,21 @@ fn initial_hosts(
                  and register the services again"
         );
         return Err(data_dir_error(config, io::Error::other(reason)));
+    }
+    // 0.4.0 has saved services at addresses that a node now refuses.
+    for (name, host) in &mut hosts {
+        for service in host
+            .services
+            .values_mut()
+            .filter(|it| is_wildcard(&it.definition.address))
+        {
+            service
+                .definition
+                .address
+                .clone_from(&config.identity.node_of(name).address);
+            service.has_default_address = true;
+            service.request_rewrite();
+        }
     }
     // The records of obsolete services expire.
     let own = hosts.entry(config.name.clone()).or_default();

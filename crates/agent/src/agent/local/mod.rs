@@ -5,6 +5,7 @@ mod address;
 mod alias;
 mod capacity;
 mod check;
+mod claim;
 mod cutoff;
 mod dialers;
 mod files;
@@ -51,7 +52,7 @@ pub(super) use super::consul_model::CheckStatus;
 use super::{
     backend::{Access, Backend},
     config::Config,
-    consul_model::{CheckKind, CheckSpec, Identity, Inheritance, Registration, ServiceFiles},
+    consul_model::{CheckKind, CheckSpec, Entry, Identity, Inheritance, Registration, ServiceFiles},
     error::{Error, Result, StartError},
 };
 use crate::{
@@ -292,13 +293,17 @@ impl LocalState {
         let Some(incarnation) = result.as_ref().err().and_then(Error::next_incarnation) else {
             return result;
         };
+        self.set_incarnation(host, id, incarnation).await?;
+        self.reconcile_locked(host, id).await
+    }
+
+    async fn set_incarnation(&self, host: &str, id: &str, incarnation: i64) -> Result<()> {
         // Another agent may choose the same incarnation, so rewrite the record even if its incarnation already matches.
         self.edit(host, id, |service| {
             service.incarnation = incarnation;
             service.request_rewrite();
         })?;
-        self.save().await?;
-        self.reconcile_locked(host, id).await
+        Ok(self.save().await?)
     }
 
     /// Deregisters a service. Fails if the cluster is unavailable, but the agent still stops renewing the service's
@@ -370,6 +375,10 @@ impl LocalState {
     }
 
     async fn remove_record(&self, key: &InstanceKey, incarnation: i64, removal: Removal<'_>) -> Result<()> {
+        let is_of_twin = |entry: Entry<'_>| self.identity.is_from_twin(entry) && !entry.is_expired();
+        if (self.backend.loaded_snapshot()).is_ok_and(|snapshot| snapshot.consul_entry(key).is_some_and(is_of_twin)) {
+            return Ok(());
+        }
         let (author, failure) = match removal {
             Removal::By(author) => (author, ""),
             Removal::CriticalTooLong => (None, "a check was critical for too long"),

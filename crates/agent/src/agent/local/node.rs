@@ -8,7 +8,7 @@ use super::{Check, CheckStatus, Host, LocalState, host::TTL};
 use crate::{
     agent::{
         backend::{Access, Snapshot, denial::Denial},
-        consul_model::{AGENT_NODE_ID, CheckState, Entry, NODES_SERVICE, ServiceDefinition},
+        consul_model::{AGENT_NODE_ID, CheckState, Entry, NODES_SERVICE, NodeRef, ServiceDefinition},
         error::{Error, Result},
     },
     health_check::{Health, apply_health},
@@ -97,7 +97,8 @@ impl LocalState {
             .loaded_snapshot()
             .ok()
             .filter(|_| self.renews_node.load(Ordering::Relaxed))?;
-        self.live_node(&snapshot)?.instance.lease_id()
+        let own = self.live_node(&snapshot).filter(|it| !self.identity.is_from_twin(*it));
+        own?.instance.lease_id()
     }
 
     fn node_definition(&self) -> ServiceDefinition {
@@ -121,6 +122,12 @@ impl LocalState {
             return Ok(());
         }
         let current = self.live_node(snapshot);
+        if let Some(twin) = current.filter(|it| self.identity.is_from_twin(*it)) {
+            let NodeRef { name, address, .. } = twin.node();
+            return Err(Error::Invalid(format!(
+                "the agent at {address} is also named {name}: unless that was this host, pass --name"
+            )));
+        }
         if current.is_some() && !self.renews_node.load(Ordering::Relaxed) {
             self.may_list_node(&mut listing.denial).await?;
         }
@@ -185,11 +192,18 @@ impl LocalState {
                     .is_some_and(|it| it.definition.name == entry.name())
             })
         };
-        let leftovers: Vec<_> = snapshot
+        let (of_twin, own): (Vec<_>, Vec<_>) = snapshot
             .on_node(&self.namespace, name)
             .filter(|entry| entry.is_expired() && !entry.is_node() && !is_known(entry))
-            .filter_map(|entry| snapshot.instance(entry.instance.key()).cloned())
-            .collect();
-        self.backend.remove(&Access::OF_AGENT, &leftovers).await
+            .partition(|entry| self.identity.is_from_twin(*entry));
+        // Unlike a deregistration, this lets the twin register them again.
+        for lease_id in of_twin.iter().filter_map(|entry| entry.instance.lease_id()) {
+            self.backend.revoke(lease_id).await?;
+        }
+        let own = Vec::from_iter(
+            own.iter()
+                .filter_map(|it| snapshot.instance(it.instance.key()).cloned()),
+        );
+        self.backend.remove(&Access::OF_AGENT, &own).await
     }
 }

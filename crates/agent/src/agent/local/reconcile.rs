@@ -13,13 +13,14 @@ use tokio::time::sleep;
 
 use super::{
     Check, Host, LocalService, LocalState, alias,
+    claim::Claim,
     host::{Action, Destination, TTL},
 };
 use crate::{
     agent::{
         backend::{Snapshot, WRITE_CONCURRENCY},
         consul_model::Entry,
-        error::Result,
+        error::{Error, Result},
     },
     health_check::REASON_KEY,
     model::{InstanceKey, LeaseId, LeaseMode},
@@ -77,10 +78,15 @@ impl LocalState {
 
     pub(in crate::agent) async fn renew_leases(&self, client: &Client) -> Infallible {
         self.backend.wait_until_loaded().await;
-        let warnings = Throttle::new(WARNING_INTERVAL);
+        let (warnings, twin_warnings) = (Throttle::new(WARNING_INTERVAL), Throttle::new(WARNING_INTERVAL));
         loop {
             let mut lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
-                Some(service.lease_if_owner(snapshot.instance(key)?)?.as_i64())
+                let entry = snapshot.consul_entry(key)?;
+                if service.claim(entry, self.identity.is_from_twin(entry)) == Claim::Waits {
+                    report_waiting(entry, &twin_warnings);
+                    return None;
+                }
+                Some(service.lease_if_owner(entry.instance)?.as_i64())
             });
             lease_ids.extend(self.node_lease().map(LeaseId::as_i64));
             let client = client.with_timeout(client.extend_timeout(RENEW_INTERVAL).min(RENEW_TIMEOUT_MAX));
@@ -186,7 +192,16 @@ impl LocalState {
         }
         let _guard = self.lock(host, id).await?;
         match self.reconcile_locked(host, id).await {
-            Err(error) if error.reason() == Some(Reason::Fenced) => self.forget(host, id).await,
+            Err(error) if let Some(next) = error.next_incarnation() => {
+                let own = self.read_host(host, |host| Some(host?.services.get(id)?.incarnation));
+                // An operator's removal fences the service's own incarnation. A higher one is that of a twin, or of an
+                // earlier start. A remote caller, however, may have moved to another agent and left from there.
+                if host != self.identity.node().name || own.is_none_or(|own| next - 1 <= own) {
+                    return self.forget(host, id).await;
+                }
+                self.set_incarnation(host, id, next).await?;
+                self.reconcile_locked(host, id).await
+            }
             // An operator's edits can make a record so large that the check's failure reason no longer fits. Rebuild
             // the record from the service definition.
             Err(error) if error.reason() == Some(Reason::InvalidField) => {
@@ -217,6 +232,7 @@ impl LocalState {
             namespace: &self.namespace,
             node: &self.identity.node_of(name),
             lingers: name == self.identity.node().name,
+            has_twin: entry.is_some_and(|entry| self.identity.is_from_twin(entry)),
         };
         host.plan(service, &destination, entry)
     }
@@ -262,10 +278,26 @@ impl LocalState {
                     self.deregister_locked(host, id, super::Removal::CriticalTooLong).await
                 }
                 Some((_, Action::Forget)) => self.forget(host, id).await,
+                Some((_, Action::Exceed(incarnation))) => {
+                    self.set_incarnation(host, id, incarnation.saturating_add(1)).await?;
+                    // Plan again, on a newer snapshot.
+                    Err(Error::Conflict)
+                }
                 None => Ok(()),
             }
         };
         self.backend.retry_on_conflict(attempt).await
+    }
+}
+
+fn report_waiting(entry: Entry<'_>, warnings: &Throttle) {
+    if warnings.allow() {
+        tracing::warn!(
+            target: "roster::agent::local::reconcile",
+            key = %entry.instance.key(),
+            other_host = entry.node().address,
+            "not listing a service until its id is free: if another agent has this agent's name, pass --name"
+        );
     }
 }
 

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use super::{
+    claim::Claim,
     host::{Action, Destination},
     *,
 };
 use crate::{
     agent::consul_model::{Annotation, Entry, Node, ServiceDefinition},
     health_check::{HealthCheck, Probe},
-    model::Instance,
+    model::{Instance, Text, annotations::EXPIRED},
     wire::{instance::instance_from_proto, v1::instance::Status},
 };
 
@@ -47,6 +48,7 @@ fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
             ..Node::default()
         },
         lingers: false,
+        has_twin: false,
     };
     Host::default().plan(service, &destination, entry)
 }
@@ -106,4 +108,35 @@ async fn pending_probe_keeps_the_record() {
     );
     let service = service(CheckKind::Probe(check), CheckStatus::Critical);
     assert_eq!(plan(&service, Some(&record(&service, Status::Up, 5))), None);
+}
+
+#[tokio::test]
+async fn live_record_of_another_program_is_never_taken() {
+    let (twin, no_twin, live, expired) = (true, false, false, true);
+    for (is_from_twin, is_from_file, is_expired, address, incarnation, expected) in [
+        (twin, false, live, "other", 4, Claim::Waits),
+        (twin, false, live, "other", 5, Claim::Waits),
+        (twin, false, live, "h", 4, Claim::Holds),
+        (twin, false, live, "h", 5, Claim::Exceeds(5)),
+        (twin, false, live, "h", 6, Claim::Waits),
+        (twin, false, expired, "other", 6, Claim::Exceeds(6)),
+        (no_twin, false, live, "other", 4, Claim::Holds),
+        (no_twin, false, expired, "h", 6, Claim::Lost),
+        (no_twin, true, live, "h", 6, Claim::Waits),
+        (no_twin, true, expired, "h", 6, Claim::Exceeds(6)),
+    ] {
+        let mut service = service(CheckKind::Ttl(Duration::from_secs(60)), CheckStatus::Passing);
+        service.is_from_file = is_from_file;
+        let mut instance = record(&service, Status::Up, incarnation);
+        instance.spec.address = address.into();
+        instance.spec.annotations = is_expired
+            .then(|| (Text::from(EXPIRED), Text::new()))
+            .into_iter()
+            .collect();
+        let entry = Entry {
+            instance: &instance,
+            annotation: None,
+        };
+        assert_eq!(service.claim(entry, is_from_twin), expected, "{address} {incarnation}");
+    }
 }

@@ -25,9 +25,6 @@ pub(super) struct Inputs {
 impl Inputs {
     /// Also logs the settings that are probably mistakes. Blocks on disk I/O.
     pub(super) fn load(config: &Config, client: &Client) -> Result<Self, StartError> {
-        if let Some(address) = config.wildcard_address() {
-            tracing::warn!(target: "roster::agent", address, "other hosts cannot connect to a service at a wildcard address");
-        }
         let (files, security) = config_dir::load(config).map_err(StartError::InvalidService)?;
         let endpoints = client.endpoints().as_slice();
         let gaps = security.gaps(config, !endpoints.iter().any(Endpoint::is_remote_plain_text));

@@ -162,12 +162,19 @@ impl Agent {
             renewal_thread.handle().spawn(Arc::clone(&adapters).keep_sessions());
         }
         tokio::select! {
-            never = context.local.run() => never,
-            never = context.local.follow_address(&context.config, &client) => never,
+            never = keep_services(&context, &client) => never,
             never = adapters.run() => never,
             never = context.backend.run() => never,
             never = log_readiness(&context) => never,
         }
+    }
+}
+
+async fn keep_services(context: &Context, client: &Client) -> Infallible {
+    let address = context.local.settle_address(&context.config, client).await;
+    tokio::select! {
+        never = context.local.run() => never,
+        never = context.local.follow_address(&context.config, client, address) => never,
     }
 }
 

@@ -10,7 +10,7 @@ use roster_api::v1::{self, change::Reason, service_event::Kind, timeline_row::Ki
 use super::{
     super::{
         history::{author_name, describe_failure, time_or_dash},
-        instance::{format_key, port_address, status_name, weight},
+        instance::{check_failure, format_key, port_address, status_name, weight},
         table::{Table, age_or_dash, duration_or_dash},
     },
     History,
@@ -39,7 +39,9 @@ pub(super) fn summary(
                 (0, _) => "it is deregistered".into(),
                 (lease, ttl) => format!("it is deregistered, or lease {lease} goes {ttl} without a renewal"),
             };
-            format!("{key} is {status}. It was registered {age} ago, and stays until {end}.")
+            let cause = check_failure(instance).map(|reason| format!(", and fails its check with {reason:?}"));
+            let cause = cause.unwrap_or_default();
+            format!("{key} is {status}{cause}. It was registered {age} ago, and stays until {end}.")
         }
         // Ignore a removal that precedes a gap in the history, because later changes may be missing.
         (None, Some(event)) if event.after.is_none() && event.revision >= history.since_revision => {

@@ -93,7 +93,6 @@ impl RunArgs {
         // Report a usage error before the child process starts.
         let record = self.instance.validated_record(session)?;
         self.check.health_check("", &self.instance)?;
-        self.instance.print_warnings(&mut session.output);
         let _port_lock = if self.allow_open_port {
             None
         } else {

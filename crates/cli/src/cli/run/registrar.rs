@@ -22,8 +22,8 @@ use crate::{
     health_check::HealthCheck,
 };
 
-/// The interval between attempts to detect the local address. Detection fails until the host name of at least one
-/// endpoint can be resolved.
+/// The interval between attempts to detect the local address. Detection needs an endpoint whose name resolves, and
+/// on a node's host also that node.
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for deregistering the instance after the child process has exited. It is short because a supervisor such
 /// as systemd can't restart the command until this process exits.
@@ -65,7 +65,7 @@ impl<'a> Registrar<'a> {
 
     /// Directs the wait for the port and the health check at the record's address.
     fn aim_at(&mut self, record: &v1::Instance) -> Result<(), Failure> {
-        self.detected_address = self.args.instance.address.is_none().then(|| record.address.clone());
+        self.detected_address = self.args.instance.address().is_none().then(|| record.address.clone());
         self.pending_port = tcp_port(record).filter(|_| self.args.waits_for_port);
         self.health_check = self.args.check.health_check(&record.address, self.args.instance)?;
         Ok(())

@@ -1,6 +1,7 @@
 //! Consul's HTTP API for services, checks, keys and sessions. `docs/use/consul.md` lists the differences.
 
 pub(super) mod cache;
+mod caller_node;
 mod catalog;
 mod catalog_write;
 pub(in crate::agent) mod config_dir;
@@ -49,7 +50,7 @@ pub use self::{catalog_write::instance_from_consul, output::instance_to_consul};
 use crate::{
     agent::{
         backend,
-        consul_model::{CheckStatus, NodeRef, remote_host},
+        consul_model::{CheckStatus, NodeRef},
         error::{Error, Result},
         limits::{
             budgets::CONSUL_WRITES,
@@ -102,7 +103,10 @@ pub(super) async fn serve(
     } else if context.config.shared_node {
         (context.config.name.clone(), connection.peer.to_string())
     } else {
-        (remote_host(connection.peer), connection.peer.to_string())
+        (
+            caller_node::node_name(&context, connection.peer),
+            connection.peer.to_string(),
+        )
     };
     let eviction_guard = Mutex::new(connection.eviction_guard);
     let caller = Arc::new(Caller {

@@ -214,10 +214,8 @@ impl<'a> Answer<'a> {
 
     /// Resolves the target of a CNAME. Leaves a large one to another query, which waits in the queue for such queries.
     fn resolve_alias(&self, host: &OwnedName) -> Option<Vec<Endpoint<'a>>> {
-        let namespace = self.responder.namespace;
-        let ParsedName { datacenter, target, .. } = parse_name(host, namespace, self.topology)?;
-        let is_elsewhere = *datacenter.as_ref().unwrap_or(&self.topology.local) != self.source.datacenter;
-        if is_elsewhere || is_large(&self.source.snapshot, namespace, &target) {
+        let target = self.parse_local(host)?;
+        if is_large(&self.source.snapshot, self.responder.namespace, &target) {
             return None;
         }
         self.resolve(&target).ok()?
@@ -282,6 +280,11 @@ impl<'a> Answer<'a> {
 
     fn endpoint(&self, lookup: &Lookup, entry: Entry<'a>) -> Option<Endpoint<'a>> {
         let (host, port) = lookup.endpoint(entry)?;
+        let mut endpoint = Endpoint::new(host);
+        // As in Consul, an instance whose address is its service's name stands for its node.
+        if endpoint.address.is_none() && self.is_name_of(host, lookup) {
+            endpoint = Endpoint::new(Some(entry.node().address).filter(|it| !self.is_name_of(it, lookup))?);
+        }
         Some(Endpoint {
             port: port.map(|port| port.number),
             weight: if self.kind == Rtype::SRV {
@@ -289,8 +292,27 @@ impl<'a> Answer<'a> {
             } else {
                 1
             },
-            ..Endpoint::new(host)
+            ..endpoint
         })
+    }
+
+    /// Returns true if a query for `host` would lead back to the service of `lookup`.
+    fn is_name_of(&self, host: &str, lookup: &Lookup) -> bool {
+        let last_label = host.rsplit('.').next().unwrap_or_default();
+        let is_ours = [Zone::Consul, Zone::Roster]
+            .iter()
+            .any(|zone| last_label.eq_ignore_ascii_case(zone.apex()));
+        let name = is_ours.then(|| host.parse().ok()).flatten();
+        let Some(Target::Service(lookups)) = name.and_then(|name| self.parse_local(&name)) else {
+            return false;
+        };
+        (lookups.iter()).any(|it| it.namespace == lookup.namespace && it.service == lookup.service)
+    }
+
+    /// Parses a name, unless it belongs to another datacenter.
+    fn parse_local(&self, name: &OwnedName) -> Option<Target> {
+        let ParsedName { datacenter, target, .. } = parse_name(name, self.responder.namespace, self.topology)?;
+        (*datacenter.as_ref().unwrap_or(&self.topology.local) == self.source.datacenter).then_some(target)
     }
 }
 

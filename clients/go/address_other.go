@@ -1,0 +1,7 @@
+//go:build !linux
+
+package roster
+
+import "syscall"
+
+func preferStableSource(_, _ string, _ syscall.RawConn) error { return nil }
