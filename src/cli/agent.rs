@@ -82,7 +82,7 @@ impl AgentArgs {
             return result;
         }
         if settings.needs_default_address() {
-            let address = wait_for_address(&session.client).await;
+            let address = wait_for_address(&session.client, Agent::saved_address(&config)).await;
             config = validate(address.to_string())?.with_detected_address(address);
         }
         Agent::check_upgrade(&config, &session.client)
@@ -146,12 +146,16 @@ async fn read_grants(client: &Client) -> Result<Option<Vec<v1::Grant>>, Failure>
 }
 
 /// Returns the address of this host. Retries, because there may be no route yet while the host is booting. If only a
-/// node on this host knows the address and doesn't answer, returns loopback, which the agent replaces later.
-async fn wait_for_address(client: &Client) -> IpAddr {
+/// node on this host knows the address and doesn't answer, returns `saved`, or else loopback, which the agent replaces
+/// later.
+async fn wait_for_address(client: &Client, saved: Option<IpAddr>) -> IpAddr {
     let warnings = Throttle::new(WARNING_INTERVAL);
     loop {
         match client.endpoints().source_address().await {
-            Ok(source) => return (client.with_timeout(START_CHECK_TIMEOUT).local_address().await).unwrap_or(source),
+            Ok(source) => {
+                let address = client.with_timeout(START_CHECK_TIMEOUT).local_address().await;
+                return address.unwrap_or(saved.unwrap_or(source));
+            }
             Err(error) if warnings.allow() => {
                 tracing::warn!(
                     %error,

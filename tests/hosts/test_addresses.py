@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from clients.mesh import kill_group
 from libraries.drivers import KINDS
 from libraries.support import eventually
 from prove.logs import AGENT_OUTAGE_LOGS
@@ -110,3 +111,35 @@ def test_programs_that_start_before_their_node_never_register_loopback(lan):
     for service in ("web", "local", "job"):
         eventually(lambda: host.serving(service), host.addresses)  # noqa: B023 - called at once
     assert "127.0.0.1" not in host.cli("explain", f"web/web:{socket.gethostname()}", "-o", "json")
+
+
+def test_program_waits_for_the_network_of_its_nodes_host(lan):
+    host = lan.add_host()
+    host.ip("-4 address flush dev eth0")
+    host.start_node("--client-addr", "0.0.0.0:7400", "--client-advertise-addr", "10.9.0.1:7400")
+    host.wait_for_node()
+    program = host.start("run", "job", "--id", "a", "--timeout", "200ms", "--", "sleep", "600")
+    eventually(lambda: "not registered yet" in program.output())
+    host.ip("address add 10.9.0.1/24 dev eth0")
+    eventually(lambda: host.serving("job"), host.addresses)
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs(AGENT_OUTAGE_LOGS)
+def test_agent_that_restarts_before_its_node_keeps_an_operators_edit(lan):
+    host = lan.add_host()
+    listeners = ["--client-addr", "10.9.0.1:7400,127.0.0.1:7400"]
+    config = host.write("agent.toml", "services = [{ name = 'web' }]")
+    flags = ["--config", config, "--name", "a", "--consul", "127.0.0.1:8500"]
+    processes = [host.start_node(*listeners), host.start_agent(*flags)]
+    eventually(lambda: host.serving("web"), host.addresses)
+    host.cli("update", "web/web:a", "--weight", "0")
+    for process in processes:
+        kill_group(process)
+    agent = host.start("agent", *flags)
+    eventually(lambda: "listening" in agent.output())
+    host.start_node(*listeners)
+    eventually(lambda: " ready " in agent.output())
+    # This call returns once the agent has brought the record up to date.
+    http(host, "127.0.0.1:8500/v1/agent/service/maintenance/web?enable=false", {})
+    assert host.serving("web") == []

@@ -110,8 +110,11 @@ def test_commands_show_the_last_line_of_a_failed_check(harness, cluster):
     marker = harness.new_dir("check") / "broken"
     check = f"exec:test ! -e {marker} || {{ echo testing; echo no space left >&2; exit 2; }}"
     command = ["run", "db/a", "--endpoints", cluster.endpoints, "--check", check, "--check-interval", "50ms"]
+    marker.touch()
     process = harness.new_process("run")
     process.spawn([harness.binary, *command, "--", "sleep", "600"])
+    eventually(lambda: all(part in cluster.cli("list", "db") for part in ("STARTING", "exit 2: no space left")))
+    marker.unlink()
     eventually(lambda: " UP " in cluster.cli("list", "db"))
     marker.touch()
     eventually(lambda: "check: exit 2: no space left" in cluster.cli("list", "db"))

@@ -712,7 +712,7 @@ pub struct ListMembersRequest {
     /// If true, the node responds from its own log, without asking the leader or other members.
     #[prost(bool, tag = "1")]
     pub local: bool,
-    /// If true, the response has `host_addresses`. Fails with NO_QUORUM if the node has no route to any other member.
+    /// If true, the response has `host_addresses`. Fails with NOT_READY while the network of the node's host is down.
     #[prost(bool, tag = "2")]
     pub with_host_addresses: bool,
 }

@@ -34,24 +34,28 @@ impl HostAddresses {
             join_all(own_hosts.map(|address| route::resolve(host(address)))),
             join_all(others.iter().map(|it| route::source_for_host(host(&it.peer_address)))),
         );
-        let failure = (sources.iter().all(Result::is_err))
-            .then(|| sources.first()?.as_ref().err().map(ToString::to_string))
-            .flatten();
+        let peer_error = sources.first().and_then(|first| first.as_ref().err());
+        let mut failure = (peer_error.filter(|_| sources.iter().all(Result::is_err)))
+            .map(|error| format!("no route to another member: {error}"));
         let advertised = advertised.into_iter().flatten().flatten().map(|address| address.ip());
         let mut addresses = Vec::from_iter(advertised.chain(sources.into_iter().flatten()));
+        addresses.retain(|address| !address.is_loopback());
         // Debian maps a host's own name to 127.0.1.1, although other hosts reach it under that name.
         let has_name = own.iter().any(|it| is_host_name(host(&it.client_address)));
-        if has_name && self.listens_everywhere.load(Ordering::Relaxed) {
-            addresses.extend(route::default_source());
+        if self.listens_everywhere.load(Ordering::Relaxed) && (has_name || !addresses.is_empty()) {
+            match route::default_source() {
+                Some(address) => addresses.push(address),
+                None => failure = failure.or_else(|| Some("no default route".into())),
+            }
         }
-        addresses.retain(|address| !address.is_loopback());
         addresses.dedup();
-        match failure {
-            Some(error) if addresses.is_empty() => Err(ApiError::new(
-                Reason::NoQuorum,
-                format!("no route to another member: {error}"),
+        // The network may still be starting. A caller that took loopback now would keep it.
+        match failure.filter(|_| !addresses.iter().copied().any(route::is_local)) {
+            Some(cause) => Err(ApiError::new(
+                Reason::NotReady,
+                format!("cannot detect the host's address: {cause}"),
             )),
-            _ => Ok(addresses),
+            None => Ok(addresses),
         }
     }
 }

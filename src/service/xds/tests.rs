@@ -256,7 +256,7 @@ fn listeners_are_complete_and_endpoints_incremental() {
 fn large_endpoints_are_built_in_batches() {
     let mut fixture = Fixture::new();
     for number in 0..4_000_u32 {
-        let address = std::net::Ipv4Addr::from(number);
+        let address = std::net::Ipv4Addr::from(number + 1);
         fixture.put(&format!("web/{number} {address} grpc up 1 zone-{number}"));
     }
     let aliases = Vec::from_iter((0..32).map(|zeros| format!("web:{}80", "0".repeat(zeros))));

@@ -74,7 +74,8 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	data, _ := io.ReadAll(req.Body)
 	body := string(data)
 	if strings.Contains(body, "withHostAddresses") {
-		fmt.Fprint(w, "{}")
+		req.Body = io.NopCloser(strings.NewReader(body))
+		p.node.ServeHTTP(w, req)
 		return
 	}
 	// The client would otherwise learn the node's own address.

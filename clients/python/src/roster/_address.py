@@ -18,9 +18,8 @@ _ANY_PORT = 9
 _PREFER_STABLE = (socket.IPPROTO_IPV6, 72, 2)
 
 
-async def detect(nodes: Nodes, on_error: Callable[[Error], None] = lambda _: None) -> str:
-    """Returns the address under which other hosts reach this one. Waits for a node if all are on this host."""
-    source = await _source_address(nodes)
+async def host_address(nodes: Nodes, source: str, on_error: Callable[[Error], None] = lambda _: None) -> str:
+    """Returns the address under which other hosts reach this one. Waits for a node if `source` is loopback."""
     if not ip_address(source).is_loopback:
         return source
     request = pb.ListMembersRequest(local=True, with_host_addresses=True)
@@ -40,11 +39,12 @@ async def wait_for_new_address(nodes: Nodes, address: str, interval_s: float) ->
         if not _is_local(address):
             with suppress(UnavailableError):
                 # While the network is down, only a node on this host has a route.
-                if (detected := await detect(nodes)) != address and not ip_address(detected).is_loopback:
+                detected = await host_address(nodes, await source_address(nodes))
+                if detected != address and not ip_address(detected).is_loopback:
                     return detected
 
 
-async def _source_address(nodes: Nodes) -> str:
+async def source_address(nodes: Nodes) -> str:
     """Returns the source address for the first node on another host that has a route, or else loopback."""
     problem, loopback = "no node has an IP address", None
     for node in [node for node in nodes if node.endpoint.scheme != "unix"]:

@@ -15,7 +15,7 @@ from typing import Any, Literal, Self, Unpack
 
 from . import _api as pb
 from . import _exit, _failure, _options, _record, _survivor
-from ._address import detect, wait_for_new_address
+from ._address import host_address, source_address, wait_for_new_address
 from ._clock import now
 from ._config import is_registration_enabled, load_config
 from ._drain import Drain
@@ -61,6 +61,7 @@ class Registration:
         if not self._record.address and all(it.scheme == "unix" for it in self._config.endpoints):
             raise ValueError("missing address: it can't be detected through a Unix socket")
         self._detects_address = not self.address
+        self._has_route = not self._detects_address
         self._has_default_id = not self.id
         # The incarnation to deregister. `None` while a successor has the id.
         self._sent_incarnation: int | None = None
@@ -200,7 +201,7 @@ class Registration:
         self._running = spawn(self._run(has_tried_key))
         _exit.track(self._exit_handle())
         _exit.postpone_sigterm()
-        if not await wait_for(has_tried_key, self._config.timeout_s) and not self.address and self._error is None:
+        if not await wait_for(has_tried_key, self._config.timeout_s) and not self._has_route:
             self._error = UnavailableError("cannot detect this host's address: no answer from DNS")
         if self._waits and not await self._settle(deadline - now()):
             raise self._timeout_error("register")
@@ -208,7 +209,10 @@ class Registration:
     async def _complete_key(self, on_error: Callable[[Error], None]) -> bool:
         """Fills in the address and the id, unless no node's name resolves. In Docker, a stopped node's name doesn't."""
         try:
-            self._record.address = self.address or await detect(self._session.nodes, on_error)
+            if not self.address:
+                source = await source_address(self._session.nodes)
+                self._has_route = True
+                self._record.address = await host_address(self._session.nodes, source, on_error)
         except UnavailableError as error:
             self._error = error
             return False

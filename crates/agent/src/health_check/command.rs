@@ -3,14 +3,19 @@
 use std::{
     fs::File,
     io::{self, Read as _},
+    pin::pin,
     process::Stdio,
+    sync::LazyLock,
+    time::Duration,
 };
 
+use regex_lite::Regex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
     io::AsyncReadExt as _,
     net::unix::pipe,
     process::{Child, Command},
+    time::sleep,
 };
 
 use super::{
@@ -24,18 +29,19 @@ const TAIL_BYTES: usize = 4 << 10;
 const PIPE_MAX_BYTES: u64 = 1 << 20;
 
 /// Succeeds if the command exits with 0. Otherwise, the reason ends with the last line of its output.
-pub(super) async fn run(command: &mut Command) -> Result<(), String> {
+pub(super) async fn run(command: &mut Command, timeout: Duration) -> Result<(), String> {
     let (mut group, mut output) = match start(command) {
         Err(error) if lacks_descriptors(&error) => return Err(NO_FILE_DESCRIPTORS.into()),
         result => result.map_err(log_and_map_error("cannot start the command"))?,
     };
-    let mut tail = Vec::new();
+    let (mut tail, mut deadline) = (Vec::new(), pin!(sleep(timeout)));
     // A child of the command may keep the pipe open, so only the exit ends the probe.
     let status = loop {
         tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
         tail.reserve(TAIL_BYTES);
         tokio::select! {
             status = group.0.wait() => break status,
+            () = &mut deadline => return Err(with_last_line("timeout".into(), &tail)),
             Ok(1..) = output.read_buf(&mut tail) => {}
         }
     };
@@ -59,7 +65,9 @@ fn start(command: &mut Command) -> io::Result<(ProcessGroup, pipe::Receiver)> {
 }
 
 fn with_last_line(summary: String, output: &[u8]) -> String {
+    static COLOR: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;]*m").expect("the pattern is valid"));
     let output = String::from_utf8_lossy(output);
+    let output = COLOR.replace_all(&output, "");
     let mut lines = output
         .rsplit(['\n', '\r'])
         .map(|line| line.replace(char::is_control, " "));
@@ -95,10 +103,11 @@ mod tests {
             ("exit 3", "exit 3"),
             ("echo a; echo ' no disk ' >&2; echo; exit 2", "exit 2: no disk"),
             (r"printf 'a\033b\377\r\n'; exit 2", "exit 2: a b\u{fffd}"),
+            (r"printf '\033[31mFAIL\033[0m'; exit 2", "exit 2: FAIL"),
             ("seq 100000; exit 2", "exit 2: 100000"),
             ("printf 'ä%.0s' $(seq 500); exit 2", &long),
         ] {
-            let result = run(Command::new("sh").args(["-c", script])).await;
+            let result = run(Command::new("sh").args(["-c", script]), Duration::MAX).await;
             assert_eq!(result, Err(reason.into()), "{script}");
         }
     }

@@ -17,6 +17,7 @@ use super::{
     tls::{self, Connectors, Handshake},
 };
 
+pub(super) const CONNECTION_REFUSED: &str = "connection refused";
 pub(super) const NO_FILE_DESCRIPTORS: &str = "out of file descriptors";
 /// The maximum number of response bytes that a probe buffers. An agent runs thousands of probes against untrusted
 /// targets.
@@ -81,7 +82,7 @@ impl Dialer {
 
 fn connect_failure(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => "connection refused".into(),
+        io::ErrorKind::ConnectionRefused => CONNECTION_REFUSED.into(),
         _ if lacks_descriptors(error) => NO_FILE_DESCRIPTORS.into(),
         _ => log_and_map_error("cannot connect")(error),
     }

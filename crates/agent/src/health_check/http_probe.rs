@@ -1,6 +1,6 @@
 //! HTTP and HTTPS probes.
 
-use std::fmt;
+use std::{fmt, sync::LazyLock};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header, response::Parts};
@@ -8,6 +8,7 @@ use http_body_util::BodyExt as _;
 use hyper_util::rt::TokioIo;
 use iri_string::types::{UriAbsoluteStr, UriReferenceStr};
 use percent_encoding::{AsciiSet, percent_decode_str, percent_encode};
+use regex_lite::{Captures, Regex};
 use roster_client::host_port;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -201,10 +202,10 @@ impl HttpTarget {
     /// Returns the request that follows a redirect.
     fn redirect(self, status: StatusCode, location: &[u8]) -> Option<Self> {
         let (scheme, _) = self.options.scheme_and_default_port();
-        let base = format!("{scheme}://{}{}", self.address(), encode_brackets(&self.path));
+        let base = format!("{scheme}://{}{}", self.address(), repair(&self.path));
         let mut location = percent_encode(location, NOT_IN_URLS).to_string();
         if UriReferenceStr::new(&location).is_err() {
-            location = encode_brackets(&location);
+            location = repair(&location);
         }
         let url = UriReferenceStr::new(&location)
             .ok()?
@@ -227,7 +228,13 @@ impl HttpTarget {
     }
 }
 
-fn encode_brackets(text: &str) -> String {
+/// Encodes brackets, and each `%` that starts no escape.
+fn repair(text: &str) -> String {
+    static PERCENT: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new("%([[:xdigit:]]{2})?").expect("the pattern is valid"));
+    let text = PERCENT.replace_all(text, |it: &Captures<'_>| {
+        format!("%{}", it.get(1).map_or("25", |it| it.as_str()))
+    });
     percent_encode(text.as_bytes(), BRACKETS).to_string()
 }
 
@@ -309,7 +316,7 @@ mod tests {
         first.options.headers.push(("X-Key".into(), "secret".into()));
         for (location, url, has_credentials) in [
             ("../d e#f", "web:443/d%20e", true),
-            ("?d[]=<e>", "web:443/a/b?d%5B%5D=%3Ce%3E", true),
+            ("?d[]=<e>%", "web:443/a/b?d%5B%5D=%3Ce%3E%25", true),
             ("?d", "web:443/a/b?d", true),
             ("//other/", "other:443/", false),
             ("http://web", "web:80/", false),

@@ -198,10 +198,16 @@ impl Probe {
                     http_probe::run(dialer, address, path, options, body_deadline).await
                 }
                 Self::Grpc { address, service, tls } => grpc_check(dialer, address, service, tls.as_ref()).await,
-                Self::Exec { command } => command::run(Command::new("sh").args(["-c", command])).await,
-                Self::Script { program, arguments } => command::run(Command::new(program).args(arguments)).await,
+                Self::Exec { command } => command::run(Command::new("sh").args(["-c", command]), timeout).await,
+                Self::Script { program, arguments } => {
+                    command::run(Command::new(program).args(arguments), timeout).await
+                }
             }
         };
+        // A command reports its own timeout, with its output.
+        if matches!(self, Self::Exec { .. } | Self::Script { .. }) {
+            return probe.await;
+        }
         tokio::time::timeout(timeout, probe)
             .await
             .unwrap_or_else(|_| Err("timeout".into()))

@@ -9,7 +9,7 @@ use roster_api::{
 use roster_client::{Client, Error, Registration};
 use tokio::{sync::watch, time::timeout};
 
-use super::Health;
+use super::{Health, connection::CONNECTION_REFUSED};
 
 /// The metadata entry that holds the reason why an instance fails its check.
 pub const REASON_KEY: &str = "check";
@@ -19,7 +19,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// has set.
 pub fn apply_health(health: &Health, instance: &mut v1::Instance) {
     let status = match health {
-        Health::Starting(_) => return,
+        Health::Starting(_) => {
+            if let Some(reason) = starting_reason(health).filter(|_| instance.status() == Status::Starting) {
+                instance.metadata.insert(REASON_KEY.into(), reason.clone());
+            }
+            return;
+        }
         Health::Up | Health::Warning(_) => {
             let was_failing = instance.metadata.remove(REASON_KEY).is_some();
             if !was_failing && instance.status() != Status::Starting {
@@ -35,6 +40,14 @@ pub fn apply_health(health: &Health, instance: &mut v1::Instance) {
     };
     if instance.status() != Status::Draining {
         instance.set_status(status);
+    }
+}
+
+/// Returns the reason why an instance is still starting. A closed port is part of every start, and isn't worth a write.
+fn starting_reason(health: &Health) -> Option<&String> {
+    match health {
+        Health::Starting(reason) => reason.as_ref().filter(|reason| *reason != CONNECTION_REFUSED),
+        Health::Up | Health::Warning(_) | Health::Down(_) => None,
     }
 }
 
@@ -92,7 +105,7 @@ impl Publisher {
     }
 
     async fn publish(&mut self, health: &Health) -> Result<(), Error> {
-        if matches!(health, Health::Starting(_)) {
+        if matches!(health, Health::Starting(_)) && starting_reason(health).is_none() {
             return Ok(());
         }
         let request = v1::GetRequest {
@@ -161,6 +174,12 @@ mod tests {
         let failing = Health::Down("http 503".into());
         for (before, health, after) in [
             ((Starting, false), &Health::Starting(None), (Starting, false)),
+            (
+                (Starting, false),
+                &Health::Starting(Some("exit 2".into())),
+                (Starting, true),
+            ),
+            ((Starting, true), &Health::Up, (Up, false)),
             ((Starting, false), &Health::Up, (Up, false)),
             ((Up, false), &failing, (Down, true)),
             ((Down, true), &Health::Up, (Up, false)),

@@ -15,6 +15,8 @@ const HOLD_DOWN_MIN: Duration = Duration::from_secs(60);
 /// The maximum duration of a hold-down period for a flapping instance. The duration resets to [`HOLD_DOWN_MIN`] once
 /// this much time has passed since the last period ended.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(600);
+/// The time for which a failure's reason stays, so that varying messages don't cause a write after every probe.
+const REASON_LIFETIME: Duration = Duration::from_secs(60);
 const FLAPPING_REASON: &str = "flapping";
 
 #[derive(Debug)]
@@ -28,6 +30,7 @@ pub(super) struct Tracker {
     successes: u32,
     /// The health according to the probes alone.
     probed: Health,
+    probed_at: Option<Instant>,
     /// The reported health. It can differ from `probed`, because a flapping instance is reported as down for a while
     /// even if its probes succeed.
     reported: Health,
@@ -46,6 +49,7 @@ impl Tracker {
             failures: 0,
             successes: 0,
             probed: Health::Starting(None),
+            probed_at: None,
             reported: Health::Starting(None),
             changes: VecDeque::new(),
             hold: None,
@@ -62,7 +66,7 @@ impl Tracker {
 
     /// Records the result of a probe. Returns true if the reported health has changed.
     pub(super) fn record(&mut self, result: Result<(), String>, now: Instant) -> bool {
-        if self.update_probed(result) && self.is_damped && !self.is_in_hold_down(now) {
+        if self.update_probed(result, now) && self.is_damped && !self.is_in_hold_down(now) {
             self.record_change(now);
         }
         let health = if self.is_in_hold_down(now) {
@@ -74,22 +78,25 @@ impl Tracker {
     }
 
     /// Updates `probed`. Returns true if it changed between up and down.
-    fn update_probed(&mut self, result: Result<(), String>) -> bool {
+    fn update_probed(&mut self, result: Result<(), String>, now: Instant) -> bool {
         (self.successes, self.failures) = match result {
             Ok(()) => (self.successes.saturating_add(1), 0),
             Err(_) => (0, self.failures.saturating_add(1)),
         };
-        let was_starting = matches!(self.probed, Health::Starting(_));
-        self.probed = match (&self.probed, result) {
+        let is_recent = self.probed_at.is_some_and(|at| now - at < REASON_LIFETIME);
+        let probed = match (&self.probed, result) {
             (Health::Starting(_) | Health::Down(_), Ok(())) if self.successes >= self.rise => Health::Up,
-            (Health::Starting(Some(old)), Err(reason)) if summary(old) == summary(&reason) => return false,
+            (Health::Starting(Some(old)), Err(reason)) if is_recent && summary(old) == summary(&reason) => {
+                return false;
+            }
             (Health::Starting(_), Err(reason)) => Health::Starting(Some(reason)),
             (Health::Up, Err(reason)) if self.failures >= self.fall => Health::Down(reason),
-            // An instance that is already down keeps its original failure reason, so that varying error messages don't
-            // cause a write after every probe.
+            (Health::Down(_), Err(reason)) if !is_recent => Health::Down(reason),
             _ => return false,
         };
-        !was_starting
+        self.probed_at = Some(now);
+        let before = std::mem::replace(&mut self.probed, probed);
+        matches!((before, &self.probed), (Health::Up, _) | (Health::Down(_), Health::Up))
     }
 
     fn record_change(&mut self, now: Instant) {
@@ -156,6 +163,7 @@ mod tests {
         assert!(tracker.record(Ok(()), now) && tracker.record(Err("http 503".into()), now));
         assert!(!tracker.record(Err("timeout".into()), now));
         assert_eq!(tracker.health(), &Health::Down("http 503".into()));
+        assert!(tracker.record(Err("timeout".into()), now + REASON_LIFETIME));
     }
 
     #[test]

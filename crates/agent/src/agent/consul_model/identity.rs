@@ -104,8 +104,8 @@ impl Identity {
         self.former_addresses.lock().contains(address)
     }
 
-    /// Returns true if the entry is from a twin: an agent that has this agent's name, but is on another host.
-    pub(in crate::agent) fn is_from_twin(&self, entry: Entry<'_>) -> bool {
+    /// Returns true if the entry is from an agent that has this agent's name, but is on another host.
+    pub(in crate::agent) fn is_from_duplicate(&self, entry: Entry<'_>) -> bool {
         let (own, theirs) = (self.node(), entry.node());
         entry.annotation.is_some_and(|it| !it.is_external)
             && theirs.name == own.name

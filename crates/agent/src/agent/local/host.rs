@@ -8,7 +8,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{check::Check, claim::Claim};
+use super::{
+    check::Check,
+    claim::{Claim, Duplicate},
+};
 use crate::{
     agent::consul_model::{Annotation, CheckSpec, CheckState, Entry, Node, ServiceDefinition},
     health_check::{Health, REASON_KEY, apply_health},
@@ -127,8 +130,8 @@ pub(super) struct Destination<'a> {
     pub(super) node: &'a Node,
     /// True if the records stay listed when the agent dies.
     pub(super) lingers: bool,
-    /// True if an agent with the same name on another host has written the record.
-    pub(super) has_twin: bool,
+    /// Set if another agent with the same name has written the record.
+    pub(super) duplicate: Option<Duplicate>,
 }
 
 /// The registrations of one caller: the agent's own host, or a remote address.
@@ -302,10 +305,10 @@ impl Host {
         entry: Option<Entry<'_>>,
     ) -> Option<Action> {
         let record = entry.map(|entry| entry.instance);
-        match entry.map_or(Claim::Holds, |entry| service.claim(entry, to.has_twin)) {
+        match entry.map_or(Claim::Holds, |entry| service.claim(entry, to.duplicate)) {
             Claim::Holds => {}
             Claim::Exceeds(incarnation) => return Some(Action::Exceed(incarnation)),
-            Claim::Waits => return None,
+            Claim::Shares | Claim::Waits => return None,
             Claim::Lost => return Some(Action::Forget),
         }
         if service.checks.values().any(Check::is_due_for_deregistration) {

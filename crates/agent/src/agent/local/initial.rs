@@ -32,6 +32,9 @@ pub(super) struct SavedState<Hosts> {
     pub(super) follows_cluster_by_default: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) origin: Option<Origin>,
+    /// The address of the agent's node, if it was detected.
+    #[serde(default)]
+    pub(super) address: String,
     pub(super) hosts: Hosts,
 }
 

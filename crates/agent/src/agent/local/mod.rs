@@ -22,6 +22,7 @@ use std::{
     collections::BTreeMap,
     hash::{BuildHasher as _, RandomState},
     io,
+    net::IpAddr,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -88,6 +89,7 @@ pub(super) struct LocalState {
     identity: Arc<Identity>,
     namespace: Namespace,
     has_own_node: bool,
+    detects_address: bool,
     /// True if the agent keeps a record of its node, provided that its token allows it.
     lists_node: bool,
     /// True once the agent knows that its token allows it.
@@ -127,6 +129,12 @@ impl LocalState {
         matches!(saved, Some(Ok(Some(state))) if !state.follows_cluster_by_default)
     }
 
+    /// Returns the address that the agent has last detected.
+    pub(super) fn saved_address(config: &Config) -> Option<IpAddr> {
+        let saved = store::read::<Option<SavedState<IgnoredAny>>>(config.data_dir.as_deref()?);
+        saved.ok()??.address.parse().ok()
+    }
+
     /// Loads the saved services. Also returns the keys of the instances that this start adds to them.
     pub(super) fn open(
         config: &Config,
@@ -142,6 +150,7 @@ impl LocalState {
             backend,
             identity: Arc::clone(&config.identity),
             has_own_node: config.has_own_node,
+            detects_address: config.detected_address.is_some(),
             lists_node: config.has_own_node
                 && config
                     .import
@@ -375,8 +384,10 @@ impl LocalState {
     }
 
     async fn remove_record(&self, key: &InstanceKey, incarnation: i64, removal: Removal<'_>) -> Result<()> {
-        let is_of_twin = |entry: Entry<'_>| self.identity.is_from_twin(entry) && !entry.is_expired();
-        if (self.backend.loaded_snapshot()).is_ok_and(|snapshot| snapshot.consul_entry(key).is_some_and(is_of_twin)) {
+        let is_of_duplicate = |entry: Entry<'_>| self.identity.is_from_duplicate(entry) && !entry.is_expired();
+        if (self.backend.loaded_snapshot())
+            .is_ok_and(|snapshot| snapshot.consul_entry(key).is_some_and(is_of_duplicate))
+        {
             return Ok(());
         }
         let (author, failure) = match removal {
@@ -430,6 +441,11 @@ impl LocalState {
                 name: self.identity.node().name.clone(),
                 follows_cluster_by_default: true,
                 origin: self.origin.clone(),
+                address: if self.detects_address {
+                    self.identity.node().address.clone()
+                } else {
+                    String::new()
+                },
                 hosts: &*self.hosts.lock(),
             })
         };

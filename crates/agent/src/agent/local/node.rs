@@ -4,7 +4,7 @@ use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{Check, CheckStatus, Host, LocalState, host::TTL};
+use super::{Check, CheckStatus, Host, LocalState, claim::Duplicate, host::TTL};
 use crate::{
     agent::{
         backend::{Access, Snapshot, denial::Denial},
@@ -97,7 +97,9 @@ impl LocalState {
             .loaded_snapshot()
             .ok()
             .filter(|_| self.renews_node.load(Ordering::Relaxed))?;
-        let own = self.live_node(&snapshot).filter(|it| !self.identity.is_from_twin(*it));
+        let own = self
+            .live_node(&snapshot)
+            .filter(|it| !self.identity.is_from_duplicate(*it));
         own?.instance.lease_id()
     }
 
@@ -110,10 +112,23 @@ impl LocalState {
         }
     }
 
+    /// Returns the state of the duplicate that has written `entry`, if one has.
+    pub(super) fn duplicate_behind(&self, snapshot: &Snapshot, entry: Entry<'_>) -> Option<Duplicate> {
+        self.identity
+            .is_from_duplicate(entry)
+            .then(|| match self.node_entry(snapshot) {
+                None => Duplicate::Unknown,
+                Some(node) if !node.is_expired() && self.identity.is_from_duplicate(node) => Duplicate::Alive,
+                Some(_) => Duplicate::Gone,
+            })
+    }
+
+    fn node_entry<'a>(&self, snapshot: &'a Snapshot) -> Option<Entry<'a>> {
+        snapshot.consul_entry(&self.node_definition().key(&self.namespace, &self.identity.node().name))
+    }
+
     fn live_node<'a>(&self, snapshot: &'a Snapshot) -> Option<Entry<'a>> {
-        let key = self.node_definition().key(&self.namespace, &self.identity.node().name);
-        snapshot
-            .consul_entry(&key)
+        self.node_entry(snapshot)
             .filter(|entry| entry.instance.lease.is_some_and(|(_, ttl)| ttl == TTL))
     }
 
@@ -122,8 +137,8 @@ impl LocalState {
             return Ok(());
         }
         let current = self.live_node(snapshot);
-        if let Some(twin) = current.filter(|it| self.identity.is_from_twin(*it)) {
-            let NodeRef { name, address, .. } = twin.node();
+        if let Some(duplicate) = current.filter(|it| self.identity.is_from_duplicate(*it)) {
+            let NodeRef { name, address, .. } = duplicate.node();
             return Err(Error::Invalid(format!(
                 "the agent at {address} is also named {name}: unless that was this host, pass --name"
             )));
@@ -192,12 +207,12 @@ impl LocalState {
                     .is_some_and(|it| it.definition.name == entry.name())
             })
         };
-        let (of_twin, own): (Vec<_>, Vec<_>) = snapshot
+        let (of_duplicate, own): (Vec<_>, Vec<_>) = snapshot
             .on_node(&self.namespace, name)
             .filter(|entry| entry.is_expired() && !entry.is_node() && !is_known(entry))
-            .partition(|entry| self.identity.is_from_twin(*entry));
-        // Unlike a deregistration, this lets the twin register them again.
-        for lease_id in of_twin.iter().filter_map(|entry| entry.instance.lease_id()) {
+            .partition(|entry| self.identity.is_from_duplicate(*entry));
+        // Unlike a deregistration, this lets the duplicate register them again.
+        for lease_id in of_duplicate.iter().filter_map(|entry| entry.instance.lease_id()) {
             self.backend.revoke(lease_id).await?;
         }
         let own = Vec::from_iter(

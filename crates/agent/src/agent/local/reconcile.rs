@@ -78,15 +78,19 @@ impl LocalState {
 
     pub(in crate::agent) async fn renew_leases(&self, client: &Client) -> Infallible {
         self.backend.wait_until_loaded().await;
-        let (warnings, twin_warnings) = (Throttle::new(WARNING_INTERVAL), Throttle::new(WARNING_INTERVAL));
+        let (warnings, duplicate_warnings) = (Throttle::new(WARNING_INTERVAL), Throttle::new(WARNING_INTERVAL));
         loop {
             let mut lease_ids = self.filter_map_services(|snapshot, _, _, service, key| {
                 let entry = snapshot.consul_entry(key)?;
-                if service.claim(entry, self.identity.is_from_twin(entry)) == Claim::Waits {
-                    report_waiting(entry, &twin_warnings);
-                    return None;
-                }
-                Some(service.lease_if_owner(entry.instance)?.as_i64())
+                let lease_id = match service.claim(entry, self.duplicate_behind(snapshot, entry)) {
+                    Claim::Shares => entry.instance.lease_id(),
+                    Claim::Waits => {
+                        report_waiting(entry, &duplicate_warnings);
+                        None
+                    }
+                    Claim::Holds | Claim::Exceeds(_) | Claim::Lost => service.lease_if_owner(entry.instance),
+                };
+                lease_id.map(LeaseId::as_i64)
             });
             lease_ids.extend(self.node_lease().map(LeaseId::as_i64));
             let client = client.with_timeout(client.extend_timeout(RENEW_INTERVAL).min(RENEW_TIMEOUT_MAX));
@@ -107,7 +111,7 @@ impl LocalState {
             self.move_to_current_cluster().await;
             self.update_aliases();
             let outdated = self.filter_map_services(|snapshot, name, host, service, key| {
-                self.plan_service(name, host, service, snapshot.consul_entry(key))?;
+                self.plan_service(snapshot, name, host, service, key)?;
                 Some((name.to_owned(), service.definition.id.clone()))
             });
             let update = |(host, id): (String, String)| async move {
@@ -194,7 +198,7 @@ impl LocalState {
         match self.reconcile_locked(host, id).await {
             Err(error) if let Some(next) = error.next_incarnation() => {
                 let own = self.read_host(host, |host| Some(host?.services.get(id)?.incarnation));
-                // An operator's removal fences the service's own incarnation. A higher one is that of a twin, or of an
+                // An operator's removal fences the service's own incarnation. A higher one is that of a duplicate, or of an
                 // earlier start. A remote caller, however, may have moved to another agent and left from there.
                 if host != self.identity.node().name || own.is_none_or(|own| next - 1 <= own) {
                     return self.forget(host, id).await;
@@ -216,23 +220,25 @@ impl LocalState {
         self.with_host(name, |host| {
             let service = host.services.get(id)?;
             let key = service.definition.key(&self.namespace, name);
-            let action = self.plan_service(name, host, service, snapshot.consul_entry(&key))?;
+            let action = self.plan_service(snapshot, name, host, service, &key)?;
             Some((key, action))
         })
     }
 
     fn plan_service(
         &self,
+        snapshot: &Snapshot,
         name: &str,
         host: &Host,
         service: &LocalService,
-        entry: Option<Entry<'_>>,
+        key: &InstanceKey,
     ) -> Option<Action> {
+        let entry = snapshot.consul_entry(key);
         let destination = Destination {
             namespace: &self.namespace,
             node: &self.identity.node_of(name),
             lingers: name == self.identity.node().name,
-            has_twin: entry.is_some_and(|entry| self.identity.is_from_twin(entry)),
+            duplicate: entry.and_then(|entry| self.duplicate_behind(snapshot, entry)),
         };
         host.plan(service, &destination, entry)
     }

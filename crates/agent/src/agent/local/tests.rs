@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    claim::Claim,
+    claim::{Claim, Duplicate},
     host::{Action, Destination},
     *,
 };
@@ -48,7 +48,7 @@ fn plan(service: &LocalService, record: Option<&Instance>) -> Option<Action> {
             ..Node::default()
         },
         lingers: false,
-        has_twin: false,
+        duplicate: None,
     };
     Host::default().plan(service, &destination, entry)
 }
@@ -112,18 +112,22 @@ async fn pending_probe_keeps_the_record() {
 
 #[tokio::test]
 async fn live_record_of_another_program_is_never_taken() {
-    let (twin, no_twin, live, expired) = (true, false, false, true);
-    for (is_from_twin, is_from_file, is_expired, address, incarnation, expected) in [
-        (twin, false, live, "other", 4, Claim::Waits),
-        (twin, false, live, "other", 5, Claim::Waits),
-        (twin, false, live, "h", 4, Claim::Holds),
-        (twin, false, live, "h", 5, Claim::Exceeds(5)),
-        (twin, false, live, "h", 6, Claim::Waits),
-        (twin, false, expired, "other", 6, Claim::Exceeds(6)),
-        (no_twin, false, live, "other", 4, Claim::Holds),
-        (no_twin, false, expired, "h", 6, Claim::Lost),
-        (no_twin, true, live, "h", 6, Claim::Waits),
-        (no_twin, true, expired, "h", 6, Claim::Exceeds(6)),
+    let [alive, gone, unknown] = [Duplicate::Alive, Duplicate::Gone, Duplicate::Unknown].map(Some);
+    let (live, expired) = (false, true);
+    for (writer, is_from_file, is_expired, address, incarnation, expected) in [
+        (alive, false, live, "other", 4, Claim::Waits),
+        (alive, false, live, "other", 5, Claim::Exceeds(5)),
+        (gone, false, live, "other", 4, Claim::Waits),
+        (alive, false, live, "h", 5, Claim::Shares),
+        (gone, false, live, "h", 5, Claim::Holds),
+        (unknown, false, live, "h", 5, Claim::Exceeds(5)),
+        (unknown, false, live, "h", 4, Claim::Holds),
+        (unknown, false, live, "h", 6, Claim::Waits),
+        (alive, false, expired, "other", 6, Claim::Exceeds(6)),
+        (None, false, live, "other", 4, Claim::Holds),
+        (None, false, expired, "h", 6, Claim::Lost),
+        (None, true, live, "h", 6, Claim::Waits),
+        (None, true, expired, "h", 6, Claim::Exceeds(6)),
     ] {
         let mut service = service(CheckKind::Ttl(Duration::from_secs(60)), CheckStatus::Passing);
         service.is_from_file = is_from_file;
@@ -137,6 +141,6 @@ async fn live_record_of_another_program_is_never_taken() {
             instance: &instance,
             annotation: None,
         };
-        assert_eq!(service.claim(entry, is_from_twin), expected, "{address} {incarnation}");
+        assert_eq!(service.claim(entry, writer), expected, "{address} {incarnation}");
     }
 }

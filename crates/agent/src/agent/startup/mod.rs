@@ -6,8 +6,13 @@ mod listener;
 mod threads;
 mod upgrade;
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc};
+use std::{
+    convert::Infallible,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
+use roster_api::route;
 use roster_api::v1;
 use roster_client::{Client, Options};
 use tokio::runtime::Handle;
@@ -100,6 +105,12 @@ impl Agent {
             return Ok(());
         }
         upgrade::check(upgrade::wait_for_level(client).await)
+    }
+
+    /// Returns the address that the agent has detected before its last stop, if the host still has it.
+    #[must_use]
+    pub fn saved_address(config: &Config) -> Option<IpAddr> {
+        LocalState::saved_address(config).filter(|address| route::is_local(*address))
     }
 
     /// Checks all that a start does, except for the ports, and writes nothing.

@@ -13,7 +13,7 @@ from libraries.support import eventually
 from .lan import http
 
 AN_HOUR_NS = 3600 * 10**9
-TWIN_LOGS = dict.fromkeys(["is also named", "until its id is free"], "the test gives two agents one name")
+CLONE_LOGS = dict.fromkeys(["is also named", "until its id is free"], "the test gives two agents one name")
 REGISTER = "8500/v1/agent/service/register"
 
 
@@ -46,7 +46,7 @@ def test_containers_with_one_address_on_two_hosts_are_both_listed(lan, registry)
 
 
 @pytest.mark.full
-@pytest.mark.expected_logs(TWIN_LOGS)
+@pytest.mark.expected_logs(CLONE_LOGS)
 @pytest.mark.parametrize("copies_data", [False, True])
 def test_clone_waits_for_the_original_and_the_original_for_the_clone(lan, registry, copies_data):
     original, clone = add_host(lan, registry), add_host(lan, registry)
@@ -70,6 +70,30 @@ def test_clone_waits_for_the_original_and_the_original_for_the_clone(lan, regist
     assert registry.serving("web") == clone.addresses
     http(clone, "127.0.0.1:8500/v1/agent/service/deregister/web", {})
     eventually(lambda: registry.serving("web"), original.addresses)
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs(CLONE_LOGS)
+def test_copied_services_neither_disturb_the_original_nor_leave_with_it(lan, registry):
+    original, clone = add_host(lan, registry), add_host(lan, registry)
+    flags = ["--name", "image", "--consul", "127.0.0.1:8500", "--data-dir", "agent"]
+    first = original.start_agent(*flags, "--dns", "127.0.0.1:8600")
+    check = {"TCP": "127.0.0.1:8600", "Interval": "1s"}
+    http(original, f"127.0.0.1:{REGISTER}", {"Name": "db", "Address": "db.example", "Check": check})
+    http(original, f"127.0.0.1:{REGISTER}", {"Name": "web", "Port": 80})
+    eventually(lambda: registry.serving("db"), ["db.example"])
+    registry.cli("update", "db/db:image", "--weight", "7")
+    clone.write("agent/services.json", (original.directory / "agent/services.json").read_text())
+    second = clone.start_agent(*flags)
+    eventually(lambda: "until its id is free" in second.output())
+    http(original, "127.0.0.1:8500/v1/agent/service/deregister/web", {})
+    eventually(lambda: registry.serving("web"), clone.addresses)
+    assert registry.serving("db") == ["db.example"]
+
+    # Only the clone's check fails. Its record keeps the operator's edit, so it has never expired.
+    kill_group(first)
+    eventually(lambda: "check: connection refused" in registry.cli("list", "db"))
+    assert json.loads(registry.cli("list", "db", "-o", "json"))["instances"][0]["weight"] == 7
 
 
 def start_successor(kind, host):
