@@ -124,7 +124,7 @@ impl Drop for Fixture {
 #[tokio::test(flavor = "multi_thread")]
 async fn status_follows_the_check_and_only_changes_are_written() {
     let fixture = Fixture::start().await;
-    fixture.wait_for_record(Status::Starting, None).await;
+    fixture.wait_for_record(Status::Starting, Some("exit 1")).await;
     for (is_healthy, status, reason) in [
         (true, Status::Up, None),
         (false, Status::Down, Some("exit 1")),
