@@ -29,23 +29,32 @@ func (all *nodes) detectAddress(ctx context.Context, shouldRetry func(error) boo
 	if err != nil {
 		return "", newError(unavailable, "cannot detect this host's address: %w", err)
 	}
-	if source.IsLoopback() {
-		var result struct {
-			envelope
-			HostAddresses []string
-		}
-		// After a rejection, the registration gets a more specific one.
-		if err := all.call(ctx, listHostAddresses, &result, shouldRetry); err != nil && ctx.Err() != nil {
-			return "", err
-		}
-		for _, address := range result.HostAddresses {
-			// The node may be in a container, or behind a tunnel.
-			if hostHasAddress(address) {
-				return address, nil
-			}
+	address := source.String()
+	if !source.IsLoopback() {
+		return address, nil
+	}
+	if known := all.hostAddress.Load(); known != nil && hostHasAddress(*known) {
+		return *known, nil
+	}
+	var result struct {
+		envelope
+		HostAddresses []string
+	}
+	if err := all.call(ctx, listHostAddresses, &result, shouldRetry); err != nil && ctx.Err() != nil {
+		return "", err
+	} else if err != nil {
+		// The registration gets a more specific rejection.
+		return address, nil
+	}
+	for _, offered := range result.HostAddresses {
+		// The node may be in a container, or behind a tunnel.
+		if hostHasAddress(offered) {
+			address = offered
+			break
 		}
 	}
-	return source.String(), nil
+	all.hostAddress.Store(&address)
+	return address, nil
 }
 
 // sourceAddress returns the source address for the first node on another host that has a route, or else loopback.

@@ -27,6 +27,7 @@ type nodes struct {
 	known       knownCluster
 	patience    patience
 	workedAt    atomic.Pointer[time.Time]
+	hostAddress atomic.Pointer[string] // Set once a node has been asked for the address of this host.
 	failedOver  chan struct{}
 	learning    sync.Once
 

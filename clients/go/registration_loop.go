@@ -79,6 +79,9 @@ func (r *Registration) nextAddress(ctx context.Context, current string, interval
 		if current != "" && hostHasAddress(current) {
 			continue
 		}
+		if current != "" {
+			r.client.nodes.hostAddress.Store(nil)
+		}
 		address, err := r.client.nodes.detectAddress(ctx, r.shouldRetry)
 		// While the network is down, only a node on this host has a route.
 		if err == nil && address != current && (current == "" || !net.ParseIP(address).IsLoopback()) {

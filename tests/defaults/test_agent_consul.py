@@ -8,7 +8,7 @@ from libraries.names import holds_for
 from libraries.support import eventually
 from programs.consul_support import Api
 from prove.cluster import child_env
-from prove.logs import REJECTED_CALL_LOGS
+from prove.logs import REJECTED_CALL_LOGS, SAME_NAME_LOGS
 from prove.ports import free_port
 
 NARROW_TOKEN_LOGS = ("cannot renew", "cannot update an instance")
@@ -104,7 +104,7 @@ def test_agent_restarts_with_a_narrower_token(harness, cluster, tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.expected_logs({"another agent is named host1": "two agents have that name"})
+@pytest.mark.expected_logs(SAME_NAME_LOGS)
 def test_agents_with_one_name_stop_replacing_each_other(harness, cluster):
     agents = [Agent(harness, cluster.endpoints, "--address", f"10.0.0.{number}").start() for number in (1, 2)]
     eventually(lambda: any("pass --name" in agent.process.output() for agent in agents))

@@ -54,7 +54,7 @@ def test_open_cluster_with_a_company_ca_is_upgraded(harness, tmp_path):
         assert not first.is_ready()
         # The other nodes serve the callers that the first one turns away.
         for number in range(5):
-            site.cli("register", f"web/{number}", "--address", ADDRESS, "--port", "80", "--permanent")
+            site.cli("register", f"web/{number}", "--address", ADDRESS, "--port", f"8{number}", "--permanent")
         assert "may do everything" in first.admin("auth", "status").stdout
 
         site.variables["ROSTER_TOKEN"] = site.cli("auth", "token", "create", "ops", "--admin")

@@ -77,6 +77,7 @@ def addresses(host, service, **variables):
     return [it["address"] for it in json.loads(host.cli("list", service, "-o", "json", **variables))["instances"]]
 
 
+@pytest.mark.expected_logs({"cannot connect to h2:7400": "only the peer port of h2 is public"})
 @pytest.mark.parametrize("kind", ["register", "run", "agent", *KINDS])
 def test_address_follows_the_rule(site, kind):
     found = {}

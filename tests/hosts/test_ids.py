@@ -9,11 +9,11 @@ from clients.mesh import kill_group
 from libraries.drivers import KINDS
 from libraries.moving_host import Namespace
 from libraries.support import eventually
+from prove.logs import SAME_NAME_LOGS
 
 from .lan import http
 
 AN_HOUR_NS = 3600 * 10**9
-CLONE_LOGS = dict.fromkeys(["is also named", "until its id is free"], "the test gives two agents one name")
 REGISTER = "8500/v1/agent/service/register"
 
 
@@ -46,7 +46,7 @@ def test_containers_with_one_address_on_two_hosts_are_both_listed(lan, registry)
 
 
 @pytest.mark.full
-@pytest.mark.expected_logs(CLONE_LOGS)
+@pytest.mark.expected_logs(SAME_NAME_LOGS)
 @pytest.mark.parametrize("copies_data", [False, True])
 def test_clone_waits_for_the_original_and_the_original_for_the_clone(lan, registry, copies_data):
     original, clone = add_host(lan, registry), add_host(lan, registry)
@@ -73,7 +73,7 @@ def test_clone_waits_for_the_original_and_the_original_for_the_clone(lan, regist
 
 
 @pytest.mark.full
-@pytest.mark.expected_logs(CLONE_LOGS)
+@pytest.mark.expected_logs(SAME_NAME_LOGS)
 def test_copied_services_neither_disturb_the_original_nor_leave_with_it(lan, registry):
     original, clone = add_host(lan, registry), add_host(lan, registry)
     flags = ["--name", "image", "--consul", "127.0.0.1:8500", "--data-dir", "agent"]

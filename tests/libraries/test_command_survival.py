@@ -10,6 +10,7 @@ import pytest
 from clients.mesh import kill_group
 from clients.mounted import OUTAGE_LOGS
 from prove.cluster import child_env
+from prove.logs import SAME_NAME_LOGS
 from prove.ports import free_port
 
 from .moving_host import NEW, OLD, moving_host
@@ -90,7 +91,7 @@ def consul(network, path, body=None):
 
 
 @pytest.mark.full
-@pytest.mark.expected_logs(OUTAGE_LOGS)
+@pytest.mark.expected_logs(OUTAGE_LOGS | SAME_NAME_LOGS)
 def test_agent_follows_the_hosts_address(harness, tmp_path):
     (tmp_path / "agent.toml").write_text(AGENT_CONFIG)
     arguments = ["agent", "--config", tmp_path / "agent.toml", "--data-dir", tmp_path / "data"]

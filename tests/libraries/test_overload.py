@@ -79,7 +79,8 @@ def test_client_starts_while_nodes_are_slow(start_driver, slow, request):
     before = slow.calls()
     driver = start_driver(slow.endpoints)
     until_success(lambda: driver.discover("d", service="web"))
-    until_success(lambda: driver.register("r", service="web", port=2, id="b", ttl_ms=20_000))
+    # As on another host than the nodes', the address takes no call.
+    until_success(lambda: driver.register("r", service="web", port=2, id="b", ttl_ms=20_000, address="127.0.0.1"))
     eventually(lambda: driver.ids("d"), ["a", "b"], TIMEOUT_S)
     service.wait_for_renewals("b", 2)
 
@@ -89,6 +90,14 @@ def test_client_starts_while_nodes_are_slow(start_driver, slow, request):
     assert 1 <= calls["List"] - 1 <= ATTEMPTS_MAX + 2 * len(slow.taps), f"one is that of the test: {calls}"
     assert calls["Register"] <= ATTEMPTS_MAX, calls
     assert_few_connections(slow, request)
+
+
+def test_client_beside_slow_nodes_asks_for_its_address_once(start_driver, slow):
+    """The question and the registration together take longer than the caller waits."""
+    slow.delay(DELAY_S)
+    driver = start_driver(slow.endpoints)
+    until_success(lambda: driver.discover("d", service="web"))
+    assert until_success(lambda: driver.register("r", service="web", port=2, ttl_ms=20_000)) == {"id": "127.0.0.1:2"}
 
 
 def test_running_client_keeps_its_lease_list_and_connections(start_driver, slow, request):

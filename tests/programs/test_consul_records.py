@@ -142,8 +142,9 @@ def test_datacenter_and_node_meta_can_be_set(harness, cluster, api):
 
 
 def test_loop_of_cnames_ends(api):
-    api.register("loop", Address="loop.service.consul")
-    assert api.resolve("loop.service.consul") == ["loop.service.consul."]
+    api.register("loop", Address="back.service.consul")
+    api.register("back", Address="loop.service.consul")
+    assert api.resolve("loop.service.consul") == ["back.service.consul.", "loop.service.consul."]
 
 
 @pytest.mark.parametrize(

@@ -77,6 +77,8 @@ EVICTION_LOGS = {EVICTION_MESSAGE: "the check doesn't read its responses"}
 REMOVAL_LOGS = {"this node was removed from its cluster": "the check removes a running node"}
 # For the tests that cut a datacenter off, or stop it.
 STALE_REMOTE_LOGS = {"alarm raised kind=REMOTE_STALE": "the test makes another datacenter unavailable"}
+# For the tests with a clone, or with an agent that restarts at another address.
+SAME_NAME_LOGS = dict.fromkeys(["is also named", "until its id is free"], "an agent's name is at two addresses")
 # For the tests in which an agent reaches another cluster, or a restored one.
 REPLACED_CLUSTER_LOGS = {"the cluster has been replaced": "the test gives an agent another cluster"}
 

@@ -17,6 +17,8 @@ from prove.runner import REPO_ROOT
 pytestmark = pytest.mark.full
 
 PYTHON_PAGES = ("clients/python/README.md", "docs/use/python.md")
+# The changelog has this step. The old method returned loopback on a node's host.
+UPGRADE_STEP = ("client.endpoints().local_address()", "client.local_address()")
 
 
 @pytest.fixture(scope="module")
@@ -97,4 +99,5 @@ def test_other_examples_are_among_the_tested_ones(release):
     released = other_examples(release)
     tested = set(other_examples(REPO_ROOT).values())
     assert "crates/client/examples/hello.rs" in released
-    assert [name for name, code in released.items() if code not in tested] == []
+    upgraded = {name: code.replace(*UPGRADE_STEP) for name, code in released.items()}
+    assert [name for name, code in upgraded.items() if code not in tested] == []

@@ -22,6 +22,8 @@ async def host_address(nodes: Nodes, source: str, on_error: Callable[[Error], No
     """Returns the address under which other hosts reach this one. Waits for a node if `source` is loopback."""
     if not ip_address(source).is_loopback:
         return source
+    if nodes.host_address and _is_local(nodes.host_address):
+        return nodes.host_address
     request = pb.ListMembersRequest(local=True, with_host_addresses=True)
     try:
         response = await nodes.call(LIST_MEMBERS, request, on_error)
@@ -29,7 +31,8 @@ async def host_address(nodes: Nodes, source: str, on_error: Callable[[Error], No
         # The registration gets a more specific rejection.
         return source
     # The node may be in a container, or behind a tunnel.
-    return next(filter(_is_local, response.host_addresses), source)
+    address = nodes.host_address = next(filter(_is_local, response.host_addresses), source)
+    return address
 
 
 async def wait_for_new_address(nodes: Nodes, address: str, interval_s: float) -> str:
@@ -37,6 +40,7 @@ async def wait_for_new_address(nodes: Nodes, address: str, interval_s: float) ->
     while True:
         await asyncio.sleep(interval_s)
         if not _is_local(address):
+            nodes.host_address = None
             with suppress(UnavailableError):
                 # While the network is down, only a node on this host has a route.
                 detected = await host_address(nodes, await source_address(nodes))

@@ -36,6 +36,8 @@ class Nodes:
         self._failed_over = asyncio.Event()
         self.current = jitter.choice(self._nodes)
         self.patience = Patience()
+        # The address of this host, if a node has been asked for it.
+        self.host_address: str | None = None
         # The last time at which a write, a renewal or OVERLOADED showed that the cluster works.
         self.working_at = -math.inf
         self._prefetch_names()
