@@ -54,6 +54,11 @@ pub(super) trait Source: CopyHost {
         false
     }
 
+    /// Returns true if the source has reached `revision`, although the revision of its snapshot is lower.
+    async fn has_reached(&self, _revision: i64) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
     /// Returns the changes up to `revision` that a snapshot at that revision doesn't show.
     async fn lost_history(&self, _revision: i64) -> Result<Vec<GapRange>, Failure> {
         Ok(Vec::new())

@@ -52,6 +52,15 @@ fn remove_rejected_metadata(service: &mut Value) -> Vec<String> {
     removed
 }
 
+/// Returns a registration without `Port`, if it has `Ports`.
+fn without_default_port(registration: &str) -> Option<String> {
+    let mut body: Value = serde_json::from_str(registration).ok()?;
+    let service = body["Service"].as_object_mut()?;
+    service.get("Ports")?.get(0)?;
+    service.remove("Port");
+    Some(body.to_string())
+}
+
 impl Consul {
     async fn deregister(&self, body: Value) -> Result<(), Failure> {
         self.http
@@ -109,10 +118,13 @@ impl CopyHost for Consul {
     }
 
     async fn put_copy(&self, _id: ImportId, _name: &str, content: &str) -> Result<bool, Failure> {
-        self.http
-            .write(Method::PUT, "/v1/catalog/register", content)
-            .await
-            .map(|()| true)
+        let register = async |body: &str| self.http.write(Method::PUT, "/v1/catalog/register", body).await;
+        match (register(content).await, without_default_port(content)) {
+            // Consul refuses `Port` beside `Ports` since 1.22, and ignores `Ports` before.
+            (Err(_), Some(body)) => register(&body).await?,
+            (result, _) => result?,
+        }
+        Ok(true)
     }
 
     async fn remove_copy(&self, _id: ImportId, name: &str) -> Result<(), Failure> {

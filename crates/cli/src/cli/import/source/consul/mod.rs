@@ -231,6 +231,13 @@ impl Source for Consul {
         Ok(snapshot)
     }
 
+    /// The index of a prefix falls when Consul forgets a deletion. A missing key has the index of the whole store.
+    async fn has_reached(&self, revision: i64) -> Result<bool, Failure> {
+        let path = self.keys_path.replace('?', ".roster-import-probe?");
+        let (IgnoredAny, index) = self.get(&path).await?;
+        Ok(index >= revision)
+    }
+
     fn can_hold(&self, key: &[u8]) -> bool {
         !key.starts_with(b"/")
     }
