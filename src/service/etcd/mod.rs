@@ -60,11 +60,11 @@ use crate::{
     },
 };
 
-/// The etcd version that nodes report. From this version on, Kubernetes relies on the response to a progress request
-/// coming after all events up to its revision.
-pub(crate) const VERSION: &str = "3.5.13";
+/// The etcd version that nodes report. kubeadm refuses one below 3.5.24, and etcd's client 3.7 one below 3.6, if it is
+/// told to check. Kubernetes then relies on the response to a progress request coming after all events up to its revision.
+pub(crate) const VERSION: &str = "3.6.5";
 /// The version of an etcd cluster whose members run [`VERSION`].
-pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
+pub(crate) const CLUSTER_VERSION: &str = "3.6.0";
 /// The descriptor set of all services in this module.
 pub(crate) const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd/descriptors.bin"));
 /// The maximum number of instances to process inline. Requests that cover more instances are processed off the async

@@ -62,7 +62,7 @@ def etcdctl_finds_all_members(harness):
     expected = {cluster[name].client_address: (id, ids[cluster.leader().name]) for name, id in ids.items()}
     assert_equal(actual, expected, "member and leader by endpoint")
     assert_equal(etcdctl(address, "endpoint", "health", "--cluster").count("is healthy"), 3, "healthy endpoints")
-    assert_equal(etcdctl(address, "endpoint", "status", "--cluster").count("3.5.13"), 3, "statuses by URL")
+    assert_equal(etcdctl(address, "endpoint", "status", "--cluster").count("3.6.5"), 3, "statuses by URL")
 
 
 @check("etcdctl-second-port")
