@@ -13,6 +13,8 @@ use clap::{Args, Subcommand};
 use roster_api::limits::{TTL_MAX_MS, TTL_MIN_MS};
 use roster_cli::cli::{failure::Failure, session::Session, values::parse_nonzero_duration};
 
+use crate::model::Namespace;
+
 /// The maximum length of a DNS label, and so of a Kubernetes namespace.
 const LABEL_MAX_BYTES: usize = 63;
 
@@ -35,10 +37,11 @@ pub(super) struct KubernetesArgs {
     /// Name of the Kubernetes cluster; each cluster that feeds Roster needs its own
     #[arg(long, value_name = "NAME", value_parser = parse_label)]
     cluster: String,
-    /// Kubernetes namespace to read; may be repeated [default: all]
-    #[arg(long = "from-namespace", value_name = "NAME", value_delimiter = ',', value_parser = parse_label)]
-    from_namespaces: Vec<String>,
-    /// Time after which the instances expire if no replica of the sync runs, 1s to 24h
+    /// Kubernetes namespace to read, and the Roster namespace to write it to, which is otherwise --namespace; may be
+    /// repeated [default: all]
+    #[arg(long = "from-namespace", value_name = "NAME[=TARGET]", value_delimiter = ',', value_parser = parse_mapping)]
+    from_namespaces: Vec<(String, Option<Namespace>)>,
+    /// Time after which the instances expire if no replica of the sync follows Kubernetes, 1s to 24h
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_ttl)]
     ttl: Duration,
     /// File that names the API server [default: KUBECONFIG, ~/.kube/config, or the Pod's service account]
@@ -70,6 +73,17 @@ fn parse_label(text: &str) -> Result<String, String> {
         ));
     }
     Ok(text.into())
+}
+
+fn parse_mapping(text: &str) -> Result<(String, Option<Namespace>), String> {
+    let (name, target) = text
+        .split_once('=')
+        .map_or((text, None), |(name, target)| (name, Some(target)));
+    let target = target.map(Namespace::parse).transpose();
+    Ok((
+        parse_label(name)?,
+        target.map_err(|error| format!("the target {error}"))?,
+    ))
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -121,14 +135,15 @@ mod kubernetes {
         args.from_namespaces.dedup();
         let config = Config {
             cluster: args.cluster,
-            from_namespaces: args.from_namespaces,
+            from_namespace: None,
             namespace: namespace.unwrap_or_default(),
             ttl: args.ttl,
             kubeconfig: args.kubeconfig,
             context: args.context,
         };
+        let scopes = scopes(config, &args.from_namespaces)?;
         if args.dry_run {
-            let report = sync::dry_run(&config, &session.client).await.map_err(to_failure)?;
+            let report = sync::dry_run(&scopes, &session.client).await.map_err(to_failure)?;
             return print_dry_run(&report, &mut session.output);
         }
         let listener = args.http_addr.map(listen).transpose();
@@ -138,12 +153,34 @@ mod kubernetes {
         telemetry::abort_on_panic();
         let mut signals = Signals::interrupts()?;
         let result = tokio::select! {
-            Err(error) = sync::run(&config, &session.client, listener) => Err(to_failure(error)),
+            Err(error) = sync::run(&scopes, &session.client, listener) => Err(to_failure(error)),
             _ = signals.next() => Ok(()),
         };
         tracing::info!("stopped");
         telemetry::flush();
         result
+    }
+
+    /// Returns one configuration for each namespace. Their loops don't see each other, so each merger must be spelled out.
+    fn scopes(config: Config, mappings: &[(String, Option<Namespace>)]) -> Result<Vec<Config>, Failure> {
+        if mappings.is_empty() {
+            return Ok(vec![config]);
+        }
+        let scope = |(name, target): &(String, Option<Namespace>)| Config {
+            from_namespace: Some(name.clone()),
+            namespace: target.as_ref().unwrap_or(&config.namespace).clone(),
+            ..config.clone()
+        };
+        let scopes = Vec::from_iter(mappings.iter().map(scope));
+        let is_shared = scopes.iter().filter(|it| it.namespace == config.namespace).count() > 1;
+        if let Some((name, _)) = mappings.iter().find(|(_, target)| is_shared && target.is_none()) {
+            return Err(Failure::Usage(format!(
+                "--from-namespace: the Services of {name} would merge with those of another namespace: write \
+                 {name}={name} to keep them apart, or {name}={} to merge them",
+                config.namespace
+            )));
+        }
+        Ok(scopes)
     }
 
     fn to_failure(error: Error) -> Failure {

@@ -9,7 +9,7 @@ from prove.cluster import child_env, free_port, run_cli
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices"
 LABEL = {"roster/sync": "true"}
-API_OUTAGE_LOGS = {"keeping the instances, and trying again": "the test stops the API server"}
+API_OUTAGE_LOGS = {"keeping the instances for the TTL": "the test stops the API server"}
 ROSTER_OUTAGE_LOGS = dict.fromkeys(
     ["cannot watch Roster", "cannot write to Roster", "cannot renew a lease"], "the test stops a node"
 )

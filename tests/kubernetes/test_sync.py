@@ -77,13 +77,13 @@ def test_endpoints_become_instances_with_tls_and_a_node_down(harness, api):
     assert sync.process.wait(30) == 0
 
 
-@pytest.mark.expected_logs(API_OUTAGE_LOGS | {"service lost": "the test stops the sync for good"})
+@pytest.mark.expected_logs(API_OUTAGE_LOGS | {"service lost": "the test stops the API server for good"})
 def test_only_a_complete_list_or_the_ttl_removes(harness, api):
     cluster = harness.new_cluster("single", size=1).start()
     web = Service(cluster, "web")
     create_service(api, "web")
     put_slice(api, "web", [endpoint("a", "10.0.0.1"), endpoint("b", "10.0.0.2")])
-    sync = Sync(harness, api, cluster, "--ttl=15s").start()
+    sync = Sync(harness, api, cluster, "--ttl=60s").start()
     eventually(web.statuses, {A: "UP", B: "UP"})
     before = web.records()
 
@@ -92,7 +92,7 @@ def test_only_a_complete_list_or_the_ttl_removes(harness, api):
     api.server.kill()
     assert "cannot read from Kubernetes" in sync.dry_run().stderr
     sync.start()
-    web.wait_for_renewals(A, 2)
+    eventually(lambda: "keeping the instances" in sync.process.output())
     assert "doesn't follow Kubernetes" in sync.get("/readyz")[1]
     assert web.records() == before
     api.start_api_server()
@@ -106,8 +106,9 @@ def test_only_a_complete_list_or_the_ttl_removes(harness, api):
     eventually(lambda: (sync.is_ready(), web.statuses()), (True, {A: "UP", C: "UP"}))
     assert web.records()[A] == before[A]
 
-    sync.process.kill()
-    eventually(web.records, {})
+    api.server.kill()
+    eventually(web.records, {}, 120)
+    assert sync.process.alive
     assert json.loads(cluster.cli("services", "--lost", "-o", "json"))["services"][0]["service"] == "web"
 
 
@@ -164,7 +165,7 @@ def test_lost_grant_or_role_does_not_stop_the_rest(harness, api):
     config["users"][0]["user"]["as"] = "sync"
     api.kubeconfig.write_text(json.dumps(config))
     token = cluster.create_token("web", "--read", "*", "--write", "web")
-    sync = Sync(harness, api, cluster, "--from-namespace=default,gone", token=token).start()
+    sync = Sync(harness, api, cluster, "--from-namespace=default=default,gone=default", token=token).start()
     put_slice(api, "web", [endpoint("b", "10.0.0.2")])
     eventually(web.statuses, {B: "UP"})
     eventually(lambda: 'in the namespace "gone"' in sync.process.output())

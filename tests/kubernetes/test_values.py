@@ -18,6 +18,7 @@ pytestmark = pytest.mark.full
 CHART = REPO_ROOT / "cluster/helm/roster"
 REMOTE = {"name": "west", "endpoints": ["west:7400"]}
 AGENTS = {"enabled": True, "tokenSecret": "a", "tlsSecret": "b", "dnsAllow": ["web"]}
+SYNC = {"enabled": True, "cluster": "east", "tokenSecret": "a"}
 
 
 def render(values):
@@ -36,6 +37,7 @@ def render(values):
         ({"remotes": [REMOTE]}, "caSecret is missing"),
         ({"datacenter": "any"}, "/datacenter"),
         ({"voters": {"count": 2}}, "/voters/count"),
+        ({"sync": SYNC | {"fromNamespaces": ["a=b", "c"]}}, "as in c=c"),
         ({"replicas": {"count": 14}}, "at most 16"),
         ({"tls": {}}, "set either tls.secret"),
         ({"insecure": True}, "set either tls.secret"),
@@ -125,3 +127,14 @@ def test_all_pods_can_listen_on_ipv6():
 def test_limits_may_equal_the_requests():
     result = render({"voters": {"resources": {"limits": {"cpu": 0.5, "memory": "0.5Gi"}}}})
     assert result.returncode == 0, result.stderr
+
+
+def test_sync_gets_a_role_in_each_mapped_namespace():
+    output = render({"sync": SYNC | {"fromNamespaces": ["prod=default", "staging=test"]}}).stdout
+    assert "--from-namespace=staging=test" in output and output.count('namespace: "staging"') == 2
+
+
+def test_no_volume_or_frozen_node_holds_up_a_host():
+    output = render({"tls": {}, "insecure": True, "sync": SYNC | {"tokenSecret": ""}}).stdout
+    assert output.count("emptyDir: ") == output.count('safe-to-evict-local-volumes":"tmp"') == 1
+    assert output.count("terminationGracePeriodSeconds: 30") == 2

@@ -24,7 +24,7 @@ def provide(volume, objects, pod_directory):
     elif host_path := volume.get("hostPath"):
         directory = pod_directory.parent / "host" / host_path["path"].lstrip("/")
     elif "emptyDir" not in volume:
-        sources = volume["projected"]["sources"] if "projected" in volume else [volume]
+        sources = (volume["projected"].get("sources") or []) if "projected" in volume else [volume]
         if not all(project(source, objects, directory) for source in sources):
             return None
     directory.mkdir(parents=True, exist_ok=True)

@@ -93,9 +93,9 @@ sync:
   enabled: false
   cluster: ""  # a name for this Kubernetes cluster; required
   tokenSecret: ""  # with token; required with TLS
-  fromNamespaces: []  # the Kubernetes namespaces to read; by default, all, which needs a ClusterRole
+  fromNamespaces: []  # the namespaces to read, each as KUBERNETES=ROSTER; by default, all, which needs a ClusterRole
   namespace: default  # the Roster namespace to write
-  ttl: 10m  # the time after which the instances expire if no replica of the sync runs
+  ttl: 10m  # the time after which the instances expire if no replica of the sync follows Kubernetes
   endpoints: []  # the nodes of a Roster cluster that runs elsewhere; by default, this release's voters
   count: 2
   resources:

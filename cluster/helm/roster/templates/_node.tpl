@@ -16,11 +16,13 @@
 {{- end }}
 {{- $hasTls := not (empty $root.Values.tls.secret) }}
 {{- $scheme := ternary "HTTPS" "HTTP" $hasTls }}
-{{- $checksum := dict "checksum/config" (include "roster.config" $root | sha256sum) -}}
+{{- $checksum := dict "checksum/config" (include "roster.config" $root | sha256sum) }}
+{{- /* The cluster autoscaler would otherwise keep a host for the sake of an emptyDir. */}}
+{{- $evictable := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "tmp" -}}
 metadata:
   labels: {{- $labels | nindent 4 }}
     roster/member-of: {{ quote $root.Release.Name }}
-  annotations: {{ merge $checksum $root.Values.podAnnotations | toJson }}
+  annotations: {{ merge $checksum $root.Values.podAnnotations $evictable | toJson }}
 spec:
   {{- include "roster.pod" (list $root $nodes) | nindent 2 }}
   {{- if $isVoter }}
@@ -93,9 +95,11 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 5
         failureThreshold: 300
+        terminationGracePeriodSeconds: 30
       livenessProbe:
         httpGet: {path: /livez, port: 7400, scheme: {{ $scheme }}}
         timeoutSeconds: 5
+        terminationGracePeriodSeconds: 30  # A frozen voter would otherwise get the pod's.
       # A voter's replacement is only ready once it votes, so the disruption budget protects the others.
       readinessProbe:
         httpGet: {path: "/readyz{{ if $isVoter }}?voter{{ end }}", port: 7400, scheme: {{ $scheme }}}

@@ -55,6 +55,6 @@ resources: {{ toJson (last .).resources }}
       - secret: {name: {{ quote . }}, items: [{key: token, path: token}]}
       {{- end }}
   {{- else }}
-  emptyDir: {}
+  projected: {sources: []}  # An emptyDir would keep the cluster autoscaler from removing the host.
   {{- end }}
 {{- end }}

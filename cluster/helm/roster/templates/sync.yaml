@@ -10,7 +10,14 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 {{- /* Releases with the same name may run in several namespaces. */}}
 {{- $roleName := print .Release.Namespace "." $name }}
-{{- range $namespace := $sync.fromNamespaces | default (list "") }}
+{{- $namespaces := list }}
+{{- range $sync.fromNamespaces }}
+  {{- if and (gt (len $sync.fromNamespaces) 1) (not (contains "=" .)) }}
+    {{- fail (printf "sync.fromNamespaces: name the Roster namespace of each, as in %s=%s" . .) }}
+  {{- end }}
+  {{- $namespaces = splitList "=" . | first | append $namespaces }}
+{{- end }}
+{{- range $namespace := uniq $namespaces | default (list "") }}
 {{- $kind := ternary "ClusterRole" "Role" (empty $namespace) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

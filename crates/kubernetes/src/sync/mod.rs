@@ -5,21 +5,26 @@
 //! | module | contents |
 //! |---|---|
 //! | `run` | the main loop |
+//! | `kubeconfig` | finds the API server and the credentials |
 //! | `source` | lists and watches the API server |
 //! | `objects` | the Services and EndpointSlices that `source` has received |
-//! | `translate` | turns those into instances |
+//! | `owners` | keeps Services of different namespaces apart |
+//! | `translate`, `traffic` | turn those into instances |
 //! | `plan` | compares them with the registry, and decides which writes are safe |
 //! | `target` | watches and writes the registry |
 //! | `leases` | the leases that hold the instances |
 //! | `monitoring` | metrics and the readiness check |
 
+mod kubeconfig;
 mod leases;
 mod monitoring;
 mod objects;
+mod owners;
 mod plan;
 mod run;
 mod source;
 mod target;
+mod traffic;
 mod translate;
 
 use std::{path::PathBuf, time::Duration};
@@ -31,8 +36,8 @@ use crate::model::Namespace;
 pub struct Config {
     /// The name of the Kubernetes cluster, which tells its instances from those of other clusters.
     pub cluster: String,
-    /// The Kubernetes namespaces to read. Empty means all.
-    pub from_namespaces: Vec<String>,
+    /// The Kubernetes namespace to read, or `None` for all.
+    pub from_namespace: Option<String>,
     /// The Roster namespace to write.
     pub namespace: Namespace,
     pub ttl: Duration,
@@ -59,7 +64,7 @@ impl Config {
     fn for_tests() -> Self {
         Self {
             cluster: "east".into(),
-            from_namespaces: Vec::new(),
+            from_namespace: None,
             namespace: Namespace::default(),
             ttl: Duration::from_secs(60),
             kubeconfig: None,

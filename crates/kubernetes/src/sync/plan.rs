@@ -13,10 +13,12 @@ use std::{
 use roster_api::v1::{self, instance::Status};
 use tokio::time::Instant;
 
-use super::Key;
+use super::{Key, traffic, translate::NAMESPACE_KEY};
 
 /// The time that a write gets to appear in the watch, before it is tried again.
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
+/// The time for which a ready Pod may be in none of its Service's slices, while Kubernetes rewrites one after another.
+const MOVE_TIME: Duration = Duration::from_secs(5);
 /// The time until a refused write is tried again, unless its endpoint changes.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 
@@ -62,14 +64,52 @@ pub(super) struct Plan {
     differences: BTreeSet<Key>,
     disputes: BTreeMap<Key, Dispute>,
     attempts: BTreeMap<Key, Attempt>,
+    /// The desired instances that Kubernetes no longer lists, by service, and the time at which each is given up.
+    missing: BTreeMap<String, BTreeMap<String, Instant>>,
 }
 
 impl Plan {
+    /// Adds the desired instances that are ready, and have been missing from `instances` for only a moment. A Pod that
+    /// stops is terminating first, so it isn't one of them.
+    pub(super) fn add_moving(
+        &mut self,
+        service: &str,
+        instances: &mut BTreeMap<String, v1::Instance>,
+        may_move: bool,
+        now: Instant,
+    ) {
+        let before = self.missing.remove(service).unwrap_or_default();
+        let mut missing = BTreeMap::new();
+        for ((_, id), record) in of_service(&self.desired, service) {
+            let deadline = before.get(id).copied().or(may_move.then_some(now + MOVE_TIME));
+            if let Some(deadline) = deadline.filter(|it| *it > now && record.status() == Status::Up)
+                && !instances.contains_key(id)
+            {
+                instances.insert(id.clone(), record.clone());
+                missing.insert(id.clone(), deadline);
+            }
+        }
+        self.missing
+            .extend((!missing.is_empty()).then(|| (service.into(), missing)));
+    }
+
+    /// Returns the services with a missing instance, each with the time at which it must be translated again.
+    pub(super) fn move_deadlines(&self) -> impl Iterator<Item = (&String, Instant)> {
+        (self.missing.iter()).filter_map(|(service, ids)| Some((service, *ids.values().min()?)))
+    }
+
+    /// Returns the Kubernetes namespaces whose Pods are registered in a service.
+    pub(super) fn namespaces_of(&self, service: &str) -> BTreeSet<String> {
+        let records = of_service(&self.actual, service);
+        records
+            .filter_map(|(_, it)| it.metadata.get(NAMESPACE_KEY).cloned())
+            .collect()
+    }
+
     /// Replaces the desired instances of a service.
     pub(super) fn set_desired(&mut self, service: &str, mut instances: BTreeMap<String, v1::Instance>) {
-        let following = self.desired.range((service.to_owned(), String::new())..);
-        let known = following.map(|(key, _)| key).take_while(|key| key.0 == service);
-        let ids: BTreeSet<_> = known.map(|key| &key.1).chain(instances.keys()).cloned().collect();
+        let known = of_service(&self.desired, service);
+        let ids: BTreeSet<_> = known.map(|(key, _)| &key.1).chain(instances.keys()).cloned().collect();
         for id in ids {
             let record = instances.remove(&id);
             let key = (service.to_owned(), id);
@@ -120,7 +160,9 @@ impl Plan {
     /// Returns true if the registry has the desired record.
     fn compare(&mut self, key: &Key) -> bool {
         let is_equal = match (self.desired.get(key), self.actual.get(key)) {
-            (Some(desired), Some(actual)) => synced_fields(desired) == synced_fields(actual),
+            (Some(desired), Some(actual)) => {
+                synced_fields(desired) == synced_fields(actual) && traffic::agrees(desired, actual)
+            }
             (desired, actual) => desired.is_none() && actual.is_none(),
         };
         if is_equal {
@@ -164,10 +206,7 @@ impl Plan {
         let actual = self.actual.get(key);
         let mut record = self.desired.get(key).cloned();
         if let (Some(record), Some(actual)) = (&mut record, actual) {
-            // Kubernetes has no value for these, so an operator's stay.
-            record.weight = actual.weight;
-            record.tags.clone_from(&actual.tags);
-            record.version.clone_from(&actual.version);
+            traffic::keep_operators(record, actual);
         }
         Write {
             key: key.clone(),
@@ -218,6 +257,14 @@ impl Plan {
     pub(super) fn record(&self, key: &Key) -> Option<&v1::Instance> {
         self.actual.get(key)
     }
+}
+
+fn of_service<'a>(
+    records: &'a BTreeMap<Key, v1::Instance>,
+    service: &'a str,
+) -> impl Iterator<Item = (&'a Key, &'a v1::Instance)> {
+    let following = records.range((service.to_owned(), String::new())..);
+    following.take_while(move |(key, _)| key.0 == service)
 }
 
 fn store(records: &mut BTreeMap<Key, v1::Instance>, key: &Key, record: Option<v1::Instance>) {
@@ -293,6 +340,23 @@ mod tests {
         assert_eq!(replica.write(), None);
         replica.sees_in_roster(Some(Draining), 2);
         assert_eq!(replica.write(), Some((None, 2)));
+    }
+
+    #[test]
+    fn ready_pod_may_be_in_no_slice_for_a_moment() {
+        for (status, may_move, elapsed, expected) in [
+            (Up, true, 4, 1),
+            (Up, true, 5, 0),
+            (Up, false, 0, 0),
+            (Draining, true, 0, 0),
+        ] {
+            let mut replica = Replica::in_sync();
+            replica.sees_in_kubernetes(Some(status));
+            let (plan, mut instances) = (&mut replica.plan, BTreeMap::new());
+            plan.add_moving("web", &mut BTreeMap::new(), may_move, replica.now);
+            plan.add_moving("web", &mut instances, false, replica.now + Duration::from_secs(elapsed));
+            assert_eq!((instances.len(), plan.move_deadlines().count()), (expected, expected));
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ use super::{
     Config, Error,
     leases::{self, Leases},
     monitoring::{self, Status},
+    owners::Owners,
     plan::{Outcome, Plan},
     source::{Source, Update},
     target::Target,
@@ -32,24 +33,15 @@ use crate::throttle::Throttle;
 
 /// The time that the watch of Kubernetes gets to end a dispute, before a new list does.
 const DISPUTE_GRACE: Duration = Duration::from_secs(1);
-/// The pause between two lists, for disputes and after errors.
-const LIST_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const CONCURRENT_WRITES: usize = 128;
 /// The number of updates that may be handled at once, so that writes go on during a flood.
 const UPDATES_PER_ROUND: usize = 256;
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Syncs until the future is dropped. Only fails if Roster refuses the first watch, or the configuration is invalid.
-pub async fn run(config: &Config, client: &Client, listener: Option<TcpListener>) -> Result<Infallible, Error> {
-    // Each namespace has a loop of its own, so that one without a Role doesn't stop the others.
-    let only = |namespace: &String| Config {
-        from_namespaces: vec![namespace.clone()],
-        ..config.clone()
-    };
-    let mut scopes: Vec<_> = config.from_namespaces.iter().map(only).collect();
-    if scopes.is_empty() {
-        scopes.push(config.clone());
-    }
+///
+/// Each of `scopes` has a loop of its own, so that a namespace without a Role doesn't stop the others.
+pub async fn run(scopes: &[Config], client: &Client, listener: Option<TcpListener>) -> Result<Infallible, Error> {
     let syncers = try_join_all(scopes.iter().map(|config| Syncer::new(Target { client, config }))).await?;
     let statuses: Vec<_> = syncers.iter().map(|sync| sync.published.subscribe()).collect();
     tokio::select! {
@@ -67,7 +59,15 @@ pub struct DryRun {
     pub problems: Vec<String>,
 }
 
-pub async fn dry_run(config: &Config, client: &Client) -> Result<DryRun, Error> {
+pub async fn dry_run(scopes: &[Config], client: &Client) -> Result<DryRun, Error> {
+    let mut report = DryRun::default();
+    for config in scopes {
+        preview(config, client, &mut report).await?;
+    }
+    Ok(report)
+}
+
+async fn preview(config: &Config, client: &Client, report: &mut DryRun) -> Result<(), Error> {
     let mut sync = Syncer::new(Target { client, config }).await?;
     sync.plan.reset_actual(sync.target.list().await?, Instant::now());
     sync.start_list();
@@ -75,7 +75,6 @@ pub async fn dry_run(config: &Config, client: &Client) -> Result<DryRun, Error> 
         return Err(error);
     }
     sync.on_listed();
-    let mut report = DryRun::default();
     for write in sync.plan.writes(Instant::now()) {
         match (write.record, sync.plan.record(&write.key)) {
             (Some(record), None) => report.added.push(record),
@@ -83,13 +82,14 @@ pub async fn dry_run(config: &Config, client: &Client) -> Result<DryRun, Error> 
             (None, record) => report.removed.extend(record.cloned()),
         }
     }
-    report.problems = sync.problems.into_values().flatten().collect();
-    Ok(report)
+    report.problems.extend(sync.problems.into_values().flatten());
+    Ok(())
 }
 
 struct Syncer<'a> {
     target: Target<'a>,
     source: Source,
+    owners: Owners,
     plan: Plan,
     /// The problems of each Roster service that Kubernetes calls for. Most sets are empty.
     problems: BTreeMap<String, BTreeSet<String>>,
@@ -108,6 +108,7 @@ impl<'a> Syncer<'a> {
         Ok(Self {
             target,
             source: Source::new(target.config).await?,
+            owners: Owners::default(),
             plan: Plan::default(),
             problems: BTreeMap::new(),
             listed_at: None,
@@ -131,6 +132,13 @@ impl<'a> Syncer<'a> {
     async fn run(mut self) -> Result<Infallible, Error> {
         let mut events = pin!(self.target.watch());
         loop {
+            let overdue = self
+                .plan
+                .move_deadlines()
+                .filter(|(_, deadline)| *deadline <= Instant::now());
+            for service in Vec::from_iter(overdue.map(|(service, _)| service.clone())) {
+                self.translate(service);
+            }
             let has_more_writes = self.write().await;
             let now = Instant::now();
             if self.next_list().is_some_and(|time| time <= now) {
@@ -140,6 +148,7 @@ impl<'a> Syncer<'a> {
                 has_more_writes.then_some(now),
                 self.plan.next_retry(now),
                 self.next_list(),
+                self.plan.move_deadlines().map(|(_, deadline)| deadline).min(),
             ];
             let wake_at = wake_times.into_iter().flatten().min();
             self.publish();
@@ -221,7 +230,7 @@ impl<'a> Syncer<'a> {
 
     /// Returns the time at which a new list is needed.
     fn next_list(&self) -> Option<Instant> {
-        let earliest = self.listed_at.filter(|_| !self.source.is_listing())? + LIST_INTERVAL_MIN;
+        let earliest = self.listed_at.filter(|_| !self.source.is_listing())? + self.source.list_interval;
         if !self.status.follows_kubernetes {
             return Some(earliest);
         }
@@ -244,7 +253,7 @@ impl<'a> Syncer<'a> {
                 Some(Update::Failed(error)) => {
                     self.status.follows_kubernetes = false;
                     if self.kubernetes_warnings.allow() {
-                        tracing::warn!(target: "roster::sync", %error, "keeping the instances, and trying again");
+                        tracing::warn!(target: "roster::sync", %error, "keeping the instances for the TTL, and trying again");
                     }
                 }
                 None => break,
@@ -266,21 +275,34 @@ impl<'a> Syncer<'a> {
     }
 
     fn translate(&mut self, service: String) {
-        let sources = self.source.objects.sources(&service);
-        let Translation { instances, problems } = translate(self.target.config, &service, &sources);
+        let mut sources = self.source.objects.sources(&service);
+        let has_sources = !sources.is_empty();
+        let conflicts = self
+            .owners
+            .admit(&service, &mut sources, || self.plan.namespaces_of(&service));
+        let Translation {
+            mut instances,
+            mut problems,
+        } = translate(self.target.config, &service, &sources);
+        problems.extend(conflicts);
+        let may_move = sources.iter().any(|(_, slices)| slices.len() > 1);
+        self.plan.add_moving(&service, &mut instances, may_move, Instant::now());
         self.plan.set_desired(&service, instances);
         for problem in problems.difference(&self.problems.remove(&service).unwrap_or_default()) {
             tracing::warn!(target: "roster::sync", problem, "cannot sync all of a Service");
         }
-        if !sources.is_empty() {
+        if has_sources {
             self.problems.insert(service, problems);
         }
     }
 
     fn publish(&mut self) {
-        if std::mem::take(&mut self.has_new_lease) {
-            // This also drops the leases that no longer hold an instance.
-            self.leases.send_replace(leases::leases_of(self.plan.registered()));
+        let follows = self.status.follows_kubernetes;
+        if std::mem::take(&mut self.has_new_lease) || follows != self.published.borrow().follows_kubernetes {
+            // This also drops the leases that no longer hold an instance. Without Kubernetes, nobody knows that the Pods
+            // still run, so they only stay for the TTL.
+            self.leases
+                .send_replace(leases::leases_of(self.plan.registered().filter(|_| follows)));
         }
         self.status.instances = self.plan.registered().len();
         self.status.differences = self.plan.difference_count();

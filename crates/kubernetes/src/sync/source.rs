@@ -6,9 +6,11 @@
 use std::{collections::BTreeSet, error::Error as StdError, fmt::Debug, iter, mem, time::Duration};
 
 use futures_util::{
-    StreamExt as _, TryStreamExt as _,
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    future::{self, BoxFuture},
     stream::{BoxStream, SelectAll},
 };
+use http::StatusCode;
 use k8s_openapi::{
     NamespaceResourceScope,
     api::{core::v1::Service, discovery::v1::EndpointSlice},
@@ -16,22 +18,21 @@ use k8s_openapi::{
 };
 use kube::{
     Api, Client, Resource,
-    config::{KubeConfigOptions, Kubeconfig},
+    core::Status,
     runtime::watcher::{self, Event, watcher},
 };
 
 use super::{
     Config, Error,
+    kubeconfig::{WATCH_SECONDS, connect},
     objects::{Object, Objects},
 };
 
 /// The label of the Services to sync. Kubernetes copies it to their slices.
 pub(super) const SYNC_LABEL: &str = "roster/sync";
-/// The API server ends each watch after this time, and the client resumes it.
-const WATCH_SECONDS: u32 = 30;
-/// A connection that stays silent for longer than a watch is broken.
-const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 3);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two lists, for disputes and after errors.
+const LIST_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const LIST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 enum Message {
     Put(Object),
@@ -51,48 +52,65 @@ pub(super) enum Update {
 }
 
 pub(super) struct Source {
-    client: Client,
-    namespaces: Vec<String>,
+    config: Config,
+    /// `None` after an error, which expired credentials may have caused.
+    client: Option<Client>,
+    /// The client of a list whose watches aren't open yet.
+    connecting: Option<BoxFuture<'static, Result<Client, Error>>>,
     watches: SelectAll<Messages>,
     /// The number of watches whose list isn't complete, and the objects so far.
     listing: Option<(usize, Objects)>,
+    /// The least time between the starts of two lists.
+    pub(super) list_interval: Duration,
     pub(super) objects: Objects,
 }
 
 impl Source {
     pub(super) async fn new(config: &Config) -> Result<Self, Error> {
-        let client = connect(config).await;
         Ok(Self {
-            client: client.map_err(|error| Error::Kubeconfig(error.to_string()))?,
-            namespaces: config.from_namespaces.clone(),
+            config: config.clone(),
+            client: Some(connect(config.clone()).await?),
+            connecting: None,
             watches: SelectAll::new(),
             listing: None,
+            list_interval: LIST_INTERVAL_MIN,
             objects: Objects::default(),
         })
     }
 
     /// Starts over. The list reflects every change that Kubernetes has made before this call.
     pub(super) fn list(&mut self) {
-        let services = self.watch::<Service>(Object::Service);
-        let slices = self.watch::<EndpointSlice>(Object::Slice);
-        self.watches = services.into_iter().chain(slices).collect();
-        self.listing = Some((self.watches.len(), Objects::default()));
+        self.watches.clear();
+        self.listing = Some((0, Objects::default()));
+        self.connecting = Some(match self.client.clone() {
+            Some(client) => future::ok(client).boxed(),
+            None => connect(self.config.clone()).boxed(),
+        });
+    }
+
+    fn open_watches(&mut self, client: Client) {
+        let watches = [
+            self.watch::<Service>(&client, Object::Service),
+            self.watch::<EndpointSlice>(&client, Object::Slice),
+        ];
+        self.listing = Some((watches.len(), Objects::default()));
+        self.watches = watches.into_iter().collect();
+        self.client = Some(client);
     }
 
     pub(super) fn is_listing(&self) -> bool {
         self.listing.is_some()
     }
 
-    fn watch<K>(&self, wrap: fn(Box<K>) -> Object) -> Vec<Messages>
+    fn watch<K>(&self, client: &Client, wrap: fn(Box<K>) -> Object) -> Messages
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned + Send,
         K: 'static,
     {
-        let namespaced = |namespace: &String| Api::namespaced(self.client.clone(), namespace);
-        let mut apis: Vec<Api<K>> = self.namespaces.iter().map(namespaced).collect();
-        if apis.is_empty() {
-            apis.push(Api::all(self.client.clone()));
-        }
+        let api: Api<K> = match &self.config.from_namespace {
+            Some(namespace) => Api::namespaced(client.clone(), namespace),
+            None => Api::all(client.clone()),
+        };
         let config = watcher::Config::default()
             .labels(&format!("{SYNC_LABEL}=true"))
             .timeout(WATCH_SECONDS);
@@ -104,15 +122,22 @@ impl Source {
                 Event::Init => None,
             })
         };
-        let open = |api| watcher(api, config.clone()).try_filter_map(to_message).boxed();
-        apis.into_iter().map(open).collect()
+        watcher(api, config).try_filter_map(to_message).boxed()
     }
 
     /// Waits for the next update. Cancel-safe.
     pub(super) async fn next(&mut self) -> Update {
+        if let Some(connecting) = &mut self.connecting {
+            let result = connecting.await;
+            (self.connecting, self.listing) = (None, None);
+            match result {
+                Ok(client) => self.open_watches(client),
+                Err(error) => return Update::Failed(error),
+            }
+        }
         loop {
             let Some(result) = self.watches.next().await else {
-                return std::future::pending().await;
+                return future::pending().await;
             };
             match result {
                 Ok(message) => {
@@ -123,6 +148,10 @@ impl Source {
                 Err(error) => {
                     self.watches.clear();
                     self.listing = None;
+                    match status_of(&error).filter(|status| status.code == StatusCode::TOO_MANY_REQUESTS) {
+                        Some(status) => self.list_interval = interval_after_overload(self.list_interval, status),
+                        None => self.client = None,
+                    }
                     return Update::Failed(Error::Kubernetes(describe(&error)));
                 }
             }
@@ -147,34 +176,50 @@ impl Source {
         }
         self.objects = mem::take(objects);
         self.listing = None;
+        self.list_interval = LIST_INTERVAL_MIN;
         Some(Update::Listed)
     }
 }
 
-async fn connect(config: &Config) -> Result<Client, Box<dyn StdError + Send + Sync>> {
-    let options = KubeConfigOptions {
-        context: config.context.clone(),
-        ..KubeConfigOptions::default()
-    };
-    let mut settings = match &config.kubeconfig {
-        Some(path) => kube::Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &options).await?,
-        None if options.context.is_some() => kube::Config::from_kubeconfig(&options).await?,
-        None => kube::Config::infer().await?,
-    };
-    settings.connect_timeout = Some(CONNECT_TIMEOUT);
-    settings.read_timeout = Some(READ_TIMEOUT);
-    // The caller retries, and reports each failure.
-    settings.default_retry = false;
-    Ok(Client::try_from(settings)?)
+fn interval_after_overload(interval: Duration, status: &Status) -> Duration {
+    let wanted = status.details.as_ref().map_or(0, |details| details.retry_after_seconds);
+    (interval * 2)
+        .max(Duration::from_secs(wanted.into()))
+        .min(LIST_INTERVAL_MAX)
+}
+
+fn status_of(error: &watcher::Error) -> Option<&Status> {
+    match error {
+        watcher::Error::InitialListFailed(kube::Error::Api(status))
+        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
+        | watcher::Error::WatchError(status) => Some(status),
+        _ => None,
+    }
 }
 
 /// Returns the API server's message, or else the innermost cause, which the outer ones only wrap.
 fn describe(error: &watcher::Error) -> String {
-    let mut causes = iter::successors(Some(error as &dyn StdError), |&error| error.source());
-    match error {
-        watcher::Error::InitialListFailed(kube::Error::Api(status))
-        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
-        | watcher::Error::WatchError(status) => status.message.clone(),
-        _ => causes.by_ref().last().map(ToString::to_string).unwrap_or_default(),
+    if let Some(status) = status_of(error) {
+        return status.message.clone();
+    }
+    let causes = iter::successors(Some(error as &dyn StdError), |&error| error.source());
+    causes.last().map(ToString::to_string).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn overload_doubles_the_interval_or_takes_the_servers() {
+        for (before, wanted, after) in [(2, 0, 4), (4, 1, 8), (2, 9, 9), (40, 0, 60)] {
+            let status = from_value(json!({"code": 429, "details": {"retryAfterSeconds": wanted}})).unwrap();
+            assert_eq!(
+                interval_after_overload(Duration::from_secs(before), &status).as_secs(),
+                after
+            );
+        }
     }
 }

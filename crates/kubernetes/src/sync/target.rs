@@ -44,7 +44,7 @@ impl Target<'_> {
     /// Returns the metadata by which the watch selects the records.
     fn marks(self) -> BTreeMap<String, String> {
         let mut marks = BTreeMap::from([(CLUSTER_KEY.into(), self.config.cluster.clone())]);
-        if let [namespace] = self.config.from_namespaces.as_slice() {
+        if let Some(namespace) = &self.config.from_namespace {
             marks.insert(NAMESPACE_KEY.into(), namespace.clone());
         }
         marks
@@ -72,7 +72,7 @@ impl Target<'_> {
         let (Some(cluster), Some(namespace)) = (parts.next(), parts.next()) else {
             return false;
         };
-        let is_in_scope = config.from_namespaces.is_empty() || config.from_namespaces.iter().any(|it| it == namespace);
+        let is_in_scope = config.from_namespace.as_ref().is_none_or(|it| it == namespace);
         let is_marked = record.metadata.get(CLUSTER_KEY) == Some(&config.cluster);
         let has_own_lease =
             (is_marked && record.lease_id >= CHOSEN_ID_MIN) || record.lease_id == lease_id(config, namespace, &service);

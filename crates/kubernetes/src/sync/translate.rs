@@ -8,11 +8,11 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt as _;
 use roster_api::{
-    limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, PORTS_MAX},
+    limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, PORT_NAME_MAX_BYTES, PORTS_MAX},
     v1::{self, instance::Status},
 };
 
-use super::{Config, objects::NAME_ANNOTATION, source::SYNC_LABEL};
+use super::{Config, objects::NAME_ANNOTATION, source::SYNC_LABEL, traffic};
 use crate::{
     model::ServiceName,
     wire::instance::{spec_from_proto, spec_to_proto},
@@ -26,13 +26,14 @@ const POD_KEY: &str = "k8s-pod";
 const NODE_KEY: &str = "k8s-node";
 /// A Pod's address in the family that its Service doesn't prefer.
 const SECOND_ADDRESS_KEY: &str = "k8s-second-address";
-const OWN_KEYS: [&str; 6] = [
+const OWN_KEYS: [&str; 7] = [
     CLUSTER_KEY,
     NAMESPACE_KEY,
     SERVICE_KEY,
     POD_KEY,
     NODE_KEY,
     SECOND_ADDRESS_KEY,
+    traffic::FIELDS_KEY,
 ];
 
 #[derive(Debug, Default)]
@@ -71,6 +72,10 @@ impl<'a> Listing<'a> {
         self.endpoint.target_ref.as_ref()?.uid.as_deref()
     }
 
+    fn ports(&self) -> impl Iterator<Item = v1::Port> + use<'a> {
+        self.slice.ports.iter().flatten().filter_map(to_port)
+    }
+
     fn status(&self) -> Status {
         let conditions = self.endpoint.conditions.clone().unwrap_or_default();
         // Kubernetes defines an unknown readiness as ready.
@@ -101,11 +106,16 @@ impl Translation {
     fn add(&mut self, mut instance: v1::Instance, problems: &mut BTreeSet<String>) {
         let id = instance.key.as_ref().map(|key| key.id.clone()).unwrap_or_default();
         let ports = std::mem::take(&mut instance.ports);
-        let mut instance = self.instances.get(&id).cloned().unwrap_or(instance);
+        if let Some(earlier) = self.instances.get(&id) {
+            let further = std::mem::replace(&mut instance, earlier.clone());
+            traffic::complete(&mut instance, &further);
+        }
         for port in ports {
-            let is_known = |known: &v1::Port| known == &port || (!port.name.is_empty() && known.name == port.name);
-            if !instance.ports.iter().any(is_known) {
-                instance.ports.push(port);
+            let is_known = |known: &&v1::Port| *known == &port || (!port.name.is_empty() && known.name == port.name);
+            match instance.ports.iter().find(is_known) {
+                None => instance.ports.push(port),
+                Some(known) if known.number == port.number => {}
+                Some(_) => drop(problems.insert(format!("the port {} is left out: another has its name", port.number))),
             }
         }
         if instance.ports.len() > PORTS_MAX {
@@ -133,21 +143,23 @@ fn instances_of(
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     if slices.is_empty() && selector.is_none_or(BTreeMap::is_empty) {
         problems.insert(format!(
-            "it has no selector, and no EndpointSlice with the label {SYNC_LABEL}=true"
+            "it has no selector, so its Endpoints object, or else each EndpointSlice, needs the label {SYNC_LABEL}=true"
         ));
     }
     let namespace = service.namespace().unwrap_or_default();
-    let mut metadata = labels_as_metadata(service, problems);
+    let mut template = traffic::read(service, problems);
+    let metadata = &mut template.metadata;
+    metadata.extend(labels_as_metadata(service, problems));
     metadata.insert(CLUSTER_KEY.into(), config.cluster.clone());
     metadata.insert(NAMESPACE_KEY.into(), namespace.clone());
     metadata.insert(SERVICE_KEY.into(), service.name_any());
-    let instance = |(target, listings): (&str, Vec<Listing<'_>>)| v1::Instance {
+    let instance = |(target, listings): (String, Vec<Listing<'_>>)| v1::Instance {
         key: Some(v1::InstanceKey {
             namespace: config.namespace.to_string(),
             service: name.into(),
             id: format!("{target}.{namespace}.{}", config.cluster),
         }),
-        ..merge(service, listings, metadata.clone())
+        ..merge(service, listings, template.clone())
     };
     group_by_target(slices).into_iter().map(instance).collect()
 }
@@ -172,12 +184,25 @@ fn labels_as_metadata(service: &Service, problems: &mut BTreeSet<String>) -> BTr
 }
 
 /// Groups the endpoints by the name of their Pod, or by their address if they have none.
-fn group_by_target<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<&'a str, Vec<Listing<'a>>> {
+fn group_by_target<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<String, Vec<Listing<'a>>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slice in slices {
         for listing in slice.endpoints.iter().filter_map(|it| Listing::new(slice, it)) {
+            let target = listing.pod().unwrap_or(listing.address);
+            groups.entry(target.to_owned()).or_default().push(listing);
+        }
+    }
+    // One address with two numbers for a port stands for two backends.
+    let has_backends = |_: &String, listings: &mut Vec<Listing<'_>>| {
+        let mut numbers = BTreeMap::new();
+        let mut ports = listings.iter().filter(|it| it.pod().is_none()).flat_map(Listing::ports);
+        ports.any(|port| *numbers.entry(port.name).or_insert(port.number) != port.number)
+    };
+    for (address, listings) in Vec::from_iter(groups.extract_if(.., has_backends)) {
+        for listing in listings {
+            let numbers = Vec::from_iter(BTreeSet::from_iter(listing.ports().map(|port| port.number.to_string())));
             groups
-                .entry(listing.pod().unwrap_or(listing.address))
+                .entry(format!("{address}:{}", numbers.join(":")))
                 .or_default()
                 .push(listing);
         }
@@ -186,7 +211,7 @@ fn group_by_target<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<&'a str, Vec<Li
 }
 
 /// Merges the listings of one Pod, which slices may report at different stages of its life.
-fn merge(service: &Service, mut listings: Vec<Listing<'_>>, mut metadata: BTreeMap<String, String>) -> v1::Instance {
+fn merge(service: &Service, mut listings: Vec<Listing<'_>>, mut template: v1::Instance) -> v1::Instance {
     let spec = service.spec.as_ref();
     // A StatefulSet's new Pod has the name of the one that it replaces. A Pod never stops terminating.
     let terminating = listings.iter().filter(|it| it.status() == Status::Draining);
@@ -206,7 +231,7 @@ fn merge(service: &Service, mut listings: Vec<Listing<'_>>, mut metadata: BTreeM
         (NODE_KEY, first.endpoint.node_name.as_deref()),
         (SECOND_ADDRESS_KEY, second_address.map(|it| it.address)),
     ];
-    metadata.extend(
+    template.metadata.extend(
         optional
             .iter()
             .filter_map(|&(key, value)| Some((key.into(), value?.into()))),
@@ -219,25 +244,31 @@ fn merge(service: &Service, mut listings: Vec<Listing<'_>>, mut metadata: BTreeM
             .iter()
             .position(|it| it.name.as_deref().unwrap_or_default() == port.name)
     };
-    let ports = listings.iter().flat_map(|it| it.slice.ports.iter().flatten());
-    let mut ports: Vec<_> = ports.filter_map(to_port).collect();
+    let mut ports: Vec<_> = listings.iter().flat_map(Listing::ports).collect();
     ports.sort_by_key(|port| position(port).unwrap_or(usize::MAX));
     v1::Instance {
         address: first.address.into(),
         ports,
         zone: first.endpoint.zone.clone().unwrap_or_default(),
-        metadata,
         status: successor.map_or(Status::Draining, |_| first.status()).into(),
-        ..Default::default()
+        ..template
     }
 }
 
 /// Returns `None` for a port without a number, which means all ports.
 fn to_port(port: &EndpointPort) -> Option<v1::Port> {
+    let transport = port.protocol.as_deref().unwrap_or("tcp").to_ascii_lowercase();
+    // Probes and DNS must still recognize UDP.
+    let application = port.app_protocol.as_deref();
+    let protocol = match application.filter(|it| transport == "tcp" && it.len() <= PORT_NAME_MAX_BYTES) {
+        Some("kubernetes.io/h2c" | "h2c") => "http2".into(),
+        Some(name) => name.trim_start_matches("kubernetes.io/").to_ascii_lowercase(),
+        None => transport,
+    };
     Some(v1::Port {
         name: port.name.clone().unwrap_or_default(),
         number: port.port?,
-        protocol: port.protocol.as_deref().unwrap_or("tcp").to_ascii_lowercase(),
+        protocol,
         address: String::new(),
     })
 }
@@ -323,6 +354,24 @@ mod tests {
         assert_eq!(
             (instance.status(), instance.address.as_str()),
             (Status::Down, "10.0.0.2")
+        );
+    }
+
+    #[test]
+    fn address_with_two_numbers_for_a_port_is_two_instances() {
+        let slices = [(5432, "kubernetes.io/h2c"), (5433, "postgresql")].map(|(number, protocol)| {
+            let ports = json!([{"name": "db", "port": number, "appProtocol": protocol}]);
+            from_value(json!({"addressType": "IPv4", "ports": ports, "endpoints": [{"addresses": ["10.0.0.5"]}]}))
+                .unwrap()
+        });
+        let instances = run("web", &json!({}), &slices).instances;
+        assert_eq!(
+            Vec::from_iter(
+                instances
+                    .iter()
+                    .map(|(id, it)| format!("{id} {}", it.ports[0].protocol))
+            ),
+            ["10.0.0.5:5432.shop.east http2", "10.0.0.5:5433.shop.east postgresql"]
         );
     }
 

@@ -1,0 +1,107 @@
+"""The sync lists the Pods that Kubernetes would call, with the credentials that kubectl would use."""
+
+import json
+import sys
+
+import pytest
+
+from libraries.support import Service, eventually
+
+from .control_plane import ControlPlane
+from .sync import API_OUTAGE_LOGS, Sync, create_service, endpoint, put_slice
+
+pytestmark = pytest.mark.full
+
+CONFLICT_LOGS = {"cannot sync all of a Service": "the test has two Services with one name"}
+# Hands out the token in a file, without an expiry.
+PLUGIN = """
+import json, sys
+status = {"token": open(sys.argv[1]).read()}
+print(json.dumps({"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": status}))
+"""
+
+
+@pytest.fixture(scope="module")
+def api(module_harness):
+    api = ControlPlane(module_harness, controllers=None)
+    for name in ("prod", "staging", "canary", "login", "ports"):
+        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
+    return api
+
+
+@pytest.fixture
+def cluster(harness):
+    return harness.new_cluster("single", size=1).start()
+
+
+def add_pod(api, namespace, service, pod="a", **fields):
+    create_service(api, service, namespace, **fields)
+    put_slice(api, service, [endpoint(pod, "10.0.0.1")], namespace=namespace)
+
+
+@pytest.mark.expected_logs(CONFLICT_LOGS)
+def test_namespaces_only_merge_on_request(harness, api, cluster):
+    web = Service(cluster, "web")
+    add_pod(api, "prod", "web")
+    sync = Sync(harness, api, cluster).start()
+    eventually(web.statuses, {"a.prod.east": "UP"})
+    add_pod(api, "staging", "web")
+    eventually(lambda: "Service staging/web: it isn't registered" in sync.process.output())
+    add_pod(api, "staging", "web-next", "b", annotations={"roster/service": "web"})
+    eventually(web.statuses, {"a.prod.east": "UP", "b.staging.east": "UP"})
+
+    mapped = Sync(harness, api, cluster, "--from-namespace=prod,staging=test", name="west").dry_run().stdout
+    assert "add default/web/a.prod.west" in mapped and "add test/web/a.staging.west" in mapped
+    assert "would merge" in Sync(harness, api, cluster, "--from-namespace=prod,staging").dry_run().stderr
+
+
+def test_service_sets_version_tags_and_weight_until_it_stops(harness, api, cluster):
+    shop = Service(cluster, "shop")
+
+    def fields():
+        return [(it.version, list(it.tags), it.weight) for it in shop.records().values()]
+
+    add_pod(api, "canary", "shop")
+    annotations = {"roster/service": "shop", "roster/weight": "5", "roster/tags": "new, canary"}
+    add_pod(api, "canary", "shop-v2", annotations=annotations, selector={"version": "v2"})
+    Sync(harness, api, cluster, "--from-namespace=canary").start()
+    eventually(fields, [("v2", ["canary", "new"], 5)])
+    cluster.cli("update", "shop/a.canary.east", "--weight", "9")
+    eventually(fields, [("v2", ["canary", "new"], 5)])
+    api.call("DELETE", "/api/v1/namespaces/canary/services/shop-v2")
+    eventually(fields, [("", [], 100)])
+
+
+@pytest.mark.expected_logs(API_OUTAGE_LOGS)
+@pytest.mark.parametrize("kind", ["plugin", "file"])
+def test_refused_credentials_are_read_again(harness, api, cluster, tmp_path, kind):
+    token, config = tmp_path / "token", json.loads(api.kubeconfig.read_text())
+    plugin = {"apiVersion": "client.authentication.k8s.io/v1", "command": sys.executable}
+    plugin |= {"args": ["-c", PLUGIN, str(token)], "interactiveMode": "Never"}
+    config["users"][0]["user"] = {"exec": plugin} if kind == "plugin" else {"tokenFile": str(token)}
+    ending = "" if kind == "plugin" else "\r\n"
+    path = api.directory / kind
+    path.write_text(json.dumps(config))
+    token.write_text("expired" + ending)
+    add_pod(api, "login", kind)
+    sync = Sync(harness, api, cluster, "--from-namespace=login")
+    sync.arguments[sync.arguments.index(api.kubeconfig)] = path
+    sync.start()
+    eventually(lambda: "Unauthorized" in sync.process.output())
+    token.write_text(api.token + ending)
+    eventually(Service(cluster, kind).statuses, {"a.login.east": "UP"})
+
+
+def test_pod_that_moves_between_slices_keeps_its_record(harness, api, cluster):
+    db, [a, b, c] = Service(cluster, "db"), [endpoint(pod, "10.0.0.1") for pod in "abc"]
+    create_service(api, "db", "ports")
+    put_slice(api, "db", [a, b], "db-1", "ports")
+    put_slice(api, "db", [], "db-2", "ports")
+    Sync(harness, api, cluster, "--from-namespace=ports").start()
+    eventually(lambda: len(db.records()), 2)
+    before = db.records()["a.ports.east"]
+    put_slice(api, "db", [c], "db-1", "ports")
+    eventually(lambda: "c.ports.east" in db.records())
+    put_slice(api, "db", [a], "db-2", "ports")
+    eventually(lambda: sorted(db.records()), ["a.ports.east", "c.ports.east"])
+    assert db.records()["a.ports.east"] == before
