@@ -139,17 +139,17 @@ def unfinished_handshakes(harness):
     cluster = Authority(harness.new_dir("ca")).secure(harness.new_cluster("handshakes", size=1))
     with closing(cluster.start()), ExitStack() as stack:
         server, address = cluster["n1"], ("127.0.0.1", cluster["n1"].client_port)
-        connections = [stack.enter_context(socket.create_connection(address, timeout=15)) for _ in range(500)]
+        connections = [stack.enter_context(socket.create_connection(address, timeout=25)) for _ in range(500)]
         for connection in connections:
             connection.sendall(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
         started_at = time.monotonic()
         with closing(NodeClient(server.name, server.client_address, server.node.ca, cluster.token)) as node:
-            # The attackers' handshakes time out after 10 s, so this call can't have waited for that.
+            # The attackers' handshakes time out after 20 s, so this call can't have waited for that.
             node.status(timeout=3)
         served_s = time.monotonic() - started_at
         require(all(map(http2.wait_for_close, connections)), "a connection is still open")
         closed_s = time.monotonic() - started_at
-        require(closed_s < 15, f"the connections were closed after {closed_s:.1f} s")
+        require(closed_s < 25, f"the connections were closed after {closed_s:.1f} s")
     return f"another client was served after {served_s * 1000:.0f} ms; all closed after {closed_s:.1f} s"
 
 

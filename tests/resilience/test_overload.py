@@ -136,7 +136,6 @@ def test_fleet_and_leader_outlast_slow_nodes(harness):
     service.wait_for_renewals("0", 3)
 
     assert service.records() == records
-    # A node closes the few connections whose first bytes it hasn't read within 10 s.
     assert len(sockets) <= 3.2 * clients
     assert metric(cluster.leader(), "roster_term") <= term + 1
     assert all(server.alive for server in cluster)

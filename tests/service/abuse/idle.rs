@@ -10,7 +10,7 @@ use super::{
 };
 
 /// The time within which the node must close a connection that sends no data.
-const SILENT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(13);
+const SILENT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(23);
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
@@ -59,7 +59,7 @@ async fn open_silent_connections(target: Target) {
         ConnectionState::Open
     };
     let silent = join_all((0..300).map(|_| run_client(None)));
-    let slow = join_all((0..100).map(|_| run_client(Some(Duration::from_millis(600)))));
+    let slow = join_all((0..100).map(|_| run_client(Some(Duration::from_millis(1100)))));
     let (silent, slow) = tokio::join!(silent, slow);
     let open = |states: &[ConnectionState]| states.iter().filter(|state| **state == ConnectionState::Open).count();
     let still_open = (open(&silent), open(&slow));

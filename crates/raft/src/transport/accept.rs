@@ -36,6 +36,7 @@ use crate::{
     budget::{Budget, Share},
     listen,
     throttle::Throttle,
+    tls::handshake::HANDSHAKE_TIMEOUT,
 };
 
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
@@ -49,7 +50,7 @@ impl Port {
     /// Returns the timeout for a new connection to complete any TLS handshake and send the HTTP/2 preface.
     fn preface_timeout(self) -> Duration {
         match self {
-            Self::Client => Duration::from_secs(10),
+            Self::Client => HANDSHAKE_TIMEOUT,
             Self::Peer => Duration::from_secs(5),
         }
     }

@@ -14,8 +14,9 @@ pub use super::threads::Threads;
 pub const PLAIN_TEXT_REFUSED: &str = "this port requires TLS: use https://";
 /// The first byte of every TLS connection: the type of a handshake record.
 const TLS_FIRST_BYTE: u8 = 0x16;
-/// The limit for a handshake, with its wait for a turn. Giving up on a slow client would waste the work done for it.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit for a handshake, with its wait for a turn. The libraries wait as long. With less, a slow node would close
+/// connections for its own delay, and get the same work again.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum time that a refused connection stays open, so that the client can read the error response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
