@@ -22,8 +22,8 @@ class Sync:
         self.arguments += ["--ca", cluster.client_ca] if cluster.client_ca else []
         self.process = harness.new_process("sync")
 
-    def start(self):
-        env = child_env(ROSTER_ENDPOINTS=self.cluster.endpoints, ROSTER_TOKEN=self.token or "")
+    def start(self, **variables):
+        env = child_env(ROSTER_ENDPOINTS=self.cluster.endpoints, ROSTER_TOKEN=self.token or "", **variables)
         self.process.spawn([self.cluster.binary, *self.arguments, f"--http-addr=127.0.0.1:{self.port}"], env)
         return self
 

@@ -1,7 +1,12 @@
 """The sync lists the Pods that Kubernetes would call, with the credentials that kubectl would use."""
 
 import json
+import shutil
+import socket
 import sys
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -24,7 +29,7 @@ print(json.dumps({"apiVersion": "client.authentication.k8s.io/v1", "kind": "Exec
 @pytest.fixture(scope="module")
 def api(module_harness):
     api = ControlPlane(module_harness, controllers=None)
-    for name in ("prod", "staging", "canary", "login", "ports"):
+    for name in ("prod", "staging", "canary", "login", "ports", "proxy"):
         api.call("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
     return api
 
@@ -32,6 +37,29 @@ def api(module_harness):
 @pytest.fixture
 def cluster(harness):
     return harness.new_cluster("single", size=1).start()
+
+
+@pytest.fixture
+def proxy(api):
+    """An HTTP proxy that connects every tunnel to the API server, and notes the hosts that were asked for."""
+
+    def forward(source, target):
+        with suppress(OSError), source.makefile("rb", 0) as reader, target.makefile("wb", 0) as writer:
+            shutil.copyfileobj(reader, writer)
+
+    class Tunnel(BaseHTTPRequestHandler):
+        def do_CONNECT(self):
+            server.hosts.add(self.path.split(":")[0])
+            with socket.create_connection(("127.0.0.1", api.port)) as upstream:
+                self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+                threading.Thread(target=forward, args=(upstream, self.connection), daemon=True).start()
+                forward(self.connection, upstream)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Tunnel) as server:
+        server.hosts, server.block_on_close = set(), False
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
 
 
 def add_pod(api, namespace, service, pod="a", **fields):
@@ -90,6 +118,30 @@ def test_refused_credentials_are_read_again(harness, api, cluster, tmp_path, kin
     eventually(lambda: "Unauthorized" in sync.process.output())
     token.write_text(api.token + ending)
     eventually(Service(cluster, kind).statuses, {"a.login.east": "UP"})
+
+
+@pytest.mark.parametrize(
+    ("name", "host", "variables", "is_proxied"),
+    [
+        ("variable", "api.test", {"HTTPS_PROXY": "http://{}", "NO_PROXY": "other.test"}, True),
+        ("no-scheme", "api.test", {"https_proxy": "{}"}, True),
+        ("kubeconfig", "127.0.0.1", {}, True),
+        ("loopback", "127.0.0.1", {"HTTPS_PROXY": "http://{}"}, False),
+    ],
+)
+def test_proxy_is_used_as_by_kubectl(harness, api, cluster, proxy, name, host, variables, is_proxied):
+    address, config = f"127.0.0.1:{proxy.server_port}", json.loads(api.kubeconfig.read_text())
+    settings = {"server": f"https://{host}:{api.port}", "tls-server-name": "127.0.0.1"}
+    config["clusters"][0]["cluster"] |= settings | ({} if variables else {"proxy-url": f"http://{address}"})
+    path = api.directory / name
+    path.write_text(json.dumps(config))
+    add_pod(api, "proxy", name)
+    sync = Sync(harness, api, cluster, "--from-namespace=proxy")
+    sync.arguments[sync.arguments.index(api.kubeconfig)] = path
+    unset = dict.fromkeys(("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"), "")
+    sync.start(**unset | {key: value.format(address) for key, value in variables.items()})
+    eventually(Service(cluster, name).statuses, {"a.proxy.east": "UP"})
+    assert proxy.hosts == ({host} if is_proxied else set())
 
 
 def test_pod_that_moves_between_slices_keeps_its_record(harness, api, cluster):

@@ -1,7 +1,9 @@
 //! Finds the API server and the credentials as kubectl does.
 
-use std::{env, error::Error as StdError, path::Path, time::Duration};
+use std::{env, error::Error as StdError, net::IpAddr, path::Path, time::Duration};
 
+use http::Uri;
+use hyper_util::client::proxy::matcher::Matcher;
 use kube::{
     Client,
     config::{KubeConfigOptions, Kubeconfig},
@@ -49,9 +51,26 @@ async fn new_client(config: &Config) -> Result<Client, Box<dyn StdError + Send +
             settings.auth_info.token = Some(text_file::trim_secret(&text).into());
         }
     }
+    settings.proxy_url = match settings.proxy_url.take() {
+        Some(proxy) if is_from_environment(&proxy) && is_exempt(&settings.cluster_url) => None,
+        Some(proxy) if proxy.scheme().is_none() => Some(format!("http://{proxy}").parse()?),
+        proxy => proxy,
+    };
     settings.connect_timeout = Some(CONNECT_TIMEOUT);
     settings.read_timeout = Some(READ_TIMEOUT);
     // The caller retries, and reports each failure.
     settings.default_retry = false;
     Ok(spawn_blocking(|| Client::try_from(settings).map_err(Box::new)).await??)
+}
+
+fn is_from_environment(proxy: &Uri) -> bool {
+    let mut values = ["HTTPS_PROXY", "https_proxy"].into_iter().flat_map(env::var);
+    values.any(|value| value.parse().is_ok_and(|url: Uri| url == *proxy))
+}
+
+/// Unlike `kube`, kubectl also exempts loopback, and the subdomains of a name in `NO_PROXY`.
+fn is_exempt(server: &Uri) -> bool {
+    let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    is_loopback || Matcher::from_env().intercept(server).is_none()
 }
