@@ -1,0 +1,77 @@
+"""Imports from a Consul that has run for a while, and is of a version that knows named ports."""
+
+import json
+import threading
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import unquote
+
+import pytest
+
+from clients.agent import Agent
+from programs.importing import EtcdClient, Import, until
+from programs.outside import start_consul
+from programs.test_import_consul import call
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture
+def consul(harness):
+    return start_consul(harness)[0]
+
+
+@pytest.fixture
+def relay(consul):
+    """Adds two rules to a real Consul. A prefix's index leaves out deletions, which Consul forgets after 15 minutes.
+    A service has either Port or Ports, as since 1.22."""
+
+    class Relay(BaseHTTPRequestHandler):
+        def respond(self):
+            body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+            path = unquote(self.path.split("?")[0])
+            service = json.loads(body).get("Service", {}) if path == "/v1/catalog/register" else {}
+            if service.get("Port") and service.get("Ports"):
+                return self.send_error(500)
+            connection = HTTPConnection(consul)
+            connection.request(self.command, self.path, body)
+            response = connection.getresponse()
+            body, index = response.read(), response.getheader("X-Consul-Index", "1")
+            connection.close()
+            if path == "/v1/kv/config/" and response.status == 200:
+                index = max(it["ModifyIndex"] for it in call(consul, "GET", "kv/config/?recurse"))
+            self.send_response(response.status)
+            self.send_header("X-Consul-Index", index)
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_GET = do_PUT = respond
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Relay) as server:
+        server.block_on_close = False
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.fixture
+def cluster(harness):
+    return harness.new_cluster("target", size=1).start()
+
+
+def test_forgotten_deletion_is_copied(harness, cluster, consul, relay):
+    job = Import(harness, cluster, "consul", relay, "--prefix", "config/", "--no-services")
+    for key in ("old", "new"):
+        call(consul, "PUT", f"kv/config/{key}", b"x")
+    job.run()
+    call(consul, "DELETE", "kv/config/new")
+    job.run()
+    assert EtcdClient(cluster["n1"].client_address).values("config/") == {"config/old": "x"}
+
+
+def test_service_with_named_ports_is_copied_back(harness, cluster, consul, relay):
+    agent = Agent(harness, cluster.endpoints).start().address("consul")
+    ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
+    call(agent, "PUT", "agent/service/register", {"Name": "web", "Address": "10.0.0.7", "Ports": ports})
+    Import(harness, cluster, "consul", relay, "--copy-back").follow()
+    until("Consul has the copy", lambda: call(consul, "GET", "catalog/service/web"))
