@@ -137,4 +137,9 @@ def test_sync_gets_a_role_in_each_mapped_namespace():
 def test_no_volume_or_frozen_node_holds_up_a_host():
     output = render({"tls": {}, "insecure": True, "sync": SYNC | {"tokenSecret": ""}}).stdout
     assert output.count("emptyDir: ") == output.count('safe-to-evict-local-volumes":"tmp"') == 1
-    assert output.count("terminationGracePeriodSeconds: 30") == 2
+    assert re.findall(r"terminationGracePeriodSeconds: (\d+)", output) == ["180", "30", "30"]
+
+
+def test_admission_policy_can_be_left_out():
+    assert "ValidatingAdmissionPolicy" in render({}).stdout
+    assert "ValidatingAdmissionPolicy" not in render({"upgradeWhileDown": True}).stdout

@@ -26,7 +26,8 @@ metadata:
 spec:
   {{- include "roster.pod" (list $root $nodes) | nindent 2 }}
   {{- if $isVoter }}
-  terminationGracePeriodSeconds: 86400  # A voter doesn't stop while another is down.
+  # A voter waits for another that is down. With much more, autoscalers bypass the disruption budget.
+  terminationGracePeriodSeconds: 180
   {{- end }}
   affinity:
     podAntiAffinity:
@@ -56,7 +57,6 @@ spec:
         # Also makes `roster` in the container use the node's admin socket.
         - {name: ROSTER_DATA_DIR, value: /var/lib/roster/data}
         {{- if $isVoter }}
-        # An earlier image ignores the variable, but would refuse the flag.
         - {name: ROSTER_STOP_WAITS_FOR_VOTERS, value: "true"}
         {{- end }}
         {{- with include "roster.detectedPeerName" $root }}

@@ -9,8 +9,7 @@ highest number down, and only waits for the pods that it has passed. Takes the r
 {{- $release := $root.Release }}
 {{- $running := lookup "apps/v1" "StatefulSet" $release.Namespace $release.Name }}
 {{- $checksum := dig "metadata" "annotations" "roster/pod-checksum" "" $running }}
-{{- /* The pods of an earlier chart have no checksum, and wouldn't wait for the voter that is down. */}}
-{{- if and (ne $checksum (last .)) (not (and $checksum $root.Values.upgradeWhileDown)) }}
+{{- if and (ne $checksum (last .)) (not $root.Values.upgradeWhileDown) }}
   {{- $down := "" }}
   {{- range until (min (dig "spec" "replicas" 0 $running) $root.Values.voters.count | int) }}
     {{- $name := printf "%s-%d" $release.Name . }}

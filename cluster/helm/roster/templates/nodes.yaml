@@ -27,6 +27,7 @@ metadata:
     roster/tls: {{ not (empty $.Values.tls.secret) | quote }}
     roster/restore: {{ quote $restores }}
     roster/pod-checksum: {{ sha256sum $pod | quote }}
+    roster/upgrade-while-down: {{ not (empty $.Values.upgradeWhileDown) | quote }}
 spec:
   serviceName: {{ $.Release.Name }}-nodes
   replicas: {{ $nodes.count }}
