@@ -1,5 +1,6 @@
 """The sync lists the Pods that Kubernetes would call, with the credentials that kubectl would use."""
 
+import fcntl
 import json
 import shutil
 import socket
@@ -89,7 +90,7 @@ def test_service_sets_version_tags_and_weight_until_it_stops(harness, api, clust
     def fields():
         return [(it.version, list(it.tags), it.weight) for it in shop.records().values()]
 
-    add_pod(api, "canary", "shop")
+    add_pod(api, "canary", "shop", annotations={"roster/weight": "100"})
     annotations = {"roster/service": "shop", "roster/weight": "5", "roster/tags": "new, canary"}
     add_pod(api, "canary", "shop-v2", annotations=annotations, selector={"version": "v2"})
     Sync(harness, api, cluster, "--from-namespace=canary").start()
@@ -142,6 +143,23 @@ def test_proxy_is_used_as_by_kubectl(harness, api, cluster, proxy, name, host, v
     sync.start(**unset | {key: value.format(address) for key, value in variables.items()})
     eventually(Service(cluster, name).statuses, {"a.proxy.east": "UP"})
     assert proxy.hosts == ({host} if is_proxied else set())
+
+
+@pytest.mark.expected_logs(API_OUTAGE_LOGS)
+def test_hung_plugin_counts_as_an_outage(harness, api, cluster, tmp_path):
+    gate, config = tmp_path / "gate", json.loads(api.kubeconfig.read_text())
+    status = {"token": api.token, "expirationTimestamp": "2000-01-01T00:00:00Z"}
+    answer = json.dumps({"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": status})
+    plugin = {"apiVersion": "client.authentication.k8s.io/v1", "command": "flock", "interactiveMode": "Never"}
+    config["users"][0]["user"] = {"exec": plugin | {"args": [str(gate), "echo", answer]}}
+    (api.directory / "hung").write_text(json.dumps(config))
+    sync = Sync(harness, api, cluster, "--from-namespace=login")
+    sync.arguments[sync.arguments.index(api.kubeconfig)] = api.directory / "hung"
+    eventually(sync.start().is_ready)
+    with gate.open() as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        eventually(sync.is_ready, False, 120)
+    eventually(sync.is_ready)
 
 
 def test_pod_that_moves_between_slices_keeps_its_record(harness, api, cluster):

@@ -5,6 +5,7 @@ import threading
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote
+from urllib.request import urlopen
 
 import pytest
 
@@ -32,7 +33,9 @@ def relay(consul):
             path = unquote(self.path.split("?")[0])
             service = json.loads(body).get("Service", {}) if path == "/v1/catalog/register" else {}
             if service.get("Port") and service.get("Ports"):
-                return self.send_error(500)
+                self.send_response(500)
+                self.end_headers()
+                return self.wfile.write(b"a service has either Port or Ports")
             connection = HTTPConnection(consul)
             connection.request(self.command, self.path, body)
             response = connection.getresponse()
@@ -75,3 +78,16 @@ def test_service_with_named_ports_is_copied_back(harness, cluster, consul, relay
     call(agent, "PUT", "agent/service/register", {"Name": "web", "Address": "10.0.0.7", "Ports": ports})
     Import(harness, cluster, "consul", relay, "--copy-back").follow()
     until("Consul has the copy", lambda: call(consul, "GET", "catalog/service/web"))
+
+
+def test_restored_source_is_refused_after_other_writes(harness, cluster, consul):
+    job = Import(harness, cluster, "consul", consul, "--prefix", "config/", "--no-services")
+    call(consul, "PUT", "kv/config/old", b"x")
+    with urlopen(f"http://{consul}/v1/snapshot") as response:
+        saved = response.read()
+    for key in ("old", "new"):
+        call(consul, "PUT", f"kv/config/{key}", b"y")
+    job.run()
+    call(consul, "PUT", "snapshot", saved)
+    call(consul, "PUT", "kv/other", b"z")
+    assert "has gone back" in job.error()

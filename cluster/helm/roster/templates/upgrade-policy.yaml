@@ -23,10 +23,12 @@ spec:
   variables:
     - {name: ready, expression: "oldObject.status.?readyReplicas.orValue(0)"}
     # A rollout that is stuck at its first pod would replace that pod again before any other.
+    # A stopping pod counts as ready, but not as current.
     - name: isStuckAtFirst
       expression: >-
         oldObject.status.?currentRevision != oldObject.status.?updateRevision
         && oldObject.status.?updatedReplicas.orValue(0) == 1 && variables.ready == oldObject.spec.replicas - 1
+        && oldObject.status.?currentReplicas.orValue(0) == variables.ready
   validations:
     - expression: >-
         object.spec.template == oldObject.spec.template

@@ -6,10 +6,12 @@ use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::{
     Client,
+    client::ClientBuilder,
     config::{KubeConfigOptions, Kubeconfig},
 };
 use roster_api::input::text_file;
 use tokio::task::spawn_blocking;
+use tower::timeout::TimeoutLayer;
 
 use super::{Config, Error};
 
@@ -17,6 +19,8 @@ use super::{Config, Error};
 pub(super) const WATCH_SECONDS: u32 = 30;
 /// A connection that stays silent for longer than a watch is broken.
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 3);
+/// The limit for a response to begin, with any exec plugin. After 35 s, the watcher would start over without an error.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the files, and runs any exec plugin. `kube` keeps most credentials for good, so only a new client renews them.
@@ -60,7 +64,8 @@ async fn new_client(config: &Config) -> Result<Client, Box<dyn StdError + Send +
     settings.read_timeout = Some(READ_TIMEOUT);
     // The caller retries, and reports each failure.
     settings.default_retry = false;
-    Ok(spawn_blocking(|| Client::try_from(settings).map_err(Box::new)).await??)
+    let builder = spawn_blocking(|| ClientBuilder::try_from(settings).map_err(Box::new)).await??;
+    Ok(builder.with_layer(&TimeoutLayer::new(RESPONSE_TIMEOUT)).build())
 }
 
 fn is_from_environment(proxy: &Uri) -> bool {

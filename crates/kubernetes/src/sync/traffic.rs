@@ -73,10 +73,14 @@ fn copy(from: &v1::Instance, to: &mut v1::Instance, [version, tags, weight]: [bo
     }
 }
 
-/// Adds the fields that only a Pod's further Service sets.
-pub(super) fn complete(instance: &mut v1::Instance, further: &v1::Instance) {
+/// Adds the fields that a Pod's further Service sets. If both set one, the Service with the narrower selector wins.
+pub(super) fn complete(instance: &mut v1::Instance, further: &v1::Instance, is_narrower: bool) {
     let (own, theirs) = (synced(instance), synced(further));
-    copy(further, instance, [0, 1, 2].map(|index| theirs[index] && !own[index]));
+    copy(
+        further,
+        instance,
+        [0, 1, 2].map(|index| theirs[index] && (is_narrower || !own[index])),
+    );
     list_fields(instance, [0, 1, 2].map(|index| theirs[index] || own[index]));
 }
 

@@ -89,10 +89,16 @@ impl<'a> Listing<'a> {
 
 pub(super) fn translate(config: &Config, name: &str, sources: &[(&Service, Vec<&EndpointSlice>)]) -> Translation {
     let mut translation = Translation::default();
+    let mut most_labels = BTreeMap::new();
     for (service, slices) in sources {
         let mut problems = BTreeSet::new();
+        let labels = service.spec.iter().flat_map(|spec| &spec.selector).flatten().count();
         for instance in instances_of(config, name, service, slices, &mut problems) {
-            translation.add(instance, &mut problems);
+            let id = instance.key.as_ref().map(|key| key.id.clone());
+            let most = most_labels.entry(id).or_insert(labels);
+            let is_narrower = labels > *most;
+            *most = labels.max(*most);
+            translation.add(instance, is_narrower, &mut problems);
         }
         let source = format!("{}/{}", service.namespace().unwrap_or_default(), service.name_any());
         let problems = problems.iter().map(|problem| format!("Service {source}: {problem}"));
@@ -103,12 +109,12 @@ pub(super) fn translate(config: &Config, name: &str, sources: &[(&Service, Vec<&
 
 impl Translation {
     /// Adds an instance in the form in which the registry returns it. A Pod behind two Services gets the ports of both.
-    fn add(&mut self, mut instance: v1::Instance, problems: &mut BTreeSet<String>) {
+    fn add(&mut self, mut instance: v1::Instance, is_narrower: bool, problems: &mut BTreeSet<String>) {
         let id = instance.key.as_ref().map(|key| key.id.clone()).unwrap_or_default();
         let ports = std::mem::take(&mut instance.ports);
         if let Some(earlier) = self.instances.get(&id) {
             let further = std::mem::replace(&mut instance, earlier.clone());
-            traffic::complete(&mut instance, &further);
+            traffic::complete(&mut instance, &further, is_narrower);
         }
         for port in ports {
             let is_known = |known: &&v1::Port| *known == &port || (!port.name.is_empty() && known.name == port.name);

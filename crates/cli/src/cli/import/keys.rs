@@ -69,6 +69,12 @@ impl Copier<'_> {
         Ok(())
     }
 
+    /// Returns true if the snapshot has an older version of a key than has been copied.
+    pub(super) fn would_revert(&self, snapshot: &Snapshot) -> bool {
+        let is_older = |change: &Change| change.revision < self.copied(change).unwrap_or_default().source_revision;
+        snapshot.keys.iter().any(is_older)
+    }
+
     /// Returns true if the snapshot lacks keys or instances that have been copied.
     pub(super) fn would_delete(&self, snapshot: &Snapshot) -> bool {
         let instances = snapshot.instances.len() + snapshot.permanent_instances.len();

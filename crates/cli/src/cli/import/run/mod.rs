@@ -178,7 +178,10 @@ impl<'a> Import<'a> {
         let position = self.copier.journal.position();
         // Consul's index also falls when it forgets old deletions, so only that and missing data are suspicious.
         let has_lost_data = || self.source.has_history() || self.copier.would_delete(&snapshot);
-        if snapshot.revision < position && has_lost_data() && !self.source.has_reached(position).await? {
+        if snapshot.revision < position
+            && has_lost_data()
+            && (self.copier.would_revert(&snapshot) || !self.source.has_reached(position).await?)
+        {
             return Err(Failure::Other(format!(
                 "the source has gone back from revision {position} to {}, so it has lost data or is another cluster; \
                  to import it anyway, delete {}",

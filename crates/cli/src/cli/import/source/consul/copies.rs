@@ -121,7 +121,7 @@ impl CopyHost for Consul {
         let register = async |body: &str| self.http.write(Method::PUT, "/v1/catalog/register", body).await;
         match (register(content).await, without_default_port(content)) {
             // Consul refuses `Port` beside `Ports` since 1.22, and ignores `Ports` before.
-            (Err(_), Some(body)) => register(&body).await?,
+            (Err(error), Some(body)) if error.to_string().to_lowercase().contains(" ports") => register(&body).await?,
             (result, _) => result?,
         }
         Ok(true)
