@@ -36,6 +36,8 @@ def relay(consul):
                 self.send_response(500)
                 self.end_headers()
                 return self.wfile.write(b"a service has either Port or Ports")
+            if ports := service.pop("Ports", None):
+                body = json.dumps(json.loads(body) | {"Service": service | {"Port": ports[0]["Port"]}})
             connection = HTTPConnection(consul)
             connection.request(self.command, self.path, body)
             response = connection.getresponse()
@@ -72,12 +74,14 @@ def test_forgotten_deletion_is_copied(harness, cluster, consul, relay):
     assert EtcdClient(cluster["n1"].client_address).values("config/") == {"config/old": "x"}
 
 
-def test_service_with_named_ports_is_copied_back(harness, cluster, consul, relay):
+@pytest.mark.parametrize("knows_ports", [False, True])
+def test_service_with_named_ports_is_copied_back(harness, cluster, consul, relay, knows_ports):
     agent = Agent(harness, cluster.endpoints).start().address("consul")
     ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
     call(agent, "PUT", "agent/service/register", {"Name": "web", "Address": "10.0.0.7", "Ports": ports})
-    Import(harness, cluster, "consul", relay, "--copy-back").follow()
-    until("Consul has the copy", lambda: call(consul, "GET", "catalog/service/web"))
+    Import(harness, cluster, "consul", relay if knows_ports else consul, "--copy-back").follow()
+    [copy] = until("Consul has the copy", lambda: call(consul, "GET", "catalog/service/web"))
+    assert copy["ServicePort"] == 80
 
 
 def test_restored_source_is_refused_after_other_writes(harness, cluster, consul):

@@ -77,5 +77,8 @@ fn is_from_environment(proxy: &Uri) -> bool {
 fn is_exempt(server: &Uri) -> bool {
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    is_loopback || Matcher::from_env().intercept(server).is_none()
+    let mut lists = ["NO_PROXY", "no_proxy"].into_iter().flat_map(env::var);
+    let exempt = lists.find(|list| !list.is_empty()).unwrap_or_default();
+    let matcher = Matcher::builder().all("http://proxy").no(exempt).build();
+    is_loopback || matcher.intercept(server).is_none()
 }

@@ -52,12 +52,16 @@ fn remove_rejected_metadata(service: &mut Value) -> Vec<String> {
     removed
 }
 
-/// Returns a registration without `Port`, if it has `Ports`.
-fn without_default_port(registration: &str) -> Option<String> {
+/// Returns a registration with only one of `Port` and `Ports`, if that answers Consul's refusal. Since 1.22, Consul
+/// refuses both together. Earlier versions refuse or ignore `Ports`.
+fn with_one_port_field(registration: &str, refusal: &Failure) -> Option<String> {
+    let refusal = refusal.to_string().to_lowercase();
+    let causes = [("unknown field \"ports\"", "Ports"), (" ports", "Port")];
+    let (_, field) = causes.into_iter().find(|(words, _)| refusal.contains(words))?;
     let mut body: Value = serde_json::from_str(registration).ok()?;
     let service = body["Service"].as_object_mut()?;
     service.get("Ports")?.get(0)?;
-    service.remove("Port");
+    service.remove(field);
     Some(body.to_string())
 }
 
@@ -119,10 +123,8 @@ impl CopyHost for Consul {
 
     async fn put_copy(&self, _id: ImportId, _name: &str, content: &str) -> Result<bool, Failure> {
         let register = async |body: &str| self.http.write(Method::PUT, "/v1/catalog/register", body).await;
-        match (register(content).await, without_default_port(content)) {
-            // Consul refuses `Port` beside `Ports` since 1.22, and ignores `Ports` before.
-            (Err(error), Some(body)) if error.to_string().to_lowercase().contains(" ports") => register(&body).await?,
-            (result, _) => result?,
+        if let Err(refusal) = register(content).await {
+            register(&with_one_port_field(content, &refusal).ok_or(refusal)?).await?;
         }
         Ok(true)
     }
