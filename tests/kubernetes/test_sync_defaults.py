@@ -126,7 +126,7 @@ def test_refused_credentials_are_read_again(harness, api, cluster, tmp_path, kin
     [
         ("variable", "api.test", {"HTTPS_PROXY": "http://{}", "NO_PROXY": "other.test"}, True),
         ("no-scheme", "api.test", {"https_proxy": "{}"}, True),
-        ("kubeconfig", "127.0.0.1", {}, True),
+        ("setting", "127.0.0.1", {}, True),
         ("loopback", "127.0.0.1", {"HTTPS_PROXY": "http://{}"}, False),
     ],
 )

@@ -8,7 +8,7 @@ import pytest
 
 from clients.mounted import OUTAGE_LOGS
 from libraries.support import eventually
-from prove.logs import LAST_NODE_LOGS, STOP_DELAYED_LOGS
+from prove.logs import LAST_NODE_LOGS, MIXED_VERSION_LOGS, STOP_DELAYED_LOGS
 from releases.last_release import extract_release, release_binary
 
 from .terminal import TIMEOUT_S
@@ -85,6 +85,7 @@ def test_rendered_upgrade_is_refused_while_a_voter_is_down(terminal):
     assert not set(uids(terminal).values()) & set(before.values())
 
 
+@pytest.mark.expected_logs(MIXED_VERSION_LOGS | {"waiting for an unreachable member": "the test restarts each voter"})
 def test_last_release_upgrades_without_losing_its_quorum(harness, terminal):
     def use_image(binary):
         shutil.copy(binary, terminal.host.image / "next").replace(terminal.host.image / "roster")
