@@ -136,7 +136,9 @@ def test_fleet_and_leader_outlast_slow_nodes(harness):
     service.wait_for_renewals("0", 3)
 
     assert service.records() == records
-    assert len(sockets) <= 3.2 * clients
+    # One for each node. A client that comes back to its first node replaces a connection that has been silent for 10 s.
+    assert len(sockets) <= 4 * clients
+    assert len(fleet.sockets()) <= 3 * clients + 2
     assert metric(cluster.leader(), "roster_term") <= term + 1
     assert all(server.alive for server in cluster)
 
