@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, convert::Infallible, mem, sync::Arc, time::Dura
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use roster_client::Client;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     Check, Host, LocalService, LocalState, alias,
@@ -93,6 +93,8 @@ impl LocalState {
                 lease_id.map(LeaseId::as_i64)
             });
             lease_ids.extend(self.node_lease().map(LeaseId::as_i64));
+            // A slow node also delays the view. With a pause after a slow call, a new lease would miss its first renewal.
+            let next_at = Instant::now() + RENEW_INTERVAL;
             let client = client.with_timeout(client.extend_timeout(RENEW_INTERVAL).min(RENEW_TIMEOUT_MAX));
             let error = match renew(&client, lease_ids, &warnings).await {
                 Ok(is_confirmed) => (!is_confirmed).then(|| "no quorum has confirmed the renewals".into()),
@@ -101,7 +103,12 @@ impl LocalState {
             if let Some(error) = error.as_ref().filter(|_| warnings.allow()) {
                 tracing::warn!(target: "roster::agent::local::reconcile", error, "cannot renew leases");
             }
-            sleep(if error.is_some() { RETRY_DELAY } else { RENEW_INTERVAL }).await;
+            sleep_until(if error.is_some() {
+                Instant::now() + RETRY_DELAY
+            } else {
+                next_at
+            })
+            .await;
         }
     }
 
