@@ -98,7 +98,8 @@ def test_cancelled_registration_returns_at_once(hung_node):
 def test_waiter_does_not_wait_long_for_its_cleanup(cluster):
     with ThreadPoolExecutor(1) as pool, roster.lock("busy", endpoints=cluster.endpoints):
         with takes_at_most(3.5):
-            waiter = pool.submit(roster.lock, "busy", endpoints=cluster.endpoints, wait=2)
+            # The pause may come before the waiter has read the queue, where its timeout applies.
+            waiter = pool.submit(roster.lock, "busy", endpoints=cluster.endpoints, wait=2, timeout=2)
             Store(cluster["n1"]).wait_for_candidates("busy", 2)
             cluster["n2"].pause()
             assert isinstance(waiter.exception(TIMEOUT_S), roster.Error)
