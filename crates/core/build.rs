@@ -76,6 +76,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".roster.internal.v1.InstanceItem.instance")
         .boxed(".roster.internal.v1.UpdatedItem.instance")
         .boxed(".roster.internal.v1.SnapshotItem.item.timeline")
+        .boxed(".roster.internal.v1.SnapshotItem.item.rule")
         .btree_map(".roster")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .extern_path(".roster.v1", "crate::wire::v1")

@@ -123,8 +123,10 @@ impl Call {
             None => Scope::Services(v1::Services { names }),
         };
         let statuses = query.parse_all(params::STATUS, parse_status)?;
-        let [zones, regions, tags] = [params::ZONE, params::REGION, params::TAG].map(|param| query.list(param));
-        let mut matches = matches_from_filters(&statuses, &zones, &regions, &tags);
+        let fields = [params::ZONE, params::REGION, params::VERSION, params::ADDRESS];
+        let values = fields.map(|param| (param.name, query.list(param)));
+        let values = values.each_ref().map(|(name, values)| (*name, values.as_slice()));
+        let mut matches = matches_from_filters(&statuses, &values, &query.list(params::TAG));
         matches.extend(query.parse_all(params::META, parse_meta)?);
         let selector = v1::Selector {
             namespace: query.text(params::NAMESPACE),

@@ -57,6 +57,8 @@ params! {
     STATUS = "status", List, "Only instances with one of these statuses.";
     ZONE = "zone", List, "Only instances in one of these zones.";
     REGION = "region", List, "Only instances in one of these regions.";
+    VERSION = "version", List, "Only instances of one of these versions.";
+    ADDRESS = "address", List, "Only instances with one of these IP addresses or host names.";
     TAG = "tag", List, "Only instances with all of these tags.";
     META = "meta", List, "Only instances with all of these metadata entries: KEY:VALUE, or KEY for any value.";
     AFTER = "after", Text, "Start a stream after this position (CLUSTER:REVISION) instead of with a snapshot.";

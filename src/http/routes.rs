@@ -24,7 +24,7 @@ pub(super) const WATCHES_PATH: &str = "/v1/watches";
 
 const NAMESPACES: &[Param] = &[NAMESPACE, ALL_NAMESPACES];
 const SERVICES: &[Param] = &[SERVICE, PREFIX];
-const FILTERS: &[Param] = &[SERVING, STATUS, ZONE, REGION, TAG, META, DC];
+const FILTERS: &[Param] = &[SERVING, STATUS, ZONE, REGION, VERSION, ADDRESS, TAG, META, DC];
 const READ: &[Param] = &[STALE, MAX_AGE, MIN_REVISION];
 const PAGE: &[Param] = &[PAGE_SIZE, PAGE_TOKEN];
 /// The query parameters of a stream. `stale` is accepted but ignored, because a stream always reads the node's local

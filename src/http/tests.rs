@@ -18,7 +18,7 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary RPCs that have no REST endpoint.
-const ONLY_AT_GRPC_PATH: [&str; 18] = [
+const ONLY_AT_GRPC_PATH: [&str; 21] = [
     "Cluster/ConfirmSnapshot",
     "Auth/CreateToken", // for operators, who have `roster auth`
     "Auth/ListTokens",
@@ -36,7 +36,10 @@ const ONLY_AT_GRPC_PATH: [&str; 18] = [
     "History/ListKeyVersions",  // for `roster kv` and the web UI
     "History/EraseKeyVersions", // for `roster kv`
     "History/ListKeysAt",       // for `roster kv` and the web UI
-    "Registry/BatchRegister",   // for programs, which don't need REST endpoints
+    "Registry/SetRule",         // for `roster drain`, `roster split` and the web UI
+    "Registry/ClearRule",
+    "Registry/ListRules",
+    "Registry/BatchRegister", // for programs, which don't need REST endpoints
 ];
 
 /// Sends a request such as `GET /v1/node`. Returns the status, and the message if the response is a JSON error.

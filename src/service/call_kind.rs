@@ -29,6 +29,9 @@ const METHODS: &[Method] = &[
     method("/roster.v1.Registry/Drain", Change, Unary),
     method("/roster.v1.Registry/Undrain", Change, Unary),
     method("/roster.v1.Registry/ListDrains", Read, Unary),
+    method("/roster.v1.Registry/SetRule", Change, Unary),
+    method("/roster.v1.Registry/ClearRule", Change, Unary),
+    method("/roster.v1.Registry/ListRules", Read, Unary),
     method("/roster.v1.Registry/CountWatchers", Read, Unary),
     method("/roster.v1.Leases/GrantLease", Registration, Unary),
     method("/roster.v1.Leases/RevokeLease", Change, Unary),
@@ -321,11 +324,11 @@ mod tests {
             names.sort_unstable();
             names.join(" ")
         };
-        let changes = "Authenticate ChangeSettings Compact ConfirmSnapshot CreateToken DeleteRange \
+        let changes = "Authenticate ChangeSettings ClearRule Compact ConfirmSnapshot CreateToken DeleteRange \
                        DeltaAggregatedResources Deregister DismissLostService Drain EraseKeyVersions \
                        LeaseRevoke ListTokens \
                        PromoteMembers RemoveMember Resign RevokeLease RevokeToken SaveSnapshot SetAnonymousAccess \
-                       TransferLeadership Undrain Unlock Update";
+                       SetRule TransferLeadership Undrain Unlock Update";
         assert_eq!(names(|method| method.kind == Change), changes);
         assert_eq!(names(|method| method.access == Access::Login), "Authenticate");
     }

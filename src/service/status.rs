@@ -157,6 +157,10 @@ fn rejection_to_api_error(rejection: Rejection) -> ApiError {
         Rejection::TooManyLeases { limit } => {
             with_quota(new(Reason::TooManyLeases), "cluster", format!("{limit} leases"))
         }
+        Rejection::NeedsForce(reason) => ApiError {
+            violations: vec![("force".into(), reason.to_string())],
+            ..new(Reason::InvalidField)
+        },
         Rejection::InvalidField { path, reason } => ApiError {
             violations: vec![(path, reason.to_string())],
             ..new(Reason::InvalidField)

@@ -428,6 +428,18 @@ impl RegistryService for NodeService {
         Err(Status::unimplemented("not implemented by the fake node"))
     }
 
+    async fn set_rule(&self, _: Request<v1::SetRuleRequest>) -> Result<Response<v1::SetRuleResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn clear_rule(&self, _: Request<v1::ClearRuleRequest>) -> Result<Response<v1::ClearRuleResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
+    async fn list_rules(&self, _: Request<v1::ListRulesRequest>) -> Result<Response<v1::ListRulesResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake node"))
+    }
+
     async fn count_watchers(
         &self,
         _: Request<v1::CountWatchersRequest>,

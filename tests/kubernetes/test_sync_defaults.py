@@ -96,9 +96,9 @@ def test_service_sets_version_tags_and_weight_until_it_stops(harness, api, clust
     Sync(harness, api, cluster, "--from-namespace=canary").start()
     eventually(fields, [("v2", ["canary", "new"], 5)])
     cluster.cli("update", "shop/a.canary.east", "--weight", "9")
-    eventually(fields, [("v2", ["canary", "new"], 5)])
     api.call("DELETE", "/api/v1/namespaces/canary/services/shop-v2")
-    eventually(fields, [("", [], 100)])
+    eventually(fields, [("", [], 9)])
+    assert shop.records()["a.canary.east"].owner_weight == 100
 
 
 @pytest.mark.expected_logs(API_OUTAGE_LOGS)

@@ -269,6 +269,30 @@ def _test_list_drains(node):
     require(3500 < drain.remaining.seconds <= 3600, f"remaining time: {drain.remaining}")
 
 
+def _drained_zone(node):
+    rule = pb.Rule(target=pb.RuleTarget(service=f"rpc-rules-{node.name}", zone="a"), reason="test")
+    check_header(node.registry.SetRule(pb.SetRuleRequest(rule=rule, force=True)))
+    return rule
+
+
+@rpc_test("Registry/SetRule")
+def _test_set_rule(node):
+    require(not node.registry.SetRule(pb.SetRuleRequest(rule=_drained_zone(node))).changed, "the rule has changed")
+
+
+@rpc_test("Registry/ListRules")
+def _test_list_rules(node):
+    request = pb.ListRulesRequest(service=_drained_zone(node).target.service)
+    assert_equal([rule.reason for rule in check_header(node.registry.ListRules(request)).rules], ["test"], "reasons")
+
+
+@rpc_test("Registry/ClearRule")
+def _test_clear_rule(node):
+    request = pb.ClearRuleRequest(target=_drained_zone(node).target)
+    for changed in (True, False):
+        assert_equal(check_header(node.registry.ClearRule(request)).changed, changed, "changed")
+
+
 @rpc_test("Registry/CountWatchers")
 def _test_count_watchers(node):
     key, revision = _drained_instance(node, "rpc-watchers")

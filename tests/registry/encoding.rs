@@ -12,7 +12,7 @@ use roster_core::{
     model::{
         ClusterId, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
         LogIndex, Marks, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision,
-        Scope, Selector, ServiceName, Status, StoredKey, Ttl,
+        RuleKind, Scope, Selector, ServiceName, Status, StoredKey, Ttl,
     },
     registry::{
         CachedOutcome, Command, CommandReply, DedupEntry, ExpiryGuard, Format, InvalidFieldReason, Outcome,
@@ -114,6 +114,8 @@ prop_compose! {
         spec in spec(),
         lease in option::of((lease_id(), ttl())),
         (drained, kept) in any::<(bool, bool)>(),
+        rule in option::of(select(vec![RuleKind::Address, RuleKind::Zone, RuleKind::Version, RuleKind::Split])),
+        (share, owner_weight) in (0..=100_u8, option::of(0..=65_535_u32)),
         create_revision in non_negative_int64(),
         mod_revision in non_negative_int64(),
         registered_at_ms in 0..1_u64 << 45,
@@ -122,7 +124,7 @@ prop_compose! {
         Arc::new(Instance {
             spec,
             lease,
-            marks: Marks { drained, kept },
+            marks: Marks { drained, kept, rule: rule.filter(|_| drained), share, owner_weight },
             create_revision: Revision(create_revision),
             mod_revision: Revision(mod_revision),
             registered_at_ms,
@@ -346,6 +348,9 @@ fn cached_outcome() -> impl Strategy<Value = CachedOutcome> {
             effect,
             lease: instance.lease,
             drained: instance.marks.drained,
+            rule: instance.marks.rule,
+            share: instance.marks.share,
+            operator_weight: instance.marks.owner_weight,
             create_revision: instance.create_revision,
             mod_revision: instance.mod_revision,
             registered_at_ms: instance.registered_at_ms,

@@ -9,7 +9,7 @@ use std::{
 
 use proptest::prelude::*;
 use roster_core::{
-    model::{Incarnation, Instance, InstanceKey, LeaseId, Revision},
+    model::{Incarnation, Instance, InstanceKey, LeaseId, Revision, RuleKind},
     registry::{
         ApplyResult, Change, Command, Entry, InvalidFieldReason, InvalidSnapshot, Outcome, Registry, Rejection,
         RemoveReason, RenewalOutcome, Settings, SettingsChange, SnapshotItem, State,
@@ -127,14 +127,25 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
                     | Outcome::Txn { .. }
                     | Outcome::SettingsChanged(_))
             );
-            // Undrain is exempt from this check, because it changes no record if the instance has already been removed.
-            let may_change = matches!(request.command, Command::Undrain(_));
+            // These are exempt from this check, because they change no record if their instances aren't registered.
+            let may_change = matches!(
+                request.command,
+                Command::Undrain(_) | Command::SetRule { .. } | Command::ClearRule(_)
+            );
             assert!(may_change || changed.contains(&reply.revision) != makes_no_change);
             assert!(keys_changed.contains(&reply.revision) || !matches!(reply.result, Ok(Outcome::Txn { .. })));
         }
         last = Some(reply.revision);
     }
-    assert!(last.is_none_or(|last| last == applied.revision));
+    // Only a split that starts or stops to apply takes a revision after the last command.
+    for change in applied
+        .changes
+        .iter()
+        .filter(|change| last.is_some_and(|last| change.revision > last))
+    {
+        let is_excluded = |record: &Option<Arc<Instance>>| record.as_ref().unwrap().marks.rule == Some(RuleKind::Split);
+        assert_ne!(is_excluded(&change.before), is_excluded(&change.after));
+    }
 }
 
 /// Checks that incarnations never decrease and that a deregistered incarnation never reappears. An Update or Deregister

@@ -1548,6 +1548,13 @@ pub struct Instance {
     /// registered. See ExpiryGuard.
     #[prost(bool, tag = "27")]
     pub kept: bool,
+    /// Output only: set if the service's split gives calls to the instance's version. It is the percentage for all serving
+    /// instances of that version together, among which `weight` applies. A version without one passes its share on.
+    #[prost(uint32, optional, tag = "28")]
+    pub share: ::core::option::Option<u32>,
+    /// Output only: the owner's weight, while `weight` is an operator's. See `weight` in UpdateRequest.
+    #[prost(uint32, optional, tag = "29")]
+    pub owner_weight: ::core::option::Option<u32>,
 }
 /// Nested message and enum types in `Instance`.
 pub mod instance {
@@ -1621,6 +1628,63 @@ pub struct DrainOverride {
     /// therefore read a drained record and write it back unchanged.
     #[prost(enumeration = "instance::Status", tag = "1")]
     pub owner_status: i32,
+    /// The kind of the rule that drains the instance. Unset if the instance has a drain of its own.
+    #[prost(enumeration = "drain_override::Rule", optional, tag = "2")]
+    pub rule: ::core::option::Option<i32>,
+}
+/// Nested message and enum types in `DrainOverride`.
+pub mod drain_override {
+    /// The kinds of rules. See rules.proto.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Rule {
+        /// Never sent.
+        Unspecified = 0,
+        /// The drain of a host.
+        Address = 1,
+        /// The drain of a zone.
+        Zone = 2,
+        /// The drain of a version.
+        Version = 3,
+        /// A split that gives the instance's version no share.
+        Split = 4,
+    }
+    impl Rule {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "RULE_UNSPECIFIED",
+                Self::Address => "ADDRESS",
+                Self::Zone => "ZONE",
+                Self::Version => "VERSION",
+                Self::Split => "SPLIT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "RULE_UNSPECIFIED" => Some(Self::Unspecified),
+                "ADDRESS" => Some(Self::Address),
+                "ZONE" => Some(Self::Zone),
+                "VERSION" => Some(Self::Version),
+                "SPLIT" => Some(Self::Split),
+                _ => None,
+            }
+        }
+    }
 }
 impl ::prost::Name for DrainOverride {
     const NAME: &'static str = "DrainOverride";
@@ -2901,8 +2965,8 @@ impl ::prost::Name for Services {
 /// A condition on a field of an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Match {
-    /// The name of the field: "zone", "region", "version", "status", "tag" (each tag), "port" (the name of each port) or
-    /// "metadata.KEY".
+    /// The name of the field: "zone", "region", "version", "status", "tag" (each tag), "port" (the name of each port),
+    /// "address" (that of the instance and of each port) or "metadata.KEY".
     ///
     /// "datacenter", with IN and one value, chooses the cluster to read. "any" needs a single service, and fails over to a
     /// remote datacenter while no selected instance serves locally. A list must then ask for STALE, and the `max_age` of a
@@ -3244,6 +3308,229 @@ impl ::prost::Name for ListNamespacesResponse {
         "/roster.v1.ListNamespacesResponse".into()
     }
 }
+/// The instances that a rule covers. It identifies the rule, and a write needs a grant for all that it can cover.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RuleTarget {
+    /// The namespace of the instances. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// If true, covers all namespaces. `namespace` and `service` must be empty.
+    #[prost(bool, tag = "2")]
+    pub all_namespaces: bool,
+    /// If set, covers only this service. Required for `version` and `split`.
+    #[prost(string, tag = "3")]
+    pub service: ::prost::alloc::string::String,
+    /// The kind of the rule. Exactly one field must be set.
+    #[prost(oneof = "rule_target::Kind", tags = "4, 5, 6, 7")]
+    pub kind: ::core::option::Option<rule_target::Kind>,
+}
+/// Nested message and enum types in `RuleTarget`.
+pub mod rule_target {
+    /// The kind of the rule. Exactly one field must be set.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        /// Drains the instances that have this IP address or host name, or have a port with it.
+        #[prost(string, tag = "4")]
+        Address(::prost::alloc::string::String),
+        /// Drains the instances in this zone.
+        #[prost(string, tag = "5")]
+        Zone(::prost::alloc::string::String),
+        /// Drains the instances of this version.
+        #[prost(string, tag = "6")]
+        Version(::prost::alloc::string::String),
+        /// Splits the service by version. Must be true.
+        #[prost(bool, tag = "7")]
+        Split(bool),
+    }
+}
+impl ::prost::Name for RuleTarget {
+    const NAME: &'static str = "RuleTarget";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RuleTarget".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RuleTarget".into()
+    }
+}
+/// An operator's rule.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rule {
+    /// The instances that the rule covers. Required.
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<RuleTarget>,
+    /// For a split, the percentage of the calls that each version gets. They add up to 100, and at most 16 versions have
+    /// one. The instances of a version without a share are DRAINING.
+    #[prost(btree_map = "string, uint32", tag = "2")]
+    pub shares: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u32,
+    >,
+    /// The reason, for people. Optional, at most 253 bytes.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// Output only: the author. Unset for a caller without a token.
+    #[prost(message, optional, tag = "4")]
+    pub author: ::core::option::Option<Author>,
+    /// Output only: the time at which the rule was set.
+    #[prost(message, optional, tag = "5")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Output only: the revision at which the rule was set.
+    #[prost(int64, tag = "6")]
+    pub revision: i64,
+    /// Output only: true while a split has no effect, because no version with a share has a serving instance.
+    #[prost(bool, tag = "7")]
+    pub ignored: bool,
+}
+impl ::prost::Name for Rule {
+    const NAME: &'static str = "Rule";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Rule".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Rule".into()
+    }
+}
+/// A request to create a rule, or to replace the one with the same target.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetRuleRequest {
+    /// The rule. Required.
+    #[prost(message, optional, tag = "1")]
+    pub rule: ::core::option::Option<Rule>,
+    /// Unless this is true, the request fails with INVALID_FIELD for `force` if a new drain covers no instance or the last
+    /// serving ones of a service, or if a split gives a share to a version that has no instance.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "3")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SetRuleRequest {
+    const NAME: &'static str = "SetRuleRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.SetRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.SetRuleRequest".into()
+    }
+}
+/// The response to a SetRuleRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetRuleResponse {
+    /// The response header. Pass its revision to CountWatchers.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if the rule already had these shares and this reason.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+impl ::prost::Name for SetRuleResponse {
+    const NAME: &'static str = "SetRuleResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.SetRuleResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.SetRuleResponse".into()
+    }
+}
+/// A request to remove a rule.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearRuleRequest {
+    /// The target of the rule. Required.
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<RuleTarget>,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "2")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ClearRuleRequest {
+    const NAME: &'static str = "ClearRuleRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ClearRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ClearRuleRequest".into()
+    }
+}
+/// The response to a ClearRuleRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearRuleResponse {
+    /// The response header. Pass its revision to CountWatchers.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if there was no such rule.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+impl ::prost::Name for ClearRuleResponse {
+    const NAME: &'static str = "ClearRuleResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ClearRuleResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ClearRuleResponse".into()
+    }
+}
+/// A request for a page of the rules that can cover the instances of a service, a namespace or the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRulesRequest {
+    /// The namespace. Empty means "default".
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// If true, lists all rules. `namespace` and `service` must be empty.
+    #[prost(bool, tag = "2")]
+    pub all_namespaces: bool,
+    /// If set, leaves out the rules of other services, and needs a grant for this service only.
+    #[prost(string, tag = "3")]
+    pub service: ::prost::alloc::string::String,
+    /// The consistency of the read.
+    #[prost(message, optional, tag = "4")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// The maximum number of rules on the page, as in ListRequest.
+    #[prost(int32, tag = "5")]
+    pub page_size: i32,
+    /// The `next_page_token` of the previous page. Each page is a read of its own.
+    #[prost(string, tag = "6")]
+    pub page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListRulesRequest {
+    const NAME: &'static str = "ListRulesRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListRulesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListRulesRequest".into()
+    }
+}
+/// The response to a ListRulesRequest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRulesResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The rules, oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub rules: ::prost::alloc::vec::Vec<Rule>,
+    /// The token for the next page. Empty on the last page.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListRulesResponse {
+    const NAME: &'static str = "ListRulesResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListRulesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListRulesResponse".into()
+    }
+}
 /// A request for a page of the timeline. With neither `namespace`, `service` nor `prefix`, it selects all rows.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTimelineRequest {
@@ -3385,6 +3672,10 @@ pub mod timeline_row {
         MemberRemoved = 18,
         /// A member has a new peer address, which is in `detail`.
         MemberMoved = 19,
+        /// A rule was set, which `detail` describes. One that covers several services has no `name`, and only admins see it.
+        RuleSet = 20,
+        /// A rule was cleared.
+        RuleCleared = 21,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -3413,6 +3704,8 @@ pub mod timeline_row {
                 Self::MemberPromoted => "MEMBER_PROMOTED",
                 Self::MemberRemoved => "MEMBER_REMOVED",
                 Self::MemberMoved => "MEMBER_MOVED",
+                Self::RuleSet => "RULE_SET",
+                Self::RuleCleared => "RULE_CLEARED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3438,6 +3731,8 @@ pub mod timeline_row {
                 "MEMBER_PROMOTED" => Some(Self::MemberPromoted),
                 "MEMBER_REMOVED" => Some(Self::MemberRemoved),
                 "MEMBER_MOVED" => Some(Self::MemberMoved),
+                "RULE_SET" => Some(Self::RuleSet),
+                "RULE_CLEARED" => Some(Self::RuleCleared),
                 _ => None,
             }
         }
@@ -4333,7 +4628,8 @@ pub struct UpdateRequest {
     /// The new status. Unspecified means no change.
     #[prost(enumeration = "instance::Status", tag = "2")]
     pub status: i32,
-    /// The new weight. Unset means no change.
+    /// The new weight. Unset means no change. Without `incarnation`, it is an operator's weight, which overrides the
+    /// owner's for as long as a drain would. An operator's weight that equals the owner's ends that.
     #[prost(uint32, optional, tag = "3")]
     pub weight: ::core::option::Option<u32>,
     /// The new version. Unset means no change.
@@ -4930,6 +5226,81 @@ pub mod registry_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("roster.v1.Registry", "ListDrains"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Drains a host, a zone or a version, or splits a service by version. Needs log format 5.
+        pub async fn set_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetRuleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetRuleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/SetRule",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "SetRule"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a rule. Succeeds even if there is none.
+        pub async fn clear_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClearRuleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClearRuleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/ClearRule",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "ClearRule"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists rules. Results are paginated.
+        pub async fn list_rules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRulesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRulesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Registry/ListRules",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Registry", "ListRules"));
             self.inner.unary(req, path, codec).await
         }
         /// Reports how many watchers an instance has, and how many of them have seen the given revision. The counts cover each

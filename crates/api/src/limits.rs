@@ -19,6 +19,18 @@ pub const PORTS_MAX: usize = 16;
 pub const PORT_NAME_MAX_BYTES: usize = 64;
 /// The maximum weight of an instance.
 pub const WEIGHT_MAX: u32 = 65_535;
+/// The maximum number of an operator's rules in a cluster.
+pub const RULES_MAX: usize = 10_000;
+/// The maximum number of rules for one service.
+pub const RULES_PER_SERVICE_MAX: usize = 100;
+/// The maximum number of versions in a split.
+pub const SPLIT_VERSIONS_MAX: usize = 16;
+/// The number of failed calls in a row after which a client skips an instance.
+pub const FAILURES_BEFORE_SKIP: u32 = 5;
+/// The time for which a client first skips an instance that fails calls. Each further time is longer by as much.
+pub const SKIP_STEP_S: u32 = 10;
+/// The longest time for which a client skips an instance that fails calls.
+pub const SKIP_MAX_S: u32 = 300;
 /// The default weight of an instance.
 pub const WEIGHT_DEFAULT: u32 = 100;
 /// The maximum length of a region, a zone or a version.

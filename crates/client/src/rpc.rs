@@ -80,6 +80,12 @@ unary_methods! {
     fn undrain(UndrainRequest) -> UndrainResponse = write_rpc(RegistryClient::undrain);
     /// Reads one page of drains.
     fn list_drains(ListDrainsRequest) -> ListDrainsResponse = read_rpc(RegistryClient::list_drains);
+    /// Drains a host, a zone or a version, or splits a service by version.
+    fn set_rule(SetRuleRequest) -> SetRuleResponse = write_rpc(RegistryClient::set_rule);
+    /// Removes a rule.
+    fn clear_rule(ClearRuleRequest) -> ClearRuleResponse = write_rpc(RegistryClient::clear_rule);
+    /// Reads one page of rules.
+    fn list_rules(ListRulesRequest) -> ListRulesResponse = read_rpc(RegistryClient::list_rules);
     /// Reports, for each node, how many watchers an instance has and how many of them have seen the given revision.
     fn count_watchers(CountWatchersRequest) -> CountWatchersResponse = read_rpc(RegistryClient::count_watchers);
     /// Reads an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
@@ -166,6 +172,8 @@ paginated_methods! {
     fn list_all_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = list_namespaces.namespaces;
     /// Reads all drains. See [`Client::list_all`].
     fn list_all_drains(ListDrainsRequest) -> ListDrainsResponse = list_drains.drains;
+    /// Reads all rules. Each page has a revision of its own.
+    fn list_all_rules(ListRulesRequest) -> ListRulesResponse = list_rules.rules;
     /// Reads all lost services. Each page has a revision of its own.
     fn list_all_lost_services(ListLostServicesRequest) -> ListLostServicesResponse = list_lost_services.services;
     /// Reads all leases. See [`Client::list_all`].

@@ -15,8 +15,8 @@ use tonic::Status;
 use super::{Caller, Denied};
 use crate::{
     model::{
-        Grant, InstanceKey, KeyRange, LeaseId, LeaseMode, Namespace, Pattern, Revision, Role, Scope, Selector,
-        ServiceName, ServicePattern,
+        Grant, InstanceKey, KeyRange, LeaseId, LeaseMode, Namespace, Pattern, Revision, Role, RuleSpec, Scope,
+        Selector, ServiceName, ServicePattern,
     },
     node::{Node, NodeError},
     registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, TimelineSubject, Txn},
@@ -263,6 +263,19 @@ impl Caller {
         self.authorize_prefix(role, namespace, "")
     }
 
+    /// Authorizes a call on a service, or without one, on a namespace or on all of them.
+    pub(in crate::service) fn authorize_scope(
+        &self,
+        role: Role,
+        namespace: Option<&Namespace>,
+        service: Option<&ServiceName>,
+    ) -> Result<&Node, Denied> {
+        match namespace.zip(service) {
+            Some((namespace, service)) => self.authorize_service(role, namespace, service),
+            None => self.authorize_namespace(role, namespace),
+        }
+    }
+
     fn authorize_prefix(&self, role: Role, namespace: Option<&Namespace>, prefix: &str) -> Result<&Node, Denied> {
         let is_allowed = self.has_service_grant(role, |pattern| pattern.covers_prefix(namespace, prefix));
         self.allow_or_deny(is_allowed, role, || match namespace {
@@ -440,6 +453,13 @@ impl Caller {
             }
             Command::Update(update) => write(&update.key).map(|()| None),
             Command::Drain(key) | Command::Undrain(key) => write(key).map(|()| None),
+            Command::SetRule {
+                spec: RuleSpec { target, .. },
+                ..
+            }
+            | Command::ClearRule(target) => self
+                .authorize_scope(Role::Write, target.namespace.as_ref(), target.service.as_ref())
+                .map(|_| None),
             Command::Dismiss((namespace, service)) => {
                 self.authorize_service(Role::Write, namespace, service).map(|_| None)
             }

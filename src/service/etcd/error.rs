@@ -54,9 +54,10 @@ pub(super) fn from_rejection(rejection: &Rejection) -> Status {
         Rejection::TooManyInstances { .. } | Rejection::NamespaceFull { .. } | Rejection::TooManyLeases { .. } => {
             Status::resource_exhausted(rejection.to_string())
         }
-        Rejection::InstanceNotFound(_) | Rejection::RevisionMismatch { .. } | Rejection::Fenced { .. } => {
-            Status::aborted(rejection.to_string())
-        }
+        Rejection::InstanceNotFound(_)
+        | Rejection::RevisionMismatch { .. }
+        | Rejection::Fenced { .. }
+        | Rejection::NeedsForce(_) => Status::aborted(rejection.to_string()),
     }
 }
 

@@ -22,6 +22,7 @@ pub(super) mod last_backup;
 pub(super) mod leases;
 pub(super) mod members;
 pub(super) mod registry;
+mod rules;
 mod timeline;
 mod watch;
 mod watch_feed;

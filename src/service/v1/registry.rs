@@ -298,6 +298,29 @@ impl Registry for RegistryService {
         list_drains(&Caller::of(&request), request).await
     }
 
+    async fn set_rule(&self, request: Request<v1::SetRuleRequest>) -> RpcResult<v1::SetRuleResponse> {
+        let (header, Outcome::DrainChanged { changed }) = write(request.map(WriteRequest::SetRule)).await? else {
+            return Err(unexpected_outcome());
+        };
+        let header = Some(header);
+        Ok(Response::new(v1::SetRuleResponse { header, changed }))
+    }
+
+    async fn clear_rule(&self, request: Request<v1::ClearRuleRequest>) -> RpcResult<v1::ClearRuleResponse> {
+        let (header, Outcome::DrainChanged { changed }) = write(request.map(WriteRequest::ClearRule)).await? else {
+            return Err(unexpected_outcome());
+        };
+        let header = Some(header);
+        Ok(Response::new(v1::ClearRuleResponse { header, changed }))
+    }
+
+    async fn list_rules(&self, request: Request<v1::ListRulesRequest>) -> RpcResult<v1::ListRulesResponse> {
+        let (caller, deadline) = (Caller::of(&request), deadline(request.metadata()));
+        super::rules::list_rules(&caller, request.get_ref(), deadline)
+            .await
+            .map(Response::new)
+    }
+
     async fn count_watchers(&self, request: Request<v1::CountWatchersRequest>) -> RpcResult<v1::CountWatchersResponse> {
         count_watchers(&Caller::of(&request), request.into_inner())
             .await

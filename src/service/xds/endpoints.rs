@@ -11,7 +11,7 @@ use std::{
 
 use super::{layers::Layer, target::Target};
 use crate::{
-    model::{Instance, Status},
+    model::{Instance, SplitWeights, Status, limits::WEIGHT_MAX},
     registry::State,
     wire::xds::{self, HealthStatus},
 };
@@ -56,9 +56,22 @@ fn localities(
     priority: u32,
     preferred_zone: Option<&str>,
 ) -> Vec<xds::LocalityLbEndpoints> {
-    let serving = || instances.values().filter(|instance| instance.is_serving());
-    let preferred_zone = preferred_zone.filter(|zone| serving().any(|instance| instance.spec.zone == *zone));
-    let weight_sum: u64 = serving().map(|instance| u64::from(instance.spec.weight)).sum();
+    let serving = || instances.values().copied().filter(|instance| instance.is_serving());
+    // A version keeps its share even if the preferred zone has no instance of it.
+    let local = serving().filter(|instance| preferred_zone == Some(instance.spec.zone.as_str()));
+    let local_versions = BTreeSet::from_iter(local.map(split_version));
+    let is_fallback = |instance: &Instance| {
+        local_versions.contains(split_version(instance)) && preferred_zone != Some(instance.spec.zone.as_str())
+    };
+    let splits = [false, true].map(|level| {
+        let loads = serving().filter(|instance| is_fallback(instance) == level);
+        SplitWeights::new(loads.map(Instance::load))
+    });
+    let weight_of = |instance: &Instance| match &splits[usize::from(is_fallback(instance))] {
+        Some(split) => split.weight(instance.load(), WEIGHT_MAX),
+        None => instance.spec.weight,
+    };
+    let weight_sum: u64 = serving().map(|instance| u64::from(weight_of(instance))).sum();
     let divisor = u32::try_from(weight_sum.div_ceil(WEIGHT_SUM_MAX))
         .unwrap_or(u32::MAX)
         .max(1);
@@ -67,30 +80,48 @@ fn localities(
     let mut localities: BTreeMap<_, Vec<xds::LbEndpoint>> = BTreeMap::new();
     for (address, instance) in instances {
         let spec = &instance.spec;
-        let endpoint = endpoint(*address, instance, spec.weight.div_ceil(divisor).max(1));
+        let endpoint = endpoint(*address, instance, weight_of(instance).div_ceil(divisor).max(1));
         localities
-            .entry((&spec.region, &spec.zone, spec.weight))
+            .entry((
+                &spec.region,
+                &spec.zone,
+                spec.weight,
+                split_version(instance),
+                is_fallback(instance),
+            ))
             .or_default()
             .push(endpoint);
     }
-    let localities = localities.into_iter().map(|((region, zone, weight), lb_endpoints)| {
-        let healthy = lb_endpoints
-            .iter()
-            .filter(|endpoint| endpoint.health_status() == HealthStatus::Healthy);
-        let weight_sum: u32 = healthy.filter_map(|endpoint| endpoint.load_balancing_weight).sum();
-        xds::LocalityLbEndpoints {
-            locality: Some(xds::Locality {
-                region: region.to_string(),
-                zone: zone.to_string(),
-                sub_zone: format!("{prefix}weight-{weight}"),
-            }),
-            lb_endpoints,
-            // Envoy rejects a weight of 0.
-            load_balancing_weight: Some(weight_sum.max(1)),
-            priority: priority + u32::from(preferred_zone.is_some_and(|preferred| *zone != preferred)),
-        }
-    });
+    let localities = localities
+        .into_iter()
+        .map(|((region, zone, weight, version, is_fallback), lb_endpoints)| {
+            let separator = if version.is_empty() { "" } else { "-" };
+            let healthy = lb_endpoints
+                .iter()
+                .filter(|endpoint| endpoint.health_status() == HealthStatus::Healthy);
+            let weight_sum: u32 = healthy.filter_map(|endpoint| endpoint.load_balancing_weight).sum();
+            xds::LocalityLbEndpoints {
+                locality: Some(xds::Locality {
+                    region: region.to_string(),
+                    zone: zone.to_string(),
+                    sub_zone: format!("{prefix}weight-{weight}{separator}{version}"),
+                }),
+                lb_endpoints,
+                // Envoy rejects a weight of 0.
+                load_balancing_weight: Some(weight_sum.max(1)),
+                priority: priority + u32::from(is_fallback),
+            }
+        });
     localities.collect()
+}
+
+/// Returns the version of an instance that has a share of a split, and otherwise "".
+fn split_version(instance: &Instance) -> &str {
+    if instance.marks.share > 0 {
+        &instance.spec.version
+    } else {
+        ""
+    }
 }
 
 /// Returns the target's instances, keyed by socket address. Skips instances that lack the target's port or whose host

@@ -7,7 +7,10 @@ use prost::Message;
 use prost_types::Any;
 
 use super::{endpoints::load_assignment, layers::Layer, target::Target};
-use crate::wire::xds;
+use crate::{
+    model::limits::{FAILURES_BEFORE_SKIP, SKIP_MAX_S, SKIP_STEP_S},
+    wire::xds,
+};
 
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 const CONNECTION_MANAGER_TYPE: &str =
@@ -100,11 +103,35 @@ fn cluster(name: &str, uses_http2: bool) -> xds::Cluster {
                 resource_api_version: xds::ApiVersion::V3.into(),
             }),
         }),
+        outlier_detection: Some(outlier_detection()),
         // By default, Envoy ignores the status of endpoints if fewer than half of them are healthy.
         common_lb_config: Some(xds::CommonLbConfig {
             healthy_panic_threshold: Some(xds::Percent { value: 0.0 }),
         }),
         typed_extension_protocol_options: protocol_options.into_iter().collect(),
+    }
+}
+
+/// Returns the libraries' policy for instances that fail calls.
+fn outlier_detection() -> xds::OutlierDetection {
+    let seconds = |seconds: u32| {
+        Some(prost_types::Duration {
+            seconds: seconds.into(),
+            nanos: 0,
+        })
+    };
+    xds::OutlierDetection {
+        consecutive_5xx: Some(FAILURES_BEFORE_SKIP),
+        base_ejection_time: seconds(SKIP_STEP_S),
+        max_ejection_time: seconds(SKIP_MAX_S),
+        max_ejection_percent: Some(50),
+        enforcing_success_rate: Some(0),
+        // gRPC can't count failures in a row. It skips an instance that has failed all calls of an interval.
+        interval: seconds(1),
+        failure_percentage_threshold: Some(99),
+        enforcing_failure_percentage: Some(100),
+        failure_percentage_minimum_hosts: Some(2),
+        failure_percentage_request_volume: Some(FAILURES_BEFORE_SKIP),
     }
 }
 

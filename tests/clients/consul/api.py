@@ -85,7 +85,7 @@ def instances_of_other_protocols_are_listed(harness):
     listed = {e["Service"]["ID"]: e["Service"] for e in call(agent, "GET", "health/service/stock?passing").ok()}
     assert_equal(sorted(listed), ["a", "b"], "passing instances")
     assert_fields(listed["a"], "a", Service="stock", Address="10.0.0.1", Port=81, Meta={"build": "42"})
-    assert_equal([listed[id]["Weights"]["Passing"] for id in "ab"], [2, 1], "weights")
+    assert_equal([listed[id]["Weights"]["Passing"] for id in "ab"], [25, 1], "weights")
     assert_equal(listed["b"]["Tags"], [], "tags")
     critical = {c["ServiceID"] for c in call(agent, "GET", "health/state/critical").ok() if c["ServiceName"] == "stock"}
     assert_equal(critical, {"down", "draining"}, "critical instances")

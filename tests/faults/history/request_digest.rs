@@ -48,6 +48,8 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::EraseKeyVersions(_)
         | Command::Drain(_)
         | Command::Undrain(_)
+        | Command::SetRule { .. }
+        | Command::ClearRule(_)
         | Command::Dismiss(_)
         | Command::AnnounceMemberChange(_)
         | Command::ChangeSettings(_) => 0,

@@ -228,6 +228,8 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::ChangeAccess(_)
         | Command::GrantOwnedLease { .. }
         | Command::Drain(_)
+        | Command::SetRule { .. }
+        | Command::ClearRule(_)
         | Command::Dismiss(_)
         | Command::AnnounceMemberChange(_)
         | Command::Undrain(_) => {

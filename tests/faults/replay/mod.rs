@@ -275,7 +275,7 @@ pub fn rejection_name(rejection: &Rejection) -> &'static str {
         Rejection::Fenced { .. } => "FENCED",
         Rejection::TooManyInstances { .. } | Rejection::NamespaceFull { .. } => "TOO_MANY_INSTANCES",
         Rejection::TooManyLeases { .. } => "TOO_MANY_LEASES",
-        Rejection::InvalidField { .. } => "INVALID_FIELD",
+        Rejection::InvalidField { .. } | Rejection::NeedsForce(_) => "INVALID_FIELD",
     }
 }
 

@@ -73,6 +73,9 @@ const DECODERS: &[Decoder] = &[
     |bytes| fuzz_request(bytes, |message| request::list_key_versions(&message), drop),
     |bytes| fuzz_request(bytes, |message| request::list_keys_at(&message), drop),
     |bytes| fuzz_request(bytes, request::list_timeline, drop),
+    |bytes| fuzz_write(bytes, WriteRequest::SetRule),
+    |bytes| fuzz_write(bytes, WriteRequest::ClearRule),
+    |bytes| fuzz_request(bytes, |message| request::list_rules(&message), drop),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {

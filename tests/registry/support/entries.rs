@@ -6,7 +6,7 @@ use proptest::{prelude::*, sample::select};
 use roster_core::{
     model::{
         Author, Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime,
-        LockHolder, RequestId, Revision, Status, Ttl,
+        LockHolder, RequestId, Revision, RuleKind, RuleSpec, RuleTarget, Status, Ttl,
     },
     registry::{
         BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Failure, Format, KeyWrite,
@@ -68,11 +68,48 @@ fn any_expected_revision() -> impl Strategy<Value = Option<Revision>> {
 }
 
 fn any_spec() -> impl Strategy<Value = InstanceSpec> {
-    (any_key(), any_incarnation(), any_status(), 0_u32..2).prop_map(|(key, incarnation, status, weight)| InstanceSpec {
-        incarnation,
-        status,
-        weight,
-        ..spec(key)
+    let fields = (
+        any_key(),
+        any_incarnation(),
+        any_status(),
+        0_u32..2,
+        ["a|b", "a|b", "a|b"],
+    );
+    fields.prop_map(
+        |(key, incarnation, status, weight, [address, zone, version])| InstanceSpec {
+            incarnation,
+            status,
+            weight,
+            address: address.into(),
+            zone: zone.into(),
+            version: version.into(),
+            ..spec(key)
+        },
+    )
+}
+
+fn any_rule() -> impl Strategy<Value = RuleSpec> {
+    use RuleKind::{Address, Split, Version, Zone};
+    let fields = (
+        any_key(),
+        select(vec![Address, Zone, Version, Split, Split]),
+        0..3,
+        "a|b",
+        select(vec![0, 5, 100]),
+    );
+    fields.prop_map(|(key, kind, scope, value, share)| {
+        let scope = if kind >= Version { 2 } else { scope };
+        let shares = [("a".into(), share), ("b".into(), 100 - share)];
+        RuleSpec {
+            target: RuleTarget {
+                namespace: (scope > 0).then(|| key.namespace.clone()),
+                service: (scope > 1).then(|| key.service.clone()),
+                kind,
+                value: if kind == Split { "".into() } else { value.into() },
+            },
+            shares: shares.into_iter().filter(|_| kind == Split).collect(),
+            reason: "".into(),
+        }
     })
 }
 
@@ -244,6 +281,8 @@ pub fn any_command() -> impl Strategy<Value = Command> {
         2 => any_scoped_settings().prop_map(Command::ChangeSettings),
         3 => any_key().prop_map(Command::Drain),
         1 => any_key().prop_map(Command::Undrain),
+        5 => (any_rule(), any::<bool>()).prop_map(|(spec, force)| Command::SetRule { spec, force }),
+        2 => any_rule().prop_map(|rule| Command::ClearRule(rule.target)),
         2 => any_key().prop_map(|key| Command::Dismiss(key.service_key())),
         2 => any_versioned_keys(),
         4 => format,

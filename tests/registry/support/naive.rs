@@ -3,6 +3,8 @@
 
 #[path = "naive_history.rs"]
 mod history;
+#[path = "naive_rules.rs"]
+mod rules;
 #[path = "naive_timeline.rs"]
 mod timeline;
 
@@ -72,6 +74,7 @@ pub struct NaiveModel {
     key_changes: Vec<KeyChange>,
     /// The number of writes that the latest step of a transaction ran, including those that changed nothing.
     last_txn_writes: usize,
+    rules: rules::NaiveRules,
     history: history::NaiveHistory,
     timeline: timeline::NaiveTimeline,
 }
@@ -164,6 +167,7 @@ impl NaiveModel {
             changes: Vec::new(),
             key_changes: Vec::new(),
             last_txn_writes: 0,
+            rules: rules::NaiveRules::default(),
             history: history::NaiveHistory::default(),
             timeline: timeline::NaiveTimeline::default(),
         }
@@ -206,6 +210,7 @@ impl NaiveModel {
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
         self.remembered_drains.retain(|_, until| until.0 >= clock);
+        self.rules.remembered_weights.retain(|_, (_, until)| until.0 >= clock);
         self.lock_delays.retain(|_, until| until.0 >= clock);
         self.restore_renewed_instances();
         let (mut ended, mut removals, mut verdicts) = (0, 0, BTreeMap::new());
@@ -225,6 +230,7 @@ impl NaiveModel {
             .iter()
             .map(|request| self.run_deduplicated(request))
             .collect();
+        self.settle_splits();
         ApplyResult {
             renewals,
             replies,
@@ -316,9 +322,11 @@ impl NaiveModel {
 
     fn set_drained(&mut self, key: &InstanceKey, drained: bool) -> Result<Outcome, Rejection> {
         let changed = match self.records.get(key) {
-            Some(record) if record.marks.drained == drained => false,
+            Some(record) if record.marks.has_own_drain() == drained => false,
             Some(_) => {
-                self.update_marks(std::slice::from_ref(key), |marks| marks.drained = drained);
+                self.update_marks(std::slice::from_ref(key), |marks| {
+                    (marks.drained, marks.rule) = (drained, None);
+                });
                 true
             }
             None if self.remembered_drains.remove(key).is_none() => {
@@ -343,8 +351,12 @@ impl NaiveModel {
 
     fn remove_record(&mut self, key: &InstanceKey) -> Arc<Instance> {
         let record = self.records.remove(key).unwrap();
-        if record.marks.drained {
+        if record.marks.has_own_drain() {
             self.remember_drain(key);
+        }
+        if record.marks.owner_weight.is_some() {
+            let weight = (record.spec.weight, LeaseTime(self.clock.0 + HOUR_NS));
+            self.rules.remembered_weights.insert(key.clone(), weight);
         }
         record
     }
@@ -512,6 +524,8 @@ impl NaiveModel {
             }
             Command::Drain(key) => self.set_drained(key, true),
             Command::Undrain(key) => self.set_drained(key, false),
+            Command::SetRule { spec, force } => self.set_rule(spec, *force, author),
+            Command::ClearRule(target) => Ok(self.clear_rule(target, author)),
             Command::Dismiss(service) => Ok(self.dismiss(service, author)),
         };
         self.record_history(author, Some(command));
@@ -708,16 +722,35 @@ impl NaiveModel {
             }
         };
         let before = self.records.get(&spec.key).cloned();
+        let remembered = self
+            .rules
+            .remembered_weights
+            .remove(&spec.key)
+            .map(|(weight, _)| weight);
+        let weight = remembered.or(before
+            .as_ref()
+            .and_then(|it| it.marks.owner_weight.and(Some(it.spec.weight))));
+        let owner_weight = weight.and(Some(spec.weight));
+        let spec = &InstanceSpec {
+            weight: weight.unwrap_or(spec.weight),
+            ..spec.clone()
+        };
         let effect = match &before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|lease| lease.0) => RegisterEffect::TookOver,
             Some(before) if before.lease != lease || before.spec != *spec || before.marks.kept => {
                 RegisterEffect::Changed
             }
+            Some(before) if before.marks.owner_weight != owner_weight => RegisterEffect::Changed,
             Some(before) => return (Arc::clone(before), RegisterEffect::Unchanged),
         };
-        let drained = self.remembered_drains.remove(&spec.key).is_some() || before.is_some_and(|it| it.marks.drained);
-        let marks = Marks { drained, kept: false };
+        let drained =
+            self.remembered_drains.remove(&spec.key).is_some() || before.is_some_and(|it| it.marks.has_own_drain());
+        let marks = Marks {
+            drained,
+            owner_weight,
+            ..Marks::default()
+        };
         let instance = self.write(spec.clone(), lease, marks, self.revision.next());
         (instance, effect)
     }
@@ -732,7 +765,7 @@ impl NaiveModel {
         let before = self.records.get(&spec.key).cloned();
         let instance = Arc::new(Instance {
             lease,
-            marks,
+            marks: self.rules.marks(&spec, marks),
             create_revision: before.as_ref().map_or(revision, |before| before.create_revision),
             mod_revision: revision,
             registered_at_ms: before.as_ref().map_or(self.wall_ms, |before| before.registered_at_ms),
@@ -810,8 +843,15 @@ impl NaiveModel {
         if let Some(status) = command.status {
             spec.status = status;
         }
-        if let Some(weight) = command.weight {
-            spec.weight = weight;
+        let mut marks = before.marks;
+        match command.weight {
+            None => {}
+            Some(weight) if self.format >= 5 && command.incarnation.0 == 0 => {
+                let owners = marks.owner_weight.unwrap_or(spec.weight);
+                (spec.weight, marks.owner_weight) = (weight, (owners != weight).then_some(owners));
+            }
+            Some(weight) if marks.owner_weight.is_some() => marks.owner_weight = Some(weight),
+            Some(weight) => spec.weight = weight,
         }
         if let Some(version) = &command.version {
             spec.version = version.into();
@@ -827,7 +867,7 @@ impl NaiveModel {
         metadata.retain(|key, _| !command.remove_metadata.contains(key));
         metadata.extend(command.set_metadata.clone());
         (spec.tags, spec.metadata) = (tags.into_iter().collect(), metadata.into_iter().collect());
-        if spec == before.spec {
+        if spec == before.spec && marks == before.marks {
             return Ok(Outcome::Updated {
                 instance: Some(before),
                 changed: false,
@@ -842,7 +882,7 @@ impl NaiveModel {
             return Err(invalid_field("set_metadata"));
         }
         self.revision = self.revision.next();
-        let instance = self.write(spec, before.lease, before.marks, self.revision);
+        let instance = self.write(spec, before.lease, marks, self.revision);
         Ok(Outcome::Updated {
             instance: Some(instance),
             changed: true,

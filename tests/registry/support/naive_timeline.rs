@@ -37,7 +37,7 @@ impl NaiveModel {
         let entries = state
             .timeline()
             .iter()
-            .filter(|it| it.change.kind < TimelineKind::MemberJoined);
+            .filter(|it| !(TimelineKind::MemberJoined..=TimelineKind::MemberMoved).contains(&it.change.kind));
         let (actual, expected) = (Vec::from_iter(entries.map(comparable)), &self.timeline.entries);
         if actual != *expected {
             return Some(format!("expected the timeline {expected:?}, got {actual:?}"));
@@ -159,6 +159,12 @@ impl NaiveModel {
         self.add_entry(entry);
     }
 
+    pub(super) fn record_rule(&mut self, kind: TimelineKind, rule: &roster_core::model::RuleSpec, author: &Author) {
+        let service = rule.target.namespace.clone().zip(rule.target.service.clone());
+        let subject = service.map_or(TimelineSubject::Cluster("".into()), TimelineSubject::Service);
+        self.add_entry(self.new_entry(subject, kind, author, &rule.to_string()));
+    }
+
     fn instance_entry(&self, key: &InstanceKey, kind: TimelineKind, author: &Author, detail: &str) -> TimelineEntry {
         let mut entry = self.new_entry(TimelineSubject::Service(key.service_key()), kind, author, detail);
         entry.ids.push(key.id.clone());
@@ -194,7 +200,8 @@ impl NaiveModel {
             return;
         }
         let (entries, now_ms) = (&mut self.timeline.entries, self.wall_ms);
-        let is_foldable = |it: &TimelineEntry| it.push.is_none() && it.change.kind != TimelineKind::SettingsChanged;
+        let is_foldable =
+            |it: &TimelineEntry| it.push.is_none() && !matches!(it.change.subject, TimelineSubject::Cluster(_));
         let earlier = entries
             .iter_mut()
             .rfind(|it| it.change == entry.change && is_foldable(it))

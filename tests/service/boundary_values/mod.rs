@@ -236,7 +236,7 @@ fn valid_request(method: &MethodDescriptor, current_revision: i64) -> DynamicMes
                 },
             )
         }
-        "ExplainService" | "DismissLostService" | "ListWatchers" => {
+        "ExplainService" | "DismissLostService" | "ListWatchers" | "ListRules" => {
             with_field(input, "service", Value::String("existing".into()))
         }
         "ListKeyVersions" | "EraseKeyVersions" => with_field(input, "key", Value::Bytes("config/a".into())),
@@ -286,7 +286,33 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
         }];
         instance
     };
+    let target = Some(v1::RuleTarget {
+        service: "ruled".into(),
+        kind: Some(v1::rule_target::Kind::Zone("a".into())),
+        ..Default::default()
+    });
     match method.name() {
+        "SetRule" => {
+            let rule = Some(v1::Rule {
+                target,
+                ..Default::default()
+            });
+            to_dynamic(
+                &input,
+                &v1::SetRuleRequest {
+                    rule,
+                    force: true,
+                    ..Default::default()
+                },
+            )
+        }
+        "ClearRule" => to_dynamic(
+            &input,
+            &v1::ClearRuleRequest {
+                target,
+                ..Default::default()
+            },
+        ),
         "Register" => to_dynamic(
             &input,
             &v1::RegisterRequest {
@@ -475,6 +501,8 @@ fn is_write(method: &str) -> bool {
         "Deregister",
         "Drain",
         "Undrain",
+        "SetRule",
+        "ClearRule",
         "DismissLostService",
         "EraseKeyVersions",
         "GrantLease",

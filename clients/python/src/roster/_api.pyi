@@ -105,10 +105,24 @@ class DeregisterResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: _Optional[bool] = ...) -> None: ...
 
 class DrainOverride(_message.Message):
-    __slots__ = ("owner_status",)
+    __slots__ = ("owner_status", "rule")
+    class Rule(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        RULE_UNSPECIFIED: _ClassVar[DrainOverride.Rule]
+        ADDRESS: _ClassVar[DrainOverride.Rule]
+        ZONE: _ClassVar[DrainOverride.Rule]
+        VERSION: _ClassVar[DrainOverride.Rule]
+        SPLIT: _ClassVar[DrainOverride.Rule]
+    RULE_UNSPECIFIED: DrainOverride.Rule
+    ADDRESS: DrainOverride.Rule
+    ZONE: DrainOverride.Rule
+    VERSION: DrainOverride.Rule
+    SPLIT: DrainOverride.Rule
     OWNER_STATUS_FIELD_NUMBER: _ClassVar[int]
+    RULE_FIELD_NUMBER: _ClassVar[int]
     owner_status: Instance.Status
-    def __init__(self, owner_status: _Optional[_Union[Instance.Status, str]] = ...) -> None: ...
+    rule: DrainOverride.Rule
+    def __init__(self, owner_status: _Optional[_Union[Instance.Status, str]] = ..., rule: _Optional[_Union[DrainOverride.Rule, str]] = ...) -> None: ...
 
 class ErrorInfo(_message.Message):
     __slots__ = ("reason", "domain", "metadata")
@@ -554,7 +568,7 @@ class Header(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., term: _Optional[int] = ..., revision: _Optional[int] = ..., stale: _Optional[bool] = ..., age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Instance(_message.Message):
-    __slots__ = ("key", "address", "ports", "weight", "region", "zone", "version", "tags", "metadata", "status", "incarnation", "annotations", "lease_id", "ttl", "create_revision", "mod_revision", "registered_at", "updated_at", "drain", "kept")
+    __slots__ = ("key", "address", "ports", "weight", "region", "zone", "version", "tags", "metadata", "status", "incarnation", "annotations", "lease_id", "ttl", "create_revision", "mod_revision", "registered_at", "updated_at", "drain", "kept", "share", "owner_weight")
     class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         STATUS_UNSPECIFIED: _ClassVar[Instance.Status]
@@ -601,6 +615,8 @@ class Instance(_message.Message):
     UPDATED_AT_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
+    SHARE_FIELD_NUMBER: _ClassVar[int]
+    OWNER_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     key: InstanceKey
     address: str
     ports: _containers.RepeatedCompositeFieldContainer[Port]
@@ -621,7 +637,9 @@ class Instance(_message.Message):
     updated_at: _timestamp_pb2.Timestamp
     drain: DrainOverride
     kept: bool
-    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., address: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ..., weight: _Optional[int] = ..., region: _Optional[str] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., status: _Optional[_Union[Instance.Status, str]] = ..., incarnation: _Optional[int] = ..., annotations: _Optional[_Mapping[str, str]] = ..., lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., registered_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., drain: _Optional[_Union[DrainOverride, _Mapping]] = ..., kept: _Optional[bool] = ...) -> None: ...
+    share: int
+    owner_weight: int
+    def __init__(self, key: _Optional[_Union[InstanceKey, _Mapping]] = ..., address: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[Port, _Mapping]]] = ..., weight: _Optional[int] = ..., region: _Optional[str] = ..., zone: _Optional[str] = ..., version: _Optional[str] = ..., tags: _Optional[_Iterable[str]] = ..., metadata: _Optional[_Mapping[str, str]] = ..., status: _Optional[_Union[Instance.Status, str]] = ..., incarnation: _Optional[int] = ..., annotations: _Optional[_Mapping[str, str]] = ..., lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., registered_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., drain: _Optional[_Union[DrainOverride, _Mapping]] = ..., kept: _Optional[bool] = ..., share: _Optional[int] = ..., owner_weight: _Optional[int] = ...) -> None: ...
 
 class InstanceKey(_message.Message):
     __slots__ = ("namespace", "service", "id")

@@ -27,6 +27,7 @@ use super::{
     run::RunArgs,
     runtime::{block_on, build_runtime},
     session::Session,
+    split::SplitArgs,
     wait::WaitArgs,
     watch::WatchArgs,
 };
@@ -40,6 +41,7 @@ pub enum ClientCommand {
     Drain(DrainArgs),
     Undrain(UndrainArgs),
     Drains(DrainsArgs),
+    Split(SplitArgs),
     Get(GetArgs),
     Explain(explain::ExplainArgs),
     Changes(ChangesArgs),
@@ -90,6 +92,7 @@ impl ClientCommand {
             Self::Drain(args) => block_on(args.run(session)),
             Self::Undrain(args) => block_on(args.run(session)),
             Self::Drains(args) => block_on(args.run(session)),
+            Self::Split(args) => block_on(args.run(session)),
             Self::Get(args) => block_on(args.run(session)),
             Self::Explain(args) => block_on(args.run(session)),
             Self::Changes(args) => block_on(args.run(session)),

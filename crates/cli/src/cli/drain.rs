@@ -1,46 +1,110 @@
 //! `roster drain`, `roster undrain` and `roster drains`.
 
-use std::time::Duration;
-
 use clap::Args;
-use roster_api::{time::format_duration, v1};
-use tokio::time::{Instant, sleep};
+use roster_api::v1::{self, rule_target::Kind};
 
 use super::{
     edit::TargetArgs,
     failure::Failure,
     instance::format_key,
+    lookalikes, rules,
     select::ReadArgs,
     session::Session,
     table::{Table, duration_or_dash},
+    wait_flag::WaitFlag,
 };
+use crate::wire::json::Json;
 
-/// The interval at which `--wait` counts the watchers.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum timeout of a `CountWatchers` call. A node needs 500 ms to report a peer as unreachable.
-const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// The delay before the first progress message, and the minimum interval between messages.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// One instance, or the instances that a rule covers.
+#[derive(Args, Debug)]
+struct DrainTarget {
+    /// Service of the instance, or SERVICE/ID
+    #[arg(value_name = "SERVICE[/ID]", required_unless_present_any = ["address", "zone"])]
+    service: Option<String>,
+    /// Id of the instance within the service
+    #[arg(conflicts_with = "rule")]
+    id: Option<String>,
+    /// All instances at this IP address or host name
+    #[arg(long, group = "rule")]
+    address: Option<String>,
+    /// All instances in this zone
+    #[arg(long, group = "rule")]
+    zone: Option<String>,
+    /// All instances of the service that have this version
+    #[arg(long, group = "rule")]
+    version: Option<String>,
+    /// Cover all namespaces; the default without a service or a namespace
+    #[arg(long, short = 'A', conflicts_with = "service")]
+    all_namespaces: bool,
+}
 
-/// Takes an instance out of service, overriding the status that its owner reports
+impl DrainTarget {
+    /// Returns `None` for a single instance.
+    fn rule(&self, session: &Session) -> Result<Option<v1::RuleTarget>, Failure> {
+        let kind = match (&self.address, &self.zone, &self.version) {
+            (Some(address), ..) => Kind::Address(address.clone()),
+            (_, Some(zone), _) => Kind::Zone(zone.clone()),
+            (.., Some(version)) => Kind::Version(version.clone()),
+            (None, None, None) => return Ok(None),
+        };
+        if self.all_namespaces {
+            session.reject_namespace_flag("--all-namespaces cannot be used with --namespace")?;
+        }
+        let all_namespaces = self.all_namespaces || (self.service.is_none() && session.namespace.is_none());
+        Ok(Some(v1::RuleTarget {
+            namespace: if all_namespaces {
+                String::new()
+            } else {
+                session.namespace()
+            },
+            all_namespaces,
+            service: self.service.clone().unwrap_or_default(),
+            kind: Some(kind),
+        }))
+    }
+
+    fn key(self, session: &Session, command: &str) -> Result<v1::InstanceKey, Failure> {
+        let (service, id) = (self.service.unwrap_or_default(), self.id);
+        TargetArgs { service, id }.key(session.namespace.as_deref(), command)
+    }
+}
+
+/// Takes an instance, a host, a zone or a version out of service, whatever status the owners report
 ///
-/// The instance stays DRAINING, even across restarts, until you run `roster undrain`. If the instance is removed, the
-/// drain is remembered for an hour, and applies if the instance is registered again.
+/// The instances stay DRAINING, even across restarts, until you run `roster undrain`. If a single instance is removed,
+/// its drain is remembered for an hour, and applies if the instance is registered again. --address, --zone and --version
+/// set a rule, which never expires, and also covers the instances that register later.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   roster drain web/1
-  roster drain web/1 --wait --timeout 30s && systemctl restart web")]
+  roster drain web/1 --wait --timeout 30s && systemctl restart web
+  roster drain --address 10.0.0.7 --reason 'new kernel' --wait
+  roster drain web --version v2")]
 pub struct DrainArgs {
     #[command(flatten)]
-    target: TargetArgs,
+    target: DrainTarget,
+    /// Reason for the rule, which `roster drains` shows
+    #[arg(long, value_name = "TEXT", requires = "rule")]
+    reason: Option<String>,
+    /// Set the rule even if it covers no instance, or the last serving ones of a service
+    #[arg(long, requires = "rule")]
+    force: bool,
     #[command(flatten)]
     wait: WaitFlag,
 }
 
 impl DrainArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.target.key(session.namespace.as_deref(), "drain")?;
+        if let Some(target) = self.target.rule(session)? {
+            let rule = v1::Rule {
+                target: Some(target),
+                reason: self.reason.unwrap_or_default(),
+                ..Default::default()
+            };
+            return rules::set(session, rule, self.force, self.wait).await;
+        }
+        let key = self.target.key(session, "drain")?;
         let request = v1::DrainRequest {
             key: Some(key.clone()),
             ..Default::default()
@@ -53,126 +117,58 @@ impl DrainArgs {
             format!("{name} is already drained")
         };
         session.output.print_response(&response, || [line])?;
-        self.wait.wait_for_watchers(session, key, revision).await
+        self.wait.wait_for_watchers(session, vec![key], revision).await
     }
 }
 
-/// Ends a drain, restoring the status that the instance's owner reported
+/// Ends a drain, restoring the status that the instances' owners reported
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  roster undrain web/1")]
+  roster undrain web/1
+  roster undrain --address 10.0.0.7")]
 pub struct UndrainArgs {
     #[command(flatten)]
-    target: TargetArgs,
+    target: DrainTarget,
     #[command(flatten)]
     wait: WaitFlag,
 }
 
 impl UndrainArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.target.key(session.namespace.as_deref(), "undrain")?;
+        if let Some(target) = self.target.rule(session)? {
+            return rules::clear(session, target, self.wait).await;
+        }
+        let key = self.target.key(session, "undrain")?;
         let request = v1::UndrainRequest {
             key: Some(key.clone()),
             ..Default::default()
         };
         let response = session.client.undrain(request).await?;
         let (name, revision) = (format_key(&key), response.header.as_ref().map_or(0, |it| it.revision));
-        let line = if response.changed {
-            format!("undrained {name} (revision {revision})")
-        } else {
-            format!("nothing to undrain: {name} is not drained")
+        let request = v1::GetRequest {
+            key: Some(key.clone()),
+            read: None,
+        };
+        let record = session.client.get(request).await.ok().and_then(|it| it.instance);
+        let has_rule = record.and_then(|it| it.drain?.rule).is_some();
+        let line = match (response.changed, has_rule) {
+            (true, _) => format!("undrained {name} (revision {revision})"),
+            (false, true) => format!("nothing to undrain: {name} has no drain of its own"),
+            (false, false) => format!("nothing to undrain: {name} is not drained"),
         };
         session.output.print_response(&response, || [line])?;
-        self.wait.wait_for_watchers(session, key, revision).await
+        if has_rule {
+            let service = lookalikes::quote(&key.service);
+            session
+                .output
+                .print_note(&format!("a rule still drains it: see `roster drains {service}`"));
+        }
+        self.wait.wait_for_watchers(session, vec![key], revision).await
     }
 }
 
-#[derive(Args, Debug)]
-struct WaitFlag {
-    /// Wait until all nodes have sent the change to all watchers of the instance. After --timeout, exit with 1 if a
-    /// watcher hasn't seen it, or with 3 if a node is unreachable or hasn't applied it; the change stays in effect
-    #[arg(long)]
-    wait: bool,
-}
-
-impl WaitFlag {
-    async fn wait_for_watchers(
-        self,
-        session: &mut Session,
-        key: v1::InstanceKey,
-        revision: i64,
-    ) -> Result<(), Failure> {
-        if !self.wait {
-            return Ok(());
-        }
-        session.output.flush()?;
-        let request = v1::CountWatchersRequest {
-            key: Some(key),
-            revision,
-        };
-        let (started_at, timeout) = (Instant::now(), session.client.options().timeout);
-        let (mut reported_at, mut reported) = (started_at, String::new());
-        loop {
-            let time_left = timeout.saturating_sub(started_at.elapsed()).max(CALL_TIMEOUT_MIN);
-            let response = session
-                .client
-                .with_timeout(time_left)
-                .count_watchers(request.clone())
-                .await
-                .map_err(|error| {
-                    Failure::Unavailable(format!(
-                        "the change is in effect, but the watchers could not be counted: {error}"
-                    ))
-                })?;
-            let (nodes, progress) = (&response.nodes, describe(&response.nodes));
-            let lacks_node = nodes.iter().any(|node| !node.error.is_empty());
-            if !lacks_node && nodes.iter().all(|node| node.seen == node.watchers) {
-                return session.output.print_response(&response, || [progress]);
-            }
-            if started_at.elapsed() >= timeout {
-                let message = format!(
-                    "the change is in effect, but waiting timed out after {}: {progress}",
-                    format_duration(timeout)
-                );
-                return Err(if lacks_node {
-                    Failure::Unavailable(message)
-                } else {
-                    Failure::Other(message)
-                });
-            }
-            if progress != reported && reported_at.elapsed() >= PROGRESS_INTERVAL {
-                session.output.print_note(&progress);
-                (reported_at, reported) = (Instant::now(), progress);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-}
-
-/// Formats the total watcher counts. Also lists the nodes that haven't sent the change to all of their watchers yet,
-/// and the nodes whose counts are unavailable.
-fn describe(nodes: &[v1::WatcherCount]) -> String {
-    let seen: i64 = nodes.iter().map(|node| i64::from(node.seen)).sum();
-    let watchers: i64 = nodes.iter().map(|node| i64::from(node.watchers)).sum();
-    let mut parts = vec![format!("{seen} of {watchers} watchers have seen it")];
-    for v1::WatcherCount {
-        node,
-        watchers,
-        seen,
-        error,
-    } in nodes
-    {
-        if !error.is_empty() {
-            parts.push(format!("cannot count the watchers on {node}: it {error}"));
-        } else if seen < watchers {
-            parts.push(format!("{} still pending on {node}", watchers.saturating_sub(*seen)));
-        }
-    }
-    parts.join("; ")
-}
-
-/// Lists the drains, including those of removed instances
+/// Lists the rules and the drains, including those of removed instances
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -198,7 +194,27 @@ impl DrainsArgs {
             service: self.service.unwrap_or_default(),
             ..Default::default()
         };
+        let scope = v1::ListRulesRequest {
+            namespace: request.namespace.clone(),
+            all_namespaces: request.all_namespaces,
+            service: request.service.clone(),
+            read: request.read,
+            ..Default::default()
+        };
         let response = session.client.list_all_drains(request).await?;
+        let rules = rules::list(&session.client, scope).await?;
+        if session.output.is_json() {
+            let mut json = serde_json::to_value(Json::new(&response))?;
+            json["rules"] = serde_json::to_value(Vec::from_iter(rules.iter().map(Json::new)))?;
+            return session.output.print_line(&json.to_string());
+        }
+        if !rules.is_empty() {
+            session.output.print_lines(rules::lines(&rules))?;
+            if response.drains.is_empty() {
+                return Ok(());
+            }
+            session.output.print_line("")?;
+        }
         let key = |drain: &v1::DrainSummary| drain.key.clone().unwrap_or_default();
         let render = || {
             Table::new(&response.drains)

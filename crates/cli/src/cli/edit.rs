@@ -19,9 +19,9 @@ use super::{
 pub(super) struct TargetArgs {
     /// Service of the instance, or SERVICE/ID
     #[arg(value_name = "SERVICE[/ID]")]
-    service: String,
+    pub(super) service: String,
     /// Id of the instance within the service
-    id: Option<String>,
+    pub(super) id: Option<String>,
 }
 
 impl TargetArgs {
@@ -94,8 +94,8 @@ impl DeregisterArgs {
 
 /// Updates selected fields of an instance
 ///
-/// The changes last until the owner registers the instance again. To take an instance out of service, use `roster
-/// drain`.
+/// The changes last until the owner registers the instance again. Only a weight without --incarnation outlasts that, as
+/// a drain does, until you set the owner's weight again. To take an instance out of service, use `roster drain`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -141,10 +141,14 @@ impl UpdateArgs {
         let response = session.client.update(request).await?;
         let revision = response.instance.as_ref().map_or(0, |record| record.mod_revision);
         let key = instance::format_key(&key);
-        if response.instance.as_ref().is_some_and(|record| record.drain.is_some()) {
-            session
+        match response.instance.as_ref().and_then(|record| Some(record.drain?.rule)) {
+            Some(None) => session
                 .output
-                .print_note(&format!("{key} stays DRAINING until `roster undrain {key}`"));
+                .print_note(&format!("{key} stays DRAINING until `roster undrain {key}`")),
+            Some(Some(_)) => session
+                .output
+                .print_note(&format!("{key} stays DRAINING because of a rule: see `roster drains`")),
+            None => {}
         }
         let line = if response.changed {
             format!("updated {key} (revision {revision})")

@@ -156,6 +156,8 @@ impl InstanceArgs {
             updated_at: None,
             drain: None,
             kept: false,
+            share: None,
+            owner_weight: None,
         })
     }
 
@@ -215,12 +217,26 @@ pub(super) fn check_failure(instance: &v1::Instance) -> Option<&String> {
     (instance.metadata.get(REASON_KEY)).filter(|_| instance.status() != v1::instance::Status::Up)
 }
 
-/// Returns a note if the instance is drained, is kept by the expiry guard, or fails its check.
+/// Returns a note if an operator steers the instance, the expiry guard keeps it, or it fails its check.
 pub(super) fn note(instance: &v1::Instance) -> String {
-    let drain = (instance.drain).map(|drain| format!("drained (owner: {})", drain.owner_status().as_str_name()));
+    use v1::drain_override::Rule;
+    let drain = instance.drain.map(|drain| {
+        let cause = match drain.rule() {
+            Rule::Unspecified => "drained",
+            Rule::Address => "address drained",
+            Rule::Zone => "zone drained",
+            Rule::Version => "version drained",
+            Rule::Split => "no share of the split",
+        };
+        format!("{cause} (owner: {})", drain.owner_status().as_str_name())
+    });
+    let share = instance.share.map(|share| format!("its version gets {share} %"));
+    let weight = instance
+        .owner_weight
+        .map(|weight| format!("operator's weight (owner: {weight})"));
     let kept = instance.kept.then(|| "kept by expiry guard".to_owned());
     let check = check_failure(instance).map(|reason| format!("check: {reason}"));
-    Vec::from_iter(drain.into_iter().chain(kept).chain(check)).join(", ")
+    Vec::from_iter([drain, share, weight, kept, check].into_iter().flatten()).join(", ")
 }
 
 fn ttl_or_permanent(instance: &v1::Instance) -> String {

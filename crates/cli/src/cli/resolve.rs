@@ -9,9 +9,10 @@ use roster_api::v1;
 use super::{
     failure::Failure,
     instance::{port_address, weight},
-    select::{SourceArgs, serving_selector},
+    select::{OriginArgs, SourceArgs, serving_selector},
     session::Session,
 };
+use crate::model::{Load, SplitWeights, limits::WEIGHT_MAX};
 
 /// Prints the addresses of a service, one host:port per line
 ///
@@ -30,17 +31,23 @@ pub struct ResolveArgs {
     /// Use the port with this name
     #[arg(long, value_name = "NAME")]
     port: Option<String>,
-    /// Print only one address, chosen at random according to the weights
+    /// Print only one address, chosen at random according to the shares and weights
     #[arg(long)]
     one: bool,
+    #[command(flatten)]
+    origin: OriginArgs,
     #[command(flatten)]
     source: SourceArgs,
 }
 
 impl ResolveArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let selector = v1::Selector {
+            matches: self.origin.matches(),
+            ..serving_selector(session, &self.service)
+        };
         let request = v1::ListRequest {
-            selector: Some(self.source.apply(serving_selector(session, &self.service))),
+            selector: Some(self.source.apply(selector)),
             read: Some(self.source.read().options()?),
             ..Default::default()
         };
@@ -87,7 +94,21 @@ impl ResolveArgs {
 
 /// Chooses an instance with a probability proportional to its weight. `instances` must not be empty.
 fn choose_by_weight<'a>(instances: &'a [v1::Instance], rng: &mut impl Rng) -> &'a v1::Instance {
-    let choice = instances.choose_weighted(rng, |instance| u64::from(weight(instance)));
+    fn load(instance: &v1::Instance) -> Load<'_> {
+        Load {
+            version: &instance.version,
+            share: instance.share(),
+            weight: weight(instance),
+        }
+    }
+    let split = SplitWeights::new(instances.iter().map(load));
+    let choice = instances.choose_weighted(rng, |instance| {
+        u64::from(
+            split
+                .as_ref()
+                .map_or(weight(instance), |split| split.weight(load(instance), WEIGHT_MAX)),
+        )
+    });
     choice.unwrap_or(&instances[0])
 }
 
@@ -102,6 +123,7 @@ mod tests {
             service: "web".into(),
             port: port.map(str::to_owned),
             one: false,
+            origin: OriginArgs::default(),
             source: SourceArgs::default(),
         }
     }

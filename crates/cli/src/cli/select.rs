@@ -83,6 +83,23 @@ pub(super) fn serving_selector(session: &Session, service: &str) -> v1::Selector
     }
 }
 
+/// The filters that `resolve` shares with `list` and `watch`.
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct OriginArgs {
+    /// Only instances of this version; may be repeated to allow several
+    #[arg(long = "version", value_name = "VERSION")]
+    versions: Vec<String>,
+    /// Only instances at this IP address or host name; may be repeated to allow several
+    #[arg(long = "address", value_name = "ADDRESS")]
+    addresses: Vec<String>,
+}
+
+impl OriginArgs {
+    pub(super) fn matches(&self) -> Vec<v1::Match> {
+        matches_from_filters(&[], &[("version", &self.versions), ("address", &self.addresses)], &[])
+    }
+}
+
 /// The options that select instances.
 #[derive(Args, Clone, Debug)]
 pub(super) struct SelectArgs {
@@ -110,6 +127,8 @@ pub(super) struct SelectArgs {
     /// Only instances in this region; may be repeated to allow several
     #[arg(long = "region", value_name = "REGION")]
     regions: Vec<String>,
+    #[command(flatten)]
+    origin: OriginArgs,
     /// Only instances with this tag; may be repeated to require several
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
@@ -170,6 +189,9 @@ impl SelectArgs {
         for zone in &self.zones {
             lookalikes::check_filter("--zone", zone)?;
         }
+        for version in &self.origin.versions {
+            lookalikes::check_filter("--version", version)?;
+        }
         for region in &self.regions {
             lookalikes::check_filter("--region", region)?;
         }
@@ -184,7 +206,12 @@ impl SelectArgs {
     }
 
     fn matches(&self) -> Vec<v1::Match> {
-        let mut matches = matches_from_filters(&self.statuses, &self.zones, &self.regions, &self.tags);
+        let mut matches = matches_from_filters(
+            &self.statuses,
+            &[("zone", &self.zones), ("region", &self.regions)],
+            &self.tags,
+        );
+        matches.extend(self.origin.matches());
         matches.extend(self.metadata.clone());
         matches
     }

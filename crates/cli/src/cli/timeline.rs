@@ -43,9 +43,12 @@ pub(super) async fn read(
     }
 }
 
-/// Returns true for a drain, an undrain or an update.
+/// Returns true for a drain, an undrain, an update or the change of a rule.
 pub(super) fn is_operator_action(row: &v1::TimelineRow) -> bool {
-    matches!(row.kind(), Kind::Drained | Kind::Undrained | Kind::Updated)
+    matches!(
+        row.kind(),
+        Kind::Drained | Kind::Undrained | Kind::Updated | Kind::RuleSet | Kind::RuleCleared
+    )
 }
 
 /// Returns a table of rows that are given newest first. Each row stands where its last change belongs, so that the last
@@ -78,6 +81,7 @@ fn subject(row: &v1::TimelineRow) -> String {
             format!("member {}", row.name)
         }
         Kind::SettingsChanged => "settings".into(),
+        Kind::RuleSet | Kind::RuleCleared if row.name.is_empty() => "rules".into(),
         _ => format_service(&row.namespace, &row.name),
     }
 }
@@ -94,6 +98,8 @@ fn describe(row: &v1::TimelineRow, is_wide: bool) -> String {
         Kind::Drained => "drained",
         Kind::Undrained => "undrained",
         Kind::Updated => "updated",
+        Kind::RuleSet => "set a rule",
+        Kind::RuleCleared => "cleared a rule",
         Kind::KeysChanged => return describe_keys(row, is_wide),
         Kind::TokenCreated => "created",
         Kind::TokenRevoked => "revoked",

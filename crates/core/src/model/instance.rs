@@ -1,11 +1,13 @@
 //! Instance records. An instance is one registered provider of a service.
 
-use std::sync::OnceLock;
+use std::{borrow::Cow, iter, sync::OnceLock};
 
 use bytes::Bytes;
 use prost::encoding::encoded_len_varint;
 
-use super::{Incarnation, InstanceKey, KeyParts, LeaseId, Metadata, Revision, Tags, Text, Ttl};
+use super::{
+    Incarnation, InstanceKey, KeyParts, LeaseId, Load, Metadata, Revision, RuleKind, Tags, Text, Ttl, canonical_host,
+};
 
 /// The status of an instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -84,6 +86,18 @@ pub struct Marks {
     pub drained: bool,
     /// True if the instance's lease is past its deadline, but the expiry guard is keeping the instance registered.
     pub kept: bool,
+    /// The rule because of which the instance is `drained`, unless it has a drain of its own.
+    pub rule: Option<RuleKind>,
+    /// The percentage that a split gives the instance's version, or 0.
+    pub share: u8,
+    /// The owner's weight, while the spec has an operator's.
+    pub owner_weight: Option<u32>,
+}
+
+impl Marks {
+    pub fn has_own_drain(self) -> bool {
+        self.drained && self.rule.is_none()
+    }
 }
 
 /// A stored instance record. Records are immutable: each change creates a new one.
@@ -118,6 +132,12 @@ impl InstanceSpec {
     /// instance.
     pub fn host(&self) -> &str {
         self.ports.first().map_or(&self.address, |port| self.host_of(port))
+    }
+
+    /// Returns the instance's address and those of its ports, each in its canonical form.
+    pub fn hosts(&self) -> impl Iterator<Item = Cow<'_, str>> {
+        let of_ports = self.ports.iter().map(|port| &port.address).filter(|it| !it.is_empty());
+        iter::once(&self.address).chain(of_ports).map(|it| canonical_host(it))
     }
 
     /// Returns the protobuf-encoded size of the spec. Empty strings are omitted, but the weight is always encoded.
@@ -179,6 +199,25 @@ impl Instance {
     /// Returns true if the instance is up and has a weight above 0, so that a load balancer should use it.
     pub fn is_serving(&self) -> bool {
         self.status() == Status::Up && self.spec.weight > 0
+    }
+
+    /// Returns true if the instance serves, or would without a split.
+    pub fn could_serve(&self) -> bool {
+        let is_drained = self.marks.drained && self.marks.rule != Some(RuleKind::Split);
+        !is_drained && self.spec.status == Status::Up && self.spec.weight > 0
+    }
+
+    /// Returns true if the instance serves its version's share of a split.
+    pub fn serves_share(&self) -> bool {
+        self.marks.share > 0 && self.is_serving()
+    }
+
+    pub fn load(&self) -> Load<'_> {
+        Load {
+            version: &self.spec.version,
+            share: self.marks.share.into(),
+            weight: self.spec.weight,
+        }
     }
 
     pub fn key(&self) -> &InstanceKey {

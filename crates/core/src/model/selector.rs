@@ -30,6 +30,8 @@ pub enum MatchField {
     Tag,
     /// The name of any of the instance's ports.
     Port,
+    /// The canonical address of the instance or of any of its ports.
+    Address,
     /// The metadata value with the given key (`metadata.KEY` in the API).
     Metadata(String),
 }
@@ -122,7 +124,7 @@ impl Selector {
         for Match { field, op } in &self.matches {
             match field {
                 MatchField::Tag => comparisons_per_tag += op.comparisons(),
-                MatchField::Port => fixed += 4 * op.comparisons(),
+                MatchField::Port | MatchField::Address => fixed += 4 * op.comparisons(),
                 _ => {
                     let by_size = op.compared_bytes() / COMPARED_BYTES_PER_COST;
                     fixed += 1 + by_size.max(op.comparisons() / COMPARISONS_PER_COST);
@@ -199,6 +201,7 @@ impl Match {
             MatchField::Status => predicate(instance.status().name()),
             MatchField::Tag => spec.tags.iter().any(|tag| predicate(tag)),
             MatchField::Port => spec.ports.iter().any(|port| predicate(&port.name)),
+            MatchField::Address => spec.hosts().any(|host| predicate(&host)),
             MatchField::Metadata(key) => spec.metadata.get(key).is_some_and(|value| predicate(value)),
         }
     }

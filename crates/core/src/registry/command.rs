@@ -8,7 +8,7 @@ use std::{
 use super::{AccessChange, Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
 use crate::model::{
     Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime,
-    NodeId, RequestId, Revision, ServiceKey, Status, Text, Ttl,
+    NodeId, RequestId, Revision, RuleSpec, RuleTarget, ServiceKey, Status, Text, Ttl,
 };
 
 /// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
@@ -45,7 +45,13 @@ impl Command {
     pub fn scoped_id(&self, id: RequestId) -> RequestId {
         let of_service = |key: &InstanceKey| id.scoped_to(&["service", key.namespace.as_str(), key.service.as_str()]);
         let of_batch = |key: Option<&InstanceKey>| key.map_or_else(|| id.scoped_to(&["empty"]), of_service);
+        let of_rule = |RuleTarget { namespace, service, .. }: &RuleTarget| {
+            let namespace = namespace.as_ref().map_or("", |it| it.as_str());
+            id.scoped_to(&["service", namespace, service.as_ref().map_or("", |it| it.as_str())])
+        };
         match self {
+            Self::SetRule { spec, .. } => of_rule(&spec.target),
+            Self::ClearRule(target) => of_rule(target),
             Self::Register(register) => of_service(&register.instance.key),
             Self::Update(Update { key, .. })
             | Self::Deregister(Deregister { key, .. })
@@ -122,6 +128,10 @@ pub enum Command {
     Drain(InstanceKey),
     /// Ends a drain.
     Undrain(InstanceKey),
+    /// Creates or replaces a rule. Has the outcome [`Outcome::DrainChanged`], and no effect before format 5.
+    SetRule { spec: RuleSpec, force: bool },
+    /// Removes a rule. It isn't an error if there is none.
+    ClearRule(RuleTarget),
     /// Hides the revisions before this one from etcd's API. Creates no revision.
     Compact(Revision),
     /// Drops all versions of a key but the current one. Creates no revision, and has the outcome [`Outcome::Compacted`].
@@ -148,6 +158,8 @@ impl Command {
             | Self::ChangeAccess(_)
             | Self::Drain(_)
             | Self::Undrain(_)
+            | Self::SetRule { .. }
+            | Self::ClearRule(_)
             | Self::Dismiss(_)
             | Self::AnnounceMemberChange(_)
             | Self::Compact(_)
@@ -278,7 +290,7 @@ pub enum Outcome {
     },
     /// The complete settings after the change. Boxed, because they are much larger than other outcomes.
     SettingsChanged(Box<Settings>),
-    /// The outcome of a Drain or an Undrain.
+    /// The outcome of a Drain, an Undrain or a change of a rule.
     DrainChanged {
         changed: bool,
     },

@@ -1,7 +1,8 @@
 //! Drains, which let an operator override the status of an instance (docs/design/leases.md).
 //!
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
-//! [`DRAIN_RETENTION`], and a new record with that key is drained as soon as it is registered.
+//! [`DRAIN_RETENTION`], and a new record with that key is drained as soon as it is registered. An operator's weight
+//! is retained in the same way.
 
 use std::{iter, ops::Bound::Unbounded, time::Duration};
 
@@ -31,28 +32,33 @@ pub struct DrainSummary {
     pub remaining: Option<Duration>,
 }
 
+/// The drains, or with `T`, another of an operator's overrides for single instances.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Drains {
+pub(super) struct Drains<T = ()> {
     /// All drains. A drain has an expiry time only if its instance has been removed.
-    by_key: OrdMap<InstanceKey, Option<LeaseTime>>,
+    by_key: OrdMap<InstanceKey, (T, Option<LeaseTime>)>,
     by_expiry: OrdSet<(LeaseTime, InstanceKey)>,
 }
 
-impl Drains {
+impl<T: Copy> Drains<T> {
     pub(super) fn contains(&self, key: &InstanceKey) -> bool {
         self.by_key.contains_key(key)
     }
 
-    pub(super) fn insert(&mut self, key: &InstanceKey, expires_at: Option<LeaseTime>) {
+    pub(super) fn get(&self, key: &InstanceKey) -> Option<&T> {
+        self.by_key.get(key).map(|(value, _)| value)
+    }
+
+    pub(super) fn insert(&mut self, key: &InstanceKey, value: T, expires_at: Option<LeaseTime>) {
         self.remove(key);
-        self.by_key.insert(key.clone(), expires_at);
+        self.by_key.insert(key.clone(), (value, expires_at));
         self.by_expiry.extend(expires_at.map(|time| (time, key.clone())));
     }
 
     /// Remembers the drain of a removed instance, for a retention period that starts at `clock`. The number of
     /// remembered drains may then exceed its limit, so [`Self::evict_excess`] must run at the end of the log entry.
-    pub(super) fn remember(&mut self, key: &InstanceKey, clock: LeaseTime) {
-        self.insert(key, Some(clock.after(DRAIN_RETENTION)));
+    pub(super) fn remember(&mut self, key: &InstanceKey, value: T, clock: LeaseTime) {
+        self.insert(key, value, Some(clock.after(DRAIN_RETENTION)));
     }
 
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
@@ -66,10 +72,10 @@ impl Drains {
     }
 
     /// Returns the drains that are retained for removed instances, with their expiry times, in key order.
-    pub(super) fn remembered(&self) -> impl Iterator<Item = (&InstanceKey, LeaseTime)> {
+    pub(super) fn remembered(&self) -> impl Iterator<Item = (&InstanceKey, T, LeaseTime)> {
         self.by_key
             .iter()
-            .filter_map(|(key, expires_at)| Some((key, (*expires_at)?)))
+            .filter_map(|(key, (value, expires_at))| Some((key, *value, (*expires_at)?)))
     }
 
     pub(super) fn remembered_count(&self) -> usize {
@@ -108,7 +114,7 @@ impl Drains {
     /// Removes the drain for `key`. Returns true if the drain existed.
     pub(super) fn remove(&mut self, key: &InstanceKey) -> bool {
         let removed = self.by_key.remove(key);
-        if let Some(Some(expires_at)) = removed {
+        if let Some((_, Some(expires_at))) = removed {
             self.by_expiry.remove(&(expires_at, key.clone()));
         }
         removed.is_some()
@@ -164,7 +170,7 @@ impl State {
         drains
             .take_while(move |(key, _)| namespace.is_none_or(|namespace| *namespace == key.namespace))
             .take_while(move |(key, _)| service.is_none_or(|service| *service == key.service))
-            .map(|(key, expires_at)| DrainSummary {
+            .map(|(key, ((), expires_at))| DrainSummary {
                 key: key.clone(),
                 remaining: expires_at.map(|time| time.since(self.clock)),
             })
@@ -230,13 +236,13 @@ mod tests {
     #[test]
     fn eviction_only_affects_the_largest_prefix_group() {
         let (mut drains, mut kept) = (Drains::default(), vec![key("pay-0/registered")]);
-        drains.insert(&kept[0], None);
+        drains.insert(&kept[0], (), None);
         for number in 0..3 * REMEMBERED_DRAINS_MAX as u64 {
-            drains.remember(&key(&format!("pay-{number}/1")), LeaseTime(number));
+            drains.remember(&key(&format!("pay-{number}/1")), (), LeaseTime(number));
             if number % 100 == 0 {
                 for service in ["pay", "payroll"] {
                     kept.push(key(&format!("{service}/{number}")));
-                    drains.remember(kept.last().unwrap(), LeaseTime(number));
+                    drains.remember(kept.last().unwrap(), (), LeaseTime(number));
                 }
             }
             drains.evict_excess();
@@ -249,9 +255,9 @@ mod tests {
     #[test]
     fn limit_is_enforced_once_per_entry() {
         let mut state = State::default();
-        state.drains.remember(&key("other/1"), LeaseTime(0));
+        state.drains.remember(&key("other/1"), (), LeaseTime(0));
         for number in 1..2 * REMEMBERED_DRAINS_MAX {
-            state.drains.remember(&key(&format!("pay/{number}")), LeaseTime(1));
+            state.drains.remember(&key(&format!("pay/{number}")), (), LeaseTime(1));
         }
         assert_eq!(state.drains.remembered_count(), 2 * REMEMBERED_DRAINS_MAX);
         let mut registry = Registry::from_state(state);

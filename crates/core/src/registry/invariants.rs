@@ -1,6 +1,7 @@
 //! Checks the invariants of a registry's state.
 
 use super::{DrainScope, InvalidSnapshot, State};
+use crate::model::{Instance, Revision};
 
 /// Panics unless the state is valid, and its indexes and counts match its records.
 ///
@@ -18,6 +19,12 @@ pub fn assert_invariants(state: &State) {
         state.drains(&DrainScope::All, None),
         rebuilt.drains(&DrainScope::All, None),
     );
+    for split in state.rules(Revision(0)).filter(|rule| !rule.spec.shares.is_empty()) {
+        let mut covered = state
+            .instances()
+            .filter(|record| split.spec.target.covers(&record.spec));
+        assert_eq!(split.is_ignored, !covered.any(Instance::serves_share));
+    }
     let kept = state.instances().filter(|record| record.marks.kept);
     assert_eq!(state.kept_instance_count(), kept.count());
     assert_eq!(state.lease_count(), rebuilt.lease_count());

@@ -1,6 +1,6 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
-//! The state is in memory: instances, stored keys, leases, tombstones, drains, the history of services and keys,
+//! The state is in memory: instances, stored keys, leases, tombstones, drains, rules, the history of services and keys,
 //! the timeline, outcomes of recent requests, counts by service and namespace, the revision and lease time. *Lease time* is the
 //! replicated clock that determines when leases expire. Each entry advances it to the entry's timestamp, which comes
 //! from the leader's lease clock.
@@ -12,6 +12,7 @@
 //! - `apply` can't fail. A command may be rejected, in which case it has no effect.
 //! - Each command that changes something creates one revision. A no-op creates no revision and is invisible to
 //!   watchers.
+//! - A split that starts or stops to apply creates one more revision, at the end of the entry.
 //! - Expiring or revoking a lease removes all of its instances and keys in one revision, in key order. A locked
 //!   key may be unlocked instead.
 //! - Each instance's lease exists, and a dedicated lease (`own_lease`) has exactly one instance.
@@ -44,6 +45,7 @@ mod lock_delays;
 mod query;
 mod rejection;
 mod requests;
+mod rules;
 mod service_history;
 mod settings;
 mod snapshot;
@@ -63,7 +65,7 @@ pub use earlier_keys::{EarlierKey, KeysPoint, MissingVersions};
 pub use key_versions::{KeyVersion, KeyVersions};
 pub use keys::{KeyChange, Keys};
 pub use limits::{EXAMINED_KEYS_MAX, REMOVALS_PER_ENTRY};
-pub use rejection::{InvalidFieldReason, Rejection};
+pub use rejection::{ForceReason, InvalidFieldReason, Rejection};
 pub use requests::{CachedOutcome, DedupEntry};
 pub use service_history::{ServiceEvent, ServiceEventKind, ServiceHistory};
 pub use settings::{ExpiryGuard, Format, GuardScope, Settings, SettingsChange};

@@ -46,6 +46,24 @@ pub enum Rejection {
     /// A field has a value that is invalid in the current state.
     #[error("{path}: {reason}")]
     InvalidField { path: String, reason: InvalidFieldReason },
+    #[error("force: {0}")]
+    NeedsForce(Box<ForceReason>),
+}
+
+/// The reason why a rule is only set with `force`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ForceReason {
+    /// `services` has the first of `count` names.
+    #[error(
+        "is needed, because no serving instance would be left of {}{}",
+        services.join(", "),
+        if *count > services.len() as u64 { format!(" and others, {count} in all") } else { String::new() }
+    )]
+    Empties { services: Vec<String>, count: u64 },
+    #[error("is needed, because no instance has the version {}", .0.join(" or "))]
+    UnknownVersions(Vec<String>),
+    #[error("is needed, because the rule covers no instance")]
+    CoversNothing,
 }
 
 impl Rejection {
@@ -107,6 +125,8 @@ pub enum InvalidFieldReason {
     NoAdminToken,
     #[error("would result in {0} elements; at most {SETTING_SCOPES_MAX} are allowed")]
     TooManyScopes(u64),
+    #[error("would exceed the limit of {0} rules")]
+    TooManyRules(u64),
     #[error("must be at most {0} bytes while the registered instances use too much memory; remove large instances")]
     RecordQuotaExceeded(u64),
 }

@@ -8,7 +8,7 @@ use std::{
 use imbl::Vector;
 
 use super::{Command, CommandReply, Outcome, RegisterEffect, Rejection, Request, State, limits::DEDUP_RETENTION};
-use crate::model::{Instance, LeaseId, LeaseTime, Marks, RequestId, Revision, Ttl};
+use crate::model::{Instance, InstanceSpec, LeaseId, LeaseTime, Marks, RequestId, Revision, RuleKind, Ttl};
 
 /// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
 /// are evicted, but their requests are still deduplicated.
@@ -37,6 +37,9 @@ pub enum CachedOutcome {
         effect: RegisterEffect,
         lease: Option<(LeaseId, Ttl)>,
         drained: bool,
+        rule: Option<RuleKind>,
+        share: u8,
+        operator_weight: Option<u32>,
         create_revision: Revision,
         mod_revision: Revision,
         registered_at_ms: u64,
@@ -151,6 +154,9 @@ impl DedupEntry {
                 effect: *effect,
                 lease: instance.lease,
                 drained: instance.marks.drained,
+                rule: instance.marks.rule,
+                share: instance.marks.share,
+                operator_weight: instance.marks.owner_weight.map(|_| instance.spec.weight),
                 create_revision: instance.create_revision,
                 mod_revision: instance.mod_revision,
                 registered_at_ms: instance.registered_at_ms,
@@ -183,6 +189,9 @@ impl DedupEntry {
                     effect,
                     lease,
                     drained,
+                    rule,
+                    share,
+                    operator_weight,
                     create_revision,
                     mod_revision,
                     registered_at_ms,
@@ -192,11 +201,17 @@ impl DedupEntry {
             ) => Ok(Outcome::Registered {
                 effect: *effect,
                 instance: Arc::new(Instance {
-                    spec: register.instance.clone(),
+                    spec: InstanceSpec {
+                        weight: operator_weight.unwrap_or(register.instance.weight),
+                        ..register.instance.clone()
+                    },
                     lease: *lease,
                     marks: Marks {
                         drained: *drained,
                         kept: false,
+                        rule: *rule,
+                        share: *share,
+                        owner_weight: operator_weight.map(|_| register.instance.weight),
                     },
                     create_revision: *create_revision,
                     mod_revision: *mod_revision,

@@ -2,8 +2,8 @@
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, the compaction revision, lock
 //! delays by key, access rules, leases by id, instances by key, tombstones by key, remembered drains by key, stored keys
-//! in ascending order, the events of services, the versions of keys, the bounds of the history, the timeline,
-//! deduplication entries oldest first.
+//! in ascending order, the events of services, the versions of keys, the bounds of the history, the timeline, rules by
+//! revision, remembered weights by key, deduplication entries oldest first.
 //!
 //! Equal states have equal sequences, so nodes can compare their states by hash. Everything that can be
 //! derived from the items is left out: summaries, the instances and keys of each lease, and the heap of deadlines.
@@ -20,7 +20,7 @@ use super::{
     leases::{Lease, LeaseInstances, Leases},
     tombstones::Tombstone,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Text, Ttl};
+use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, Rule, StoredKey, Text, Ttl};
 
 /// A snapshot whose items contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,6 +118,13 @@ pub enum SnapshotItem {
     /// Omitted if it has only defaults.
     HistoryBounds(Box<HistoryBounds>),
     Timeline(Arc<TimelineEntry>),
+    Rule(Arc<Rule>),
+    /// An operator's weight that is retained after its instance was removed.
+    Weight {
+        key: InstanceKey,
+        weight: u32,
+        expires_at: LeaseTime,
+    },
     Request(DedupEntry),
 }
 
@@ -148,8 +155,13 @@ impl State {
             kept_until: self.leases.kept_until(lease_id),
             restored_at: self.leases.restored_at.get(&lease_id).copied(),
         };
-        let drain = |(key, expires_at): (&InstanceKey, LeaseTime)| SnapshotItem::Drain {
+        let drain = |(key, (), expires_at): (&InstanceKey, (), LeaseTime)| SnapshotItem::Drain {
             key: key.clone(),
+            expires_at,
+        };
+        let weight = |(key, weight, expires_at): (&InstanceKey, u32, LeaseTime)| SnapshotItem::Weight {
+            key: key.clone(),
+            weight,
             expires_at,
         };
         let tombstone = |(key, tombstone): (&InstanceKey, &Tombstone)| SnapshotItem::Tombstone {
@@ -178,6 +190,8 @@ impl State {
                 .chain(self.key_versions.iter().cloned().map(SnapshotItem::KeyVersion))
                 .chain(self.history_bounds().map(SnapshotItem::HistoryBounds))
                 .chain(self.timeline.iter().cloned().map(SnapshotItem::Timeline))
+                .chain(self.rules(Revision(0)).cloned().map(SnapshotItem::Rule))
+                .chain(self.weights.remembered().map(weight))
                 .chain(self.requests.iter().cloned().map(SnapshotItem::Request)),
         )
     }

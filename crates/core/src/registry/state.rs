@@ -6,8 +6,8 @@ use imbl::{OrdMap, OrdSet};
 
 use super::{
     AccessRules, Format, InvalidFieldReason, KeyVersion, KeyVersions, Keys, Rejection, ServiceHistory, Settings,
-    Timeline, access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, summary::InstanceCounts,
-    tombstones::Tombstones,
+    Timeline, access::AccessItem, drains::Drains, leases::Leases, requests::DedupTable, rules::Rules,
+    summary::InstanceCounts, tombstones::Tombstones,
 };
 use crate::model::{
     ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role, Token,
@@ -40,6 +40,9 @@ pub struct State {
     pub(super) lease_counts_by_owner: OrdMap<LeaseOwner, u64>,
     pub(super) tombstones: Tombstones,
     pub(super) drains: Drains,
+    /// The weights that operators have set.
+    pub(super) weights: Drains<u32>,
+    pub(super) rules: Arc<Rules>,
     pub(super) service_history: ServiceHistory,
     pub(super) key_versions: KeyVersions,
     pub(super) timeline: Timeline,
@@ -115,8 +118,13 @@ impl State {
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
-        if instance.marks.drained {
-            self.drains.insert(instance.key(), None);
+        if instance.marks.has_own_drain() {
+            self.drains.insert(instance.key(), (), None);
+        }
+        if instance.marks.owner_weight.is_some() {
+            self.weights.insert(instance.key(), instance.spec.weight, None);
+        } else if before.as_ref().is_some_and(|it| it.marks.owner_weight.is_some()) {
+            self.weights.remove(instance.key());
         }
         self.update_kept(before.as_deref(), Some(instance));
         self.record_bytes += estimated_bytes(instance);
@@ -129,8 +137,11 @@ impl State {
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
-        if before.marks.drained {
-            self.drains.remember(key, self.clock);
+        if before.marks.has_own_drain() {
+            self.drains.remember(key, (), self.clock);
+        }
+        if before.marks.owner_weight.is_some() {
+            self.weights.remember(key, before.spec.weight, self.clock);
         }
         self.update_kept(Some(&before), None);
         self.account_for_replaced_record(Some(&before));

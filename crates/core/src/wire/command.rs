@@ -70,6 +70,7 @@ impl Write {
                 normalize_address(&mut port.address);
             }
         }
+        message.rule_address().into_iter().for_each(normalize_address);
         let encoded = encode(&message);
         let checksum = id.map_or(0, |_| message.checksum(&encoded));
         let command = validator.command(message)?;
@@ -195,6 +196,8 @@ impl WriteRequest {
             Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
             Self::Drain(request) => &mut request.request_id,
             Self::Undrain(request) => &mut request.request_id,
+            Self::SetRule(request) => &mut request.request_id,
+            Self::ClearRule(request) => &mut request.request_id,
             Self::Dismiss(request) => &mut request.request_id,
             Self::EraseKeyVersions(request) => &mut request.request_id,
             Self::Txn(request) => &mut request.request_id,
@@ -206,6 +209,18 @@ impl WriteRequest {
                 return String::new();
             }
         })
+    }
+
+    fn rule_address(&mut self) -> Option<&mut String> {
+        let target = match self {
+            Self::SetRule(request) => request.rule.as_mut()?.target.as_mut()?,
+            Self::ClearRule(request) => request.target.as_mut()?,
+            _ => return None,
+        };
+        match &mut target.kind {
+            Some(v1::rule_target::Kind::Address(address)) => Some(address),
+            _ => None,
+        }
     }
 
     fn instances(&mut self) -> &mut [v1::Instance] {
@@ -280,6 +295,8 @@ impl Validator {
             WriteRequest::Undrain(v1::UndrainRequest { key, request_id: _ }) => {
                 self.key(&Path::Root.field("key"), key).map(Command::Undrain)
             }
+            WriteRequest::SetRule(request) => self.set_rule(request),
+            WriteRequest::ClearRule(request) => self.clear_rule(request),
             WriteRequest::Dismiss(request) => self
                 .service_key(&request.namespace, &request.service)
                 .map(Command::Dismiss),

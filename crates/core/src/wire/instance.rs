@@ -12,6 +12,7 @@ use super::{
     DecodeError, FieldErrors,
     field::{Path, Validator, text_violation},
     field_writer::FieldWriter,
+    rule::{kind_from_proto, kind_to_proto},
     time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
 };
@@ -26,7 +27,7 @@ use crate::model::{
 
 /// An upper bound on the bytes that an encoded change needs in addition to its `InstanceSpec`. This overhead includes
 /// the lease, revisions, timestamps and `Marks`.
-const CHANGE_OVERHEAD_MAX_BYTES: usize = 104;
+const CHANGE_OVERHEAD_MAX_BYTES: usize = 114;
 /// The byte offset of the record's length prefix in an encoded change. The prefix follows the `kind` field and the
 /// record's field tag.
 const RECORD_LENGTH_OFFSET: usize = 3;
@@ -232,6 +233,8 @@ impl Validator {
             drain,
             // Output-only fields, which are ignored in requests.
             kept: _,
+            share: _,
+            owner_weight: _,
             lease_id: _,
             ttl: _,
             create_revision: _,
@@ -251,7 +254,7 @@ impl Validator {
         let status = match (self.status(&path.field("status"), status), drain) {
             // The record was read from a drained instance. Use the status that the owner set, so that writing the
             // record back doesn't overwrite that status with DRAINING.
-            (Some(Some(Status::Draining)), Some(v1::DrainOverride { owner_status })) => {
+            (Some(Some(Status::Draining)), Some(v1::DrainOverride { owner_status, rule: _ })) => {
                 self.status(&path.field("drain").field("owner_status"), owner_status)
             }
             (status, _) => status,
@@ -325,6 +328,9 @@ impl Validator {
         let marks = Marks {
             drained: proto.drain.is_some(),
             kept: proto.kept,
+            rule: proto.drain.and_then(|drain| kind_from_proto(drain.rule?)),
+            share: self.ok_or_reject(&path.field("share"), u8::try_from(proto.share()))?,
+            owner_weight: proto.owner_weight,
         };
         let spec = self.spec(path, proto);
         let lease = match (lease_id?, ttl?) {
@@ -428,7 +434,14 @@ impl FieldWriter<'_> {
         let Instance {
             spec,
             lease,
-            marks: Marks { drained, kept },
+            marks:
+                Marks {
+                    drained,
+                    kept,
+                    rule,
+                    share,
+                    owner_weight,
+                },
             create_revision,
             mod_revision,
             registered_at_ms,
@@ -448,9 +461,14 @@ impl FieldWriter<'_> {
         if *drained {
             self.write_message(26, |drain| {
                 drain.write_enum_value(1, status_to_proto(spec.status).into());
+                drain.write_enum_value(2, rule.map_or(0, kind_to_proto));
             });
         }
         self.write_varint(27, (*kept).into());
+        self.write_varint(28, (*share).into());
+        if let Some(weight) = owner_weight {
+            self.write_optional_varint(29, (*weight).into());
+        }
     }
 }
 

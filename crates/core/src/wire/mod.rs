@@ -44,6 +44,7 @@ pub mod past_time;
 mod rejection;
 pub mod reply;
 pub mod request;
+pub mod rule;
 pub mod selector;
 pub mod settings;
 pub mod snapshot;

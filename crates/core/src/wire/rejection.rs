@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     model::{Incarnation, LeaseId, Revision},
-    registry::{InvalidFieldReason, Rejection},
+    registry::{ForceReason, InvalidFieldReason, Rejection},
 };
 
 pub(super) fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
@@ -51,6 +51,17 @@ pub(super) fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
                 value,
             })
         }
+        Rejection::NeedsForce(reason) => {
+            let mut message = internal::NeedsForce::default();
+            match ForceReason::clone(reason) {
+                ForceReason::Empties { services, count } => {
+                    (message.emptied_services, message.emptied_count) = (services, count);
+                }
+                ForceReason::UnknownVersions(versions) => message.unknown_versions = versions,
+                ForceReason::CoversNothing => {}
+            }
+            Proto::NeedsForce(message)
+        }
     };
     internal::Rejection { rejection: Some(proto) }
 }
@@ -85,6 +96,14 @@ pub(super) fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rej
             path,
             reason: field_reason_from_proto(problem, value)?,
         },
+        Proto::NeedsForce(message) => Rejection::NeedsForce(Box::new(match message.emptied_count {
+            0 if message.unknown_versions.is_empty() => ForceReason::CoversNothing,
+            0 => ForceReason::UnknownVersions(message.unknown_versions),
+            count => ForceReason::Empties {
+                services: message.emptied_services,
+                count,
+            },
+        })),
     })
 }
 
@@ -111,6 +130,7 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::EntryBusy => (Problem::EntryBusy, 0),
         InvalidFieldReason::ImpossibleOrigin(revision) => (Problem::ImpossibleOrigin, revision),
         InvalidFieldReason::TooManyScopes(count) => (Problem::TooManyScopes, count),
+        InvalidFieldReason::TooManyRules(limit) => (Problem::TooManyRules, limit),
         InvalidFieldReason::RecordQuotaExceeded(limit) => (Problem::RecordQuotaExceeded, limit),
     }
 }
@@ -138,6 +158,7 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::EntryBusy) => InvalidFieldReason::EntryBusy,
         Ok(Problem::ImpossibleOrigin) => InvalidFieldReason::ImpossibleOrigin(value),
         Ok(Problem::TooManyScopes) => InvalidFieldReason::TooManyScopes(value),
+        Ok(Problem::TooManyRules) => InvalidFieldReason::TooManyRules(value),
         Ok(Problem::RecordQuotaExceeded) => InvalidFieldReason::RecordQuotaExceeded(value),
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })

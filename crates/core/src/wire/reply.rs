@@ -7,11 +7,12 @@ use prost::Message as _;
 
 use super::{
     DecodeError,
-    decode::{decode_ttl, missing_field},
+    decode::{decode_ttl, invalid_field, missing_field},
     field::{Path, Validator},
     instance::{encode_uncached, instance_from_proto, instance_to_proto},
     internal,
     rejection::{rejection_from_proto, rejection_to_proto},
+    rule::{kind_from_proto, kind_to_proto},
     settings::settings_to_proto,
     v1,
 };
@@ -176,6 +177,9 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
             effect,
             lease,
             drained,
+            rule,
+            share,
+            operator_weight,
             create_revision,
             mod_revision,
             registered_at_ms,
@@ -190,6 +194,9 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
             registered_at_ms: *registered_at_ms,
             updated_at_ms: *updated_at_ms,
             drained: *drained,
+            rule: rule.map(kind_to_proto),
+            share: (*share).into(),
+            operator_weight: *operator_weight,
         }),
         CachedOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
             revision: revision.0,
@@ -260,6 +267,9 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         registered_at_ms,
         updated_at_ms,
         drained,
+        rule,
+        share,
+        operator_weight,
     } = item;
     let lease = match lease_id {
         0 => None,
@@ -269,6 +279,9 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         effect: register_effect_from_proto(outcome)?,
         lease,
         drained,
+        rule: rule.and_then(kind_from_proto),
+        share: u8::try_from(share).map_err(|error| invalid_field("request.registered.share", error))?,
+        operator_weight,
         create_revision: Revision(create_revision),
         mod_revision: Revision(mod_revision),
         registered_at_ms,

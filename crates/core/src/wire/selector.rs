@@ -11,7 +11,7 @@ use super::{
     v1,
 };
 use crate::model::{
-    Match, MatchField, MatchOp, Scope, Selector, ServiceName, Status,
+    Match, MatchField, MatchOp, Scope, Selector, ServiceName, Status, canonical_host,
     limits::{
         MATCH_VALUES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES, NAME_MAX_BYTES, SELECTOR_MATCHES_MAX,
         SELECTOR_SERVICES_MAX,
@@ -50,6 +50,7 @@ fn match_to_proto(condition: &Match) -> v1::Match {
         MatchField::Zone => "zone".into(),
         MatchField::Region => "region".into(),
         MatchField::Version => "version".into(),
+        MatchField::Address => "address".into(),
         MatchField::Status => "status".into(),
         MatchField::Tag => "tag".into(),
         MatchField::Port => "port".into(),
@@ -150,6 +151,7 @@ impl Validator {
             "status" => Some(MatchField::Status),
             "tag" => Some(MatchField::Tag),
             "port" => Some(MatchField::Port),
+            "address" => Some(MatchField::Address),
             other => match other.strip_prefix(METADATA_PREFIX) {
                 Some(key) => self
                     .non_empty_text(path, key.into(), METADATA_KEY_MAX_BYTES)
@@ -157,7 +159,7 @@ impl Validator {
                 None => self.reject(
                     path,
                     format_args!(
-                        "must be zone, region, version, status, tag, port or metadata.KEY, got {}",
+                        "must be zone, region, version, status, tag, port, address or metadata.KEY, got {}",
                         quote(other)
                     ),
                 ),
@@ -166,6 +168,9 @@ impl Validator {
     }
 
     fn parse_match_value(&mut self, path: &Path<'_>, field: Option<&MatchField>, value: String) -> Option<String> {
+        if field == Some(&MatchField::Address) {
+            return Some(canonical_host(&self.address(path, value)?).into_owned());
+        }
         if field != Some(&MatchField::Status) {
             return self.text(path, value, METADATA_VALUE_MAX_BYTES);
         }

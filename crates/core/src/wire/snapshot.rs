@@ -24,6 +24,7 @@ use super::{
     instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     reply::{dedup_entry_from_proto, dedup_entry_to_proto},
+    rule::{rule_from_proto, rule_to_proto},
     settings::{format_from_proto, format_to_proto, guard_to_proto, prefixes_to_proto, quota_to_proto},
     timeline,
     txn::{stored_key_from_proto, stored_key_to_proto},
@@ -60,34 +61,8 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             revision,
             clock,
             next_lease_id,
-            settings:
-                Settings {
-                    max_instances,
-                    max_leases,
-                    max_instances_per_lease,
-                    max_tombstones,
-                    format_max,
-                    max_remembered_requests,
-                    max_total_key_bytes,
-                    namespace_quotas,
-                    expiry_guards,
-                    versioned_keys,
-                },
-        } => Item::State(internal::StateItem {
-            revision: revision.0,
-            clock_ns: clock.0,
-            next_lease_id: next_lease_id.0,
-            max_instances: *max_instances,
-            max_leases: *max_leases,
-            max_instances_per_lease: *max_instances_per_lease,
-            max_tombstones: *max_tombstones,
-            format_max: *format_max,
-            max_remembered_requests: *max_remembered_requests,
-            max_total_key_bytes: Some(*max_total_key_bytes).filter(|limit| *limit != TOTAL_KEY_BYTES_MAX_DEFAULT),
-            namespace_quotas: namespace_quotas.iter().map(quota_to_proto).collect(),
-            expiry_guards: expiry_guards.iter().map(guard_to_proto).collect(),
-            versioned_keys: versioned_keys.as_deref().map(prefixes_to_proto),
-        }),
+            settings,
+        } => Item::State(state_to_proto(*revision, *clock, *next_lease_id, settings)),
         SnapshotItem::Lease {
             lease_id,
             ttl,
@@ -129,6 +104,16 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
         SnapshotItem::KeyVersion(version) => Item::KeyVersion(history::version_to_item(version)),
         SnapshotItem::HistoryBounds(bounds) => Item::HistoryBounds(timeline::bounds_to_item(bounds)),
         SnapshotItem::Timeline(entry) => Item::Timeline(Box::new(timeline::entry_to_item(entry))),
+        SnapshotItem::Rule(rule) => Item::Rule(Box::new(rule_to_proto(rule))),
+        SnapshotItem::Weight {
+            key,
+            weight,
+            expires_at,
+        } => Item::Weight(internal::WeightItem {
+            key: Some(key_to_proto(key)),
+            weight: *weight,
+            until_ns: expires_at.0,
+        }),
         SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
     internal::SnapshotItem { item: Some(item) }
@@ -188,9 +173,50 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::KeyVersion(item)) => SnapshotItem::KeyVersion(history::version_from_item(item)?),
         Some(Item::HistoryBounds(item)) => SnapshotItem::HistoryBounds(timeline::bounds_from_item(item)?),
         Some(Item::Timeline(item)) => SnapshotItem::Timeline(timeline::entry_from_item(*item)?),
+        Some(Item::Rule(rule)) => SnapshotItem::Rule(rule_from_proto(*rule)?),
+        Some(Item::Weight(internal::WeightItem { key, weight, until_ns })) => SnapshotItem::Weight {
+            key: decode_key("weight.key", key)?,
+            weight,
+            expires_at: LeaseTime(until_ns),
+        },
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)
+}
+
+fn state_to_proto(
+    revision: Revision,
+    clock: LeaseTime,
+    next_lease_id: LeaseId,
+    settings: &Settings,
+) -> internal::StateItem {
+    let Settings {
+        max_instances,
+        max_leases,
+        max_instances_per_lease,
+        max_tombstones,
+        format_max,
+        max_remembered_requests,
+        max_total_key_bytes,
+        namespace_quotas,
+        expiry_guards,
+        versioned_keys,
+    } = settings;
+    internal::StateItem {
+        revision: revision.0,
+        clock_ns: clock.0,
+        next_lease_id: next_lease_id.0,
+        max_instances: *max_instances,
+        max_leases: *max_leases,
+        max_instances_per_lease: *max_instances_per_lease,
+        max_tombstones: *max_tombstones,
+        format_max: *format_max,
+        max_remembered_requests: *max_remembered_requests,
+        max_total_key_bytes: Some(*max_total_key_bytes).filter(|limit| *limit != TOTAL_KEY_BYTES_MAX_DEFAULT),
+        namespace_quotas: namespace_quotas.iter().map(quota_to_proto).collect(),
+        expiry_guards: expiry_guards.iter().map(guard_to_proto).collect(),
+        versioned_keys: versioned_keys.as_deref().map(prefixes_to_proto),
+    }
 }
 
 fn state_from_proto(item: internal::StateItem) -> Result<SnapshotItem, DecodeError> {

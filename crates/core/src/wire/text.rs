@@ -85,16 +85,15 @@ pub fn format_position(position: &v1::Position) -> String {
     format!("{}:{}", position.cluster_id, position.revision)
 }
 
-/// Returns the conditions for the filter options. An instance must match one value from each non-empty list of
-/// statuses, zones and regions, and must have all of the tags.
+/// Returns the conditions for the filter options. An instance must have one of the statuses, one value from each
+/// non-empty list of `fields`, and all of the tags.
 pub fn matches_from_filters(
     statuses: &[v1::instance::Status],
-    zones: &[String],
-    regions: &[String],
+    fields: &[(&str, &[String])],
     tags: &[String],
 ) -> Vec<v1::Match> {
     let statuses: Vec<String> = statuses.iter().map(|status| status.as_str_name().into()).collect();
-    let alternatives = [("status", statuses.as_slice()), ("zone", zones), ("region", regions)];
+    let alternatives = [&[("status", statuses.as_slice())], fields].concat();
     let alternatives = alternatives.into_iter().filter(|(_, values)| !values.is_empty());
     let required = tags.chunks(1).map(|tag| ("tag", tag));
     let conditions = alternatives.chain(required);

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-const KINDS: [(TimelineKind, Kind); 18] = [
+const KINDS: [(TimelineKind, Kind); 20] = [
     (TimelineKind::Lost, Kind::Lost),
     (TimelineKind::Returned, Kind::Returned),
     (TimelineKind::Dismissed, Kind::Dismissed),
@@ -37,6 +37,8 @@ const KINDS: [(TimelineKind, Kind); 18] = [
     (TimelineKind::MemberPromoted, Kind::MemberPromoted),
     (TimelineKind::MemberRemoved, Kind::MemberRemoved),
     (TimelineKind::MemberMoved, Kind::MemberMoved),
+    (TimelineKind::RuleSet, Kind::RuleSet),
+    (TimelineKind::RuleCleared, Kind::RuleCleared),
 ];
 
 fn kind_to_proto(kind: TimelineKind) -> Kind {

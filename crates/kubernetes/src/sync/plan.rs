@@ -402,6 +402,7 @@ mod tests {
         let drained = v1::Instance {
             drain: Some(v1::DrainOverride {
                 owner_status: Up.into(),
+                rule: None,
             }),
             weight: Some(7),
             ..record(Draining, 2)

@@ -69,7 +69,7 @@ fn copy(from: &v1::Instance, to: &mut v1::Instance, [version, tags, weight]: [bo
         to.tags.clone_from(&from.tags);
     }
     if weight {
-        to.weight = from.weight;
+        to.weight = from.owner_weight.or(from.weight);
     }
 }
 
@@ -95,5 +95,5 @@ pub(super) fn agrees(desired: &v1::Instance, actual: &v1::Instance) -> bool {
     let [version, tags, weight] = synced(desired);
     (!version || desired.version == actual.version)
         && (!tags || desired.tags == actual.tags)
-        && (!weight || desired.weight == actual.weight)
+        && (!weight || desired.weight == actual.owner_weight.or(actual.weight))
 }

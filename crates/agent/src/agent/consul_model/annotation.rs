@@ -177,7 +177,7 @@ impl Weights {
         self.passing.saturating_mul(Self::FACTOR).min(WEIGHT_MAX)
     }
 
-    pub(super) fn exceeds_record(self) -> bool {
+    pub(in crate::agent) fn exceeds_record(self) -> bool {
         self.record_weight() == WEIGHT_MAX
     }
 }

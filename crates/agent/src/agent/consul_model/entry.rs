@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     health_check::REASON_KEY,
-    model::{Instance, Status, Text, annotations::EXPIRED},
+    model::{Instance, Load, Status, Text, annotations::EXPIRED},
 };
 
 /// A borrowed [`Node`].
@@ -131,7 +131,7 @@ impl<'a> Entry<'a> {
             (
                 &spec.address,
                 &spec.ports,
-                spec.weight,
+                (spec.weight, &spec.version, entry.instance.marks.share),
                 entry.tags(),
                 entry.metadata(),
                 annotation,
@@ -194,11 +194,18 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the weight for the current health, on Roster's scale but without its limit.
-    pub(in crate::agent) fn effective_weight(self) -> u32 {
+    fn effective_weight(self) -> u32 {
         match self.weights() {
             weights if self.status() == CheckStatus::Warning => weights.warning.saturating_mul(Weights::FACTOR),
             weights if weights.exceeds_record() => weights.passing.saturating_mul(Weights::FACTOR),
             _ => self.instance.spec.weight,
+        }
+    }
+
+    pub(in crate::agent) fn load(self) -> Load<'a> {
+        Load {
+            weight: self.effective_weight(),
+            ..self.instance.load()
         }
     }
 

@@ -20,7 +20,7 @@ use roster_api::{
 use roster_client::{Client, Error};
 
 use self::merge::{History, merge};
-use super::{edit::TargetArgs, failure::Failure, session::Session, suggest, timeline};
+use super::{edit::TargetArgs, failure::Failure, rules, session::Session, suggest, timeline};
 use crate::wire::json::Json;
 
 /// The default timeout for each node's response.
@@ -97,6 +97,12 @@ impl ExplainArgs {
         }
         if instance.is_none() && history.events.is_empty() && history.removals.is_empty() {
             notes.extend(suggest::for_instance(session, &key).await);
+        }
+
+        if let Some(instance) = instance.as_ref().filter(|it| it.drain.is_some() || it.share.is_some()) {
+            let mut rules = rules::of_service(&newest_client, &key.namespace, &key.service, Some(stale_read())).await?;
+            rules.retain(|rule| rules::steers(rule, instance));
+            notes.extend(rules.iter().map(rules::sentence));
         }
 
         let summary = text::summary(&key, instance.as_ref(), &history, SystemTime::now());

@@ -12,6 +12,7 @@ use crate::{
         failure::Failure,
         history::{author_or_dash, describe_failure, event_endpoint, time_or_dash},
         instance::{self, format_service},
+        rules,
         session::Session,
         suggest,
         table::{Table, age_or_dash, or_dash},
@@ -115,6 +116,9 @@ impl Report {
             };
             report.instances = client.list_all(request).await?.instances;
         }
+        let rules = rules::of_service(client, namespace, service, Some(read())).await?;
+        let steers = |rule: &&v1::Rule| report.instances.iter().any(|it| rules::steers(rule, it));
+        report.notes.extend(rules.iter().filter(steers).map(rules::sentence));
         Ok(report)
     }
 

@@ -45,7 +45,12 @@ pub(super) fn summary(
         }
         // Ignore a removal that precedes a gap in the history, because later changes may be missing.
         (None, Some(event)) if event.after.is_none() && event.revision >= history.since_revision => {
-            let drain = match event.before.as_ref().and_then(|before| before.drain) {
+            let drain = match event
+                .before
+                .as_ref()
+                .and_then(|before| before.drain)
+                .filter(|it| it.rule.is_none())
+            {
                 Some(_) => {
                     " It was drained, and will still be drained if it re-registers before its entry in `roster \
                     drains` expires."
@@ -181,7 +186,16 @@ fn describe(event: &v1::InstanceEvent, removals: &[v1::ServiceEvent]) -> String 
         }
         (Some(before), Some(after)) if before.drain.is_some() != after.drain.is_some() => {
             let action = if after.drain.is_some() { "drained" } else { "undrained" };
-            format!("{action}; status {} -> {}", status_name(before), status_name(after))
+            let cause = before
+                .drain
+                .or(after.drain)
+                .and_then(|it| it.rule)
+                .map_or("", |_| " by a rule");
+            format!(
+                "{action}{cause}; status {} -> {}",
+                status_name(before),
+                status_name(after)
+            )
         }
         (Some(before), None) if before.kept && event.reason() == Reason::Expired => {
             format!(
@@ -226,6 +240,10 @@ fn fields(instance: &v1::Instance) -> BTreeMap<String, String> {
         ("address", address(instance)),
         ("weight", weight(instance).to_string()),
         ("version", instance.version.clone()),
+        (
+            "share",
+            unless_zero(instance.share().into(), instance.share().to_string()),
+        ),
         ("region", instance.region.clone()),
         ("zone", instance.zone.clone()),
         ("tags", instance.tags.join(",")),

@@ -12,14 +12,14 @@ impl Applier<'_> {
         match (self.state.instance(key).is_some(), changed) {
             (true, true) => {
                 self.state.revision = self.next_revision();
-                self.update_marks(key, |marks| marks.drained = true);
+                self.update_marks(key, |marks| (marks.drained, marks.rule) = (true, None));
                 self.note_instance(key, TimelineKind::Drained, Text::new());
             }
             (true, false) => {}
             // A mistyped key must not look like a successful drain.
             (false, true) => return Err(Rejection::InstanceNotFound(key.clone())),
             // Restart the retention period. Like a lease renewal, this creates no revision.
-            (false, false) => self.state.drains.remember(key, self.state.clock),
+            (false, false) => self.state.drains.remember(key, (), self.state.clock),
         }
         Ok(Outcome::DrainChanged { changed })
     }

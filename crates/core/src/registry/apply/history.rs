@@ -25,6 +25,8 @@ impl State {
                 Command::Update(update) => has_timeline && (update.incarnation.0 == 0 || update.weight.is_some()),
                 Command::Drain(_)
                 | Command::Undrain(_)
+                | Command::SetRule { .. }
+                | Command::ClearRule(_)
                 | Command::ChangeSettings(_)
                 | Command::ChangeAccess(_)
                 | Command::AnnounceMemberChange(_) => has_timeline,

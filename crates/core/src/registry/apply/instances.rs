@@ -9,8 +9,8 @@ use super::{
 use crate::{
     model::{Instance, InstanceKey, InstanceSpec, LeaseId, LeaseMode, Marks, Revision, Text, Ttl},
     registry::{
-        BatchRegister, Deregister, InvalidFieldReason, Outcome, Register, RegisterEffect, Rejection, RemoveReason,
-        Update, leases::LeaseInstances,
+        BatchRegister, Deregister, Format, InvalidFieldReason, Outcome, Register, RegisterEffect, Rejection,
+        RemoveReason, Update, leases::LeaseInstances,
     },
 };
 
@@ -100,19 +100,26 @@ impl Applier<'_> {
     ) -> (Arc<Instance>, RegisterEffect) {
         let key = before.map_or(key, |before| before.key().clone());
         let lease = self.move_to_lease(&key, before.and_then(|before| before.lease_id()), target);
+        let operator_weight = self.state.weights.get(&key).copied();
+        let marks = Marks {
+            drained: self.state.drains.contains(&key),
+            owner_weight: operator_weight.map(|_| spec.weight),
+            ..Marks::default()
+        };
+        let spec = InstanceSpec {
+            key,
+            weight: operator_weight.unwrap_or(spec.weight),
+            ..spec.clone()
+        };
+        let has_same_marks = |before: &Instance| !before.marks.kept && before.marks.owner_weight == marks.owner_weight;
         let effect = match before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|(id, _)| id) => RegisterEffect::TookOver,
-            Some(before) if before.spec == *spec && before.lease == lease && !before.marks.kept => {
+            Some(before) if before.spec == spec && before.lease == lease && has_same_marks(before) => {
                 return (Arc::clone(before), RegisterEffect::Unchanged);
             }
             Some(_) => RegisterEffect::Changed,
         };
-        let marks = Marks {
-            drained: self.state.drains.contains(&key),
-            kept: false,
-        };
-        let spec = InstanceSpec { key, ..spec.clone() };
         (self.put(revision, spec, lease, marks, before), effect)
     }
 
@@ -156,8 +163,16 @@ impl Applier<'_> {
             self.state.check_incarnation(Some(&before), key, command.incarnation)?;
         }
         check_revision(Some(&before), key, command.expected_mod_revision)?;
-        let spec = command.applied_to(&before.spec);
-        let changed = spec != before.spec;
+        let (mut spec, mut marks) = (command.applied_to(&before.spec), before.marks);
+        if let Some(weight) = command.weight.filter(|_| self.state.format.number >= Format::FIFTH) {
+            if command.incarnation.0 == 0 {
+                let owner_weight = marks.owner_weight.unwrap_or(before.spec.weight);
+                marks.owner_weight = Some(owner_weight).filter(|owners| *owners != weight);
+            } else if marks.owner_weight.is_some() {
+                (marks.owner_weight, spec.weight) = (Some(weight), before.spec.weight);
+            }
+        }
+        let changed = spec != before.spec || marks != before.marks;
         let instance = if changed {
             check_record_limits(&spec, command)?;
             self.state.check_record_memory(&spec, Some(&before))?;
@@ -166,7 +181,7 @@ impl Applier<'_> {
             if command.incarnation.0 == 0 || spec.weight != before.spec.weight {
                 self.note_update(&before.spec, &spec);
             }
-            Some(self.put(self.state.revision, spec, before.lease, before.marks, Some(&before)))
+            Some(self.put(self.state.revision, spec, before.lease, marks, Some(&before)))
         } else {
             Some(before)
         };

@@ -11,6 +11,7 @@ mod instances;
 mod leases;
 mod linger;
 mod requests;
+mod rules;
 mod settings;
 pub(super) mod timeline;
 mod txn;
@@ -61,6 +62,7 @@ impl Registry {
         let renewals = state.leases.renew(&entry.renewals, state.clock);
         state.tombstones.drop_expired(state.clock);
         state.drains.drop_expired(state.clock);
+        state.weights.drop_expired(state.clock);
         state.service_history.drop_expired(state.clock);
         state.keys.lock_delays.drop_expired(state.clock);
         state.timeline.complete_pending(entry.wall_ms);
@@ -89,8 +91,10 @@ impl Registry {
             .iter()
             .map(|request| applier.apply_request(request))
             .collect();
+        applier.settle_splits();
         let (changes, key_changes) = (applier.changes, applier.key_changes);
         self.state.drains.evict_excess();
+        self.state.weights.evict_excess();
         self.state.service_history.evict_excess();
         self.expiry_heap.compact(&self.state.leases);
         ApplyResult {
@@ -115,6 +119,7 @@ impl Registry {
             lease,
             has_work.then_some(state.clock),
             state.drains.next_expiry(),
+            state.weights.next_expiry(),
             state.keys.lock_delays.next_end(),
         ]
         .into_iter()
@@ -167,6 +172,8 @@ impl<'a> Applier<'a> {
             Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
             Command::Drain(key) => self.drain(key),
             Command::Undrain(key) => self.undrain(key),
+            Command::SetRule { spec, force } => self.set_rule(spec, *force),
+            Command::ClearRule(target) => Ok(self.clear_rule(target)),
             Command::Dismiss(service) => Ok(self.dismiss(service)),
             Command::AnnounceMemberChange(members) => Ok(self.announce_member_change(members)),
         };
@@ -197,7 +204,7 @@ impl<'a> Applier<'a> {
     }
 
     /// Writes a record at `revision`, replacing `before`. Removes the key's tombstone, because writes are now checked
-    /// against the record's incarnation.
+    /// against the record's incarnation. The rules decide their part of `marks`.
     fn put(
         &mut self,
         revision: Revision,
@@ -207,9 +214,9 @@ impl<'a> Applier<'a> {
         before: Option<&Arc<Instance>>,
     ) -> Arc<Instance> {
         let instance = Arc::new(Instance {
+            marks: self.state.rules.mark(&spec, marks),
             spec,
             lease,
-            marks,
             create_revision: before.map_or(revision, |before| before.create_revision),
             mod_revision: revision,
             registered_at_ms: before.map_or(self.wall_ms, |before| before.registered_at_ms),

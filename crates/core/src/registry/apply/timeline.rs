@@ -5,7 +5,7 @@ use std::{fmt::Display, sync::Arc};
 
 use super::{Applier, Registry};
 use crate::{
-    model::{InstanceKey, InstanceSpec, Member, NodeId, Revision, Role, Status, Text},
+    model::{InstanceKey, InstanceSpec, Member, NodeId, Revision, Role, RuleSpec, Status, Text},
     registry::{
         Format, KeyChange, MemberAnnouncement, Moment, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, Settings,
         TimelineChange, TimelineEntry, TimelineKind, TimelineSubject,
@@ -139,6 +139,13 @@ impl Applier<'_> {
             (before.metadata != after.metadata).then(|| "metadata".into()),
         ]);
         self.note_instance(&after.key, TimelineKind::Updated, detail);
+    }
+
+    pub(super) fn note_rule(&mut self, kind: TimelineKind, rule: &RuleSpec) {
+        let service = rule.target.service_key();
+        let subject = service.map_or(TimelineSubject::Cluster(Text::new()), TimelineSubject::Service);
+        let entry = self.entry(subject, kind, rule.to_string().into(), self.state.revision);
+        self.state.timeline.record(entry);
     }
 
     pub(super) fn note_cluster(&mut self, kind: TimelineKind, name: &str, detail: Text) {

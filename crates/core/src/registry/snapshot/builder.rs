@@ -14,6 +14,7 @@ use crate::{
 };
 
 mod history;
+mod rules;
 
 type ValidationResult = Result<(), InvalidSnapshot>;
 
@@ -34,6 +35,7 @@ pub(super) struct StateBuilder {
     last_instance_key: Option<InstanceKey>,
     last_tombstone_key: Option<InstanceKey>,
     last_drain_key: Option<InstanceKey>,
+    last_weight_key: Option<InstanceKey>,
     last_stored_key: Option<Arc<[u8]>>,
     request_ids: Vec<u128>,
     /// True once an item has been added that must follow the lock delays.
@@ -106,6 +108,12 @@ impl StateBuilder {
             SnapshotItem::KeyVersion(version) => self.add_key_version(version),
             SnapshotItem::HistoryBounds(bounds) => self.add_history_bounds(*bounds),
             SnapshotItem::Timeline(entry) => self.add_timeline_entry(entry),
+            SnapshotItem::Rule(rule) => self.add_rule(rule),
+            SnapshotItem::Weight {
+                key,
+                weight,
+                expires_at,
+            } => self.add_weight(key, weight, expires_at),
             SnapshotItem::Request(request) => self.add_request(request),
         }
     }
@@ -252,7 +260,7 @@ impl StateBuilder {
         ensure!(is_removed, "{key} has both a record and a remembered drain");
         let in_range = expires_at <= self.state.clock.after(DRAIN_RETENTION);
         ensure!(in_range, "drain of {key} expires too far in the future");
-        self.state.drains.insert(&key, Some(expires_at));
+        self.state.drains.insert(&key, (), Some(expires_at));
         let fits = self.state.drains.remembered_count() <= REMEMBERED_DRAINS_MAX;
         ensure!(fits, "more than {REMEMBERED_DRAINS_MAX} remembered drains");
         self.last_drain_key = Some(key);
@@ -319,6 +327,7 @@ impl StateBuilder {
 
     pub(super) fn finish(mut self) -> Result<State, InvalidSnapshot> {
         self.check_losses()?;
+        self.check_marks()?;
         let leases = self.leases.into_iter().zip(self.lease_ids).map(|(lease, lease_id)| {
             let empty = || InvalidSnapshot(format!("dedicated lease {lease_id} has no instance"));
             Ok((lease_id, lease.keys.ok_or_else(empty)?, lease.ttl, lease.deadline))

@@ -91,6 +91,8 @@ fn state_round_trips_through_snapshot_items() {
             SnapshotItem::Instance(_) => "instance",
             SnapshotItem::Tombstone { .. } => "tombstone",
             SnapshotItem::Drain { .. } => "drain",
+            SnapshotItem::Rule(_) => "rule",
+            SnapshotItem::Weight { .. } => "weight",
             SnapshotItem::Key(_) => "key",
             SnapshotItem::CompactRevision(_) => "compact revision",
             SnapshotItem::LockDelay { .. } => "lock delay",

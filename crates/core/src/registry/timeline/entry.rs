@@ -32,6 +32,8 @@ pub enum TimelineKind {
     MemberPromoted,
     MemberRemoved,
     MemberMoved,
+    RuleSet,
+    RuleCleared,
 }
 
 /// The thing that has changed. It determines who may read the entry.
@@ -43,7 +45,7 @@ pub enum TimelineSubject {
         created: bool,
         deleted: bool,
     },
-    /// The name of a token or a member. Empty for settings.
+    /// The name of a token or a member. Empty for settings and rules.
     Cluster(Text),
 }
 

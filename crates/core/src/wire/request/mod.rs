@@ -8,12 +8,14 @@ mod datacenter;
 mod history;
 mod members;
 mod reads;
+mod rules;
 mod watches;
 
 pub use datacenter::*;
 pub use history::*;
 pub use members::*;
 pub use reads::*;
+pub use rules::*;
 pub use watches::*;
 
 use super::{

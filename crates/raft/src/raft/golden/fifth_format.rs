@@ -14,7 +14,7 @@ pub(super) fn writes() -> Vec<WriteRequest> {
             request_id: String::new(),
         })
     };
-    vec![
+    let mut writes = vec![
         WriteRequest::SetFormat(internal::SetFormat {
             format: 5,
             version: "0.5.0".into(),
@@ -29,6 +29,95 @@ pub(super) fn writes() -> Vec<WriteRequest> {
         erase("nothing"),
         write_keys([lock("app/lock", 201)]),
         write_keys([put(("app/lock", "edited", 0))]),
+    ];
+    writes.extend(traffic());
+    writes
+}
+
+fn traffic() -> Vec<WriteRequest> {
+    use v1::rule_target::Kind;
+    let key = |id: &str| {
+        Some(v1::InstanceKey {
+            service: "shop".into(),
+            id: id.into(),
+            ..Default::default()
+        })
+    };
+    let register = |id: &str, request_id: &str| {
+        let instance = v1::Instance {
+            key: key(id),
+            address: "10.0.8.1".into(),
+            version: id.into(),
+            ..Default::default()
+        };
+        WriteRequest::Register(v1::RegisterRequest {
+            instance: Some(instance),
+            hold: Some(v1::register_request::Hold::Permanent(true)),
+            request_id: request_id.into(),
+            ..Default::default()
+        })
+    };
+    let target = |kind| {
+        let all_namespaces = matches!(kind, Kind::Zone(_));
+        let service = if all_namespaces { "" } else { "shop" }.into();
+        Some(v1::RuleTarget {
+            service,
+            all_namespaces,
+            kind: Some(kind),
+            ..Default::default()
+        })
+    };
+    let set = |kind, shares: &[(&str, u32)], force| {
+        let request_id = format!("{kind:?} {force}");
+        let shares = shares
+            .iter()
+            .map(|(version, share)| ((*version).into(), *share))
+            .collect();
+        let rule = Some(v1::Rule {
+            target: target(kind),
+            shares,
+            reason: "a test".into(),
+            ..Default::default()
+        });
+        WriteRequest::SetRule(v1::SetRuleRequest {
+            rule,
+            force,
+            request_id,
+        })
+    };
+    let weigh = |id| {
+        WriteRequest::Update(v1::UpdateRequest {
+            key: key(id),
+            weight: Some(7),
+            ..Default::default()
+        })
+    };
+    let mut ignored = set(Kind::Split(true), &[("v1", 100)], true);
+    if let WriteRequest::SetRule(v1::SetRuleRequest { rule: Some(rule), .. }) = &mut ignored {
+        rule.target.get_or_insert_default().service = "absent".into();
+    }
+    vec![
+        ignored,
+        register("v1", "first"),
+        set(Kind::Address("10.0.8.1".into()), &[], false),
+        set(Kind::Zone("a".into()), &[], true),
+        set(Kind::Zone("b".into()), &[], true),
+        WriteRequest::ClearRule(v1::ClearRuleRequest {
+            target: target(Kind::Zone("a".into())),
+            ..Default::default()
+        }),
+        set(Kind::Version("v3".into()), &[], true),
+        set(Kind::Split(true), &[("v2", 100)], false),
+        set(Kind::Split(true), &[("v2", 100)], true),
+        register("v2", "second"),
+        register("v3", "third"),
+        weigh("v2"),
+        weigh("v3"),
+        register("v2", "again"),
+        WriteRequest::Deregister(v1::DeregisterRequest {
+            key: key("v3"),
+            ..Default::default()
+        }),
     ]
 }
 

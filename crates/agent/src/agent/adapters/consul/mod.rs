@@ -22,6 +22,7 @@ mod render;
 pub(super) mod replacement;
 mod scheduling;
 mod token;
+mod weights;
 
 use std::{io, net::IpAddr, sync::Arc};
 

@@ -6,6 +6,7 @@ use http::StatusCode;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value as Json, json};
 
+use super::weights::Scale;
 use crate::{
     agent::{
         consul_model::{
@@ -154,13 +155,17 @@ pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
     let uses_node_address = entry
         .annotation
         .is_some_and(|it| it.uses_node_address && it.node.address == instance.spec.host());
+    let mut meta = entry.metadata();
+    if !instance.spec.version.is_empty() && meta.iter().all(|(key, _)| *key != "version") {
+        meta.push(("version", &instance.spec.version));
+    }
     Service {
         id: entry.id(),
         service: entry.name(),
         tags: entry.tags(),
         address: if uses_node_address { "" } else { address },
         tagged_addresses: extras.map(|it| &it.tagged_addresses).filter(|it| !it.is_empty()),
-        meta: entry.metadata(),
+        meta,
         port: instance.spec.ports.first().map_or(0, |port| port.number),
         ports: extras.map_or(&[], |it| &it.ports),
         weights: entry.weights(),
@@ -171,6 +176,14 @@ pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
             create_index: instance.create_revision,
             modify_index: instance.mod_revision,
         }),
+    }
+}
+
+/// Like [`service`], among other instances of the same service.
+pub(super) fn scaled_service<'a>(entry: Entry<'a>, scale: &Scale<'_>) -> Service<'a> {
+    Service {
+        weights: scale.weights(entry),
+        ..service(entry)
     }
 }
 
@@ -229,8 +242,7 @@ pub(super) fn local_service<'a>(
     }
 }
 
-pub(super) fn catalog_entry<'a>(entry: Entry<'a>, datacenter: &'a str) -> CatalogEntry<'a> {
-    let (node, service) = (entry.node(), service(entry));
+pub(super) fn catalog_entry<'a>(node: NodeRef<'a>, service: Service<'a>, datacenter: &'a str) -> CatalogEntry<'a> {
     CatalogEntry {
         id: node.id,
         node: node.name,

@@ -9,6 +9,7 @@ use super::{
     output::{self, HealthEntry},
     query::{Query, Results},
     token::Access,
+    weights::Scale,
 };
 use crate::{
     agent::{
@@ -51,8 +52,10 @@ impl Renderer<'_> {
         let mut array = JsonWriter::array(ENTRY_BYTES * entries.len().min(PREALLOCATED_ENTRIES_MAX));
         match self.query.results {
             Results::HealthEntries => {
-                for entry in self.services(entries) {
-                    let (node, service) = (entry.node(), &output::service(entry));
+                let entries = Vec::from_iter(self.services(entries));
+                let scale = Scale::of(&entries);
+                for entry in entries {
+                    let (node, service) = (entry.node(), &output::scaled_service(entry, &scale));
                     let checks = self.checks(entry).into_iter();
                     let checks = checks
                         .map(|check| output::check(check, node.name, Some(service)))
@@ -62,8 +65,14 @@ impl Renderer<'_> {
                 }
             }
             Results::CatalogEntries => {
-                for entry in self.services(entries) {
-                    self.push(&mut array, &output::catalog_entry(entry, self.datacenter()))?;
+                let entries = Vec::from_iter(self.services(entries));
+                let scale = Scale::of(&entries);
+                for entry in entries {
+                    let service = output::scaled_service(entry, &scale);
+                    self.push(
+                        &mut array,
+                        &output::catalog_entry(entry.node(), service, self.datacenter()),
+                    )?;
                 }
             }
             Results::ServiceChecks => self.push_service_checks(&mut array, entries, None)?,
@@ -128,7 +137,8 @@ impl Renderer<'_> {
         let filter = &self.query.filter;
         let mut services: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for entry in self.services(entries) {
-            if !filter.is_set() || filter.accepts(&output::catalog_entry(entry, self.datacenter())) {
+            let described = || output::catalog_entry(entry.node(), output::service(entry), self.datacenter());
+            if !filter.is_set() || filter.accepts(&described()) {
                 services.entry(entry.name()).or_default().extend(entry.tags());
             }
         }

@@ -25,7 +25,7 @@ use crate::{
         error::Error,
         policy::Policy,
     },
-    model::{Namespace, ServiceKey},
+    model::{Load, Namespace, ServiceKey, SplitWeights},
     throttle::Throttle,
 };
 
@@ -51,7 +51,7 @@ struct Endpoint<'a> {
     host: &'a str,
     address: Option<IpAddr>,
     port: Option<u16>,
-    weight: u32,
+    load: Load<'a>,
     /// True if an earlier endpoint has the same host.
     is_repeated: bool,
 }
@@ -62,7 +62,11 @@ impl<'a> Endpoint<'a> {
             host,
             address: host.parse().ok(),
             port: None,
-            weight: 1,
+            load: Load {
+                version: "",
+                share: 0,
+                weight: 1,
+            },
             is_repeated: false,
         }
     }
@@ -190,13 +194,18 @@ impl<'a> Answer<'a> {
 
     fn push_services(&mut self, name: &OwnedName, endpoints: &[Endpoint<'_>]) -> Result<(), PushError> {
         let ttl = self.responder.ttl();
-        let max_weight = endpoints.iter().map(|endpoint| endpoint.weight).fold(1, u32::max);
+        let loads = endpoints.iter().map(|endpoint| endpoint.load);
+        let max_weight = loads.clone().map(|load| load.weight).fold(1, u32::max);
+        let split = SplitWeights::new(loads);
         for endpoint in endpoints {
             let Some((port, host)) = endpoint.port.zip(self.host_name(endpoint)) else {
                 continue;
             };
             // HAProxy only reads the upper byte of a weight, so scale the weights to the full 16 bits.
-            let weight = u64::from(endpoint.weight) * u64::from(u16::MAX) / u64::from(max_weight);
+            let weight = match &split {
+                Some(split) => split.weight(endpoint.load, u16::MAX.into()).into(),
+                None => u64::from(endpoint.load.weight) * u64::from(u16::MAX) / u64::from(max_weight),
+            };
             let weight = u16::try_from(weight).unwrap_or(u16::MAX);
             self.records.push((name, ttl, Srv::new(1, weight, port, &host)))?;
             let address = endpoint.address.filter(|_| !endpoint.is_repeated);
@@ -287,10 +296,10 @@ impl<'a> Answer<'a> {
         }
         Some(Endpoint {
             port: port.map(|port| port.number),
-            weight: if self.kind == Rtype::SRV {
-                entry.effective_weight()
+            load: if self.kind == Rtype::SRV {
+                entry.load()
             } else {
-                1
+                endpoint.load
             },
             ..endpoint
         })

@@ -13,7 +13,9 @@ impl StateBuilder {
             SnapshotItem::KeyVersion(_) => 2,
             SnapshotItem::HistoryBounds(_) => 3,
             SnapshotItem::Timeline(_) => 4,
-            SnapshotItem::Request(_) => 5,
+            SnapshotItem::Rule(_) => 5,
+            SnapshotItem::Weight { .. } => 6,
+            SnapshotItem::Request(_) => 7,
             _ => 0,
         };
         ensure!(

@@ -1,0 +1,202 @@
+//! Sets, clears and shows an operator's rules, for `roster drain`, `roster split` and `roster explain`.
+
+use std::collections::BTreeMap;
+
+use roster_api::v1::{self, drain_override, rule_target::Kind, selector::Scope};
+use roster_client::{Client, Error};
+use tonic::Code;
+
+use super::{
+    failure::Failure,
+    history::{author_name, author_or_dash, time_or_dash},
+    instance::format_service,
+    session::Session,
+    table::{Table, or_dash},
+    wait_flag::WaitFlag,
+};
+use crate::wire::text::matches_from_filters;
+
+pub(super) async fn set(session: &mut Session, rule: v1::Rule, force: bool, wait: WaitFlag) -> Result<(), Failure> {
+    let (name, target) = (describe(&rule), rule.target.clone().unwrap_or_default());
+    let request = v1::SetRuleRequest {
+        rule: Some(rule),
+        force,
+        ..Default::default()
+    };
+    let response = session.client.set_rule(request).await.map_err(explain_force)?;
+    let revision = response.header.as_ref().map_or(0, |it| it.revision);
+    let line = if response.changed {
+        format!("set the {name} (revision {revision})")
+    } else {
+        format!("the {name} is already set")
+    };
+    session.output.print_response(&response, || [line])?;
+    wait_for_watchers(session, &target, wait).await
+}
+
+pub(super) async fn clear(session: &mut Session, target: v1::RuleTarget, wait: WaitFlag) -> Result<(), Failure> {
+    let request = v1::ClearRuleRequest {
+        target: Some(target.clone()),
+        ..Default::default()
+    };
+    let response = session.client.clear_rule(request).await?;
+    let (name, revision) = (
+        describe_target(&target),
+        response.header.as_ref().map_or(0, |it| it.revision),
+    );
+    let line = if response.changed {
+        format!("ended the {name} (revision {revision})")
+    } else {
+        format!("nothing to end: there is no {name}; `roster drains -A` lists the rules")
+    };
+    session.output.print_response(&response, || [line])?;
+    wait_for_watchers(session, &target, wait).await
+}
+
+fn explain_force(error: Error) -> Failure {
+    let failure = Failure::from(error);
+    match failure.message().split_once("force: is needed, because ") {
+        Some((_, reason)) => Failure::Other(format!("{reason}; to set the rule anyway, add --force")),
+        None => failure,
+    }
+}
+
+/// Counts the watchers of one instance of each service, version and zone.
+async fn wait_for_watchers(session: &mut Session, target: &v1::RuleTarget, wait: WaitFlag) -> Result<(), Failure> {
+    if !wait.wait {
+        return Ok(());
+    }
+    let covered = covered_instances(&session.client, target).await?;
+    let mut samples = BTreeMap::new();
+    for instance in covered.instances {
+        let key = instance.key.unwrap_or_default();
+        samples.insert(
+            (
+                key.namespace.clone(),
+                key.service.clone(),
+                instance.version,
+                instance.zone,
+            ),
+            key,
+        );
+    }
+    let revision = covered.header.map_or(0, |it| it.revision);
+    wait.wait_for_watchers(session, samples.into_values().collect(), revision)
+        .await
+}
+
+pub(super) async fn covered_instances(client: &Client, target: &v1::RuleTarget) -> Result<v1::ListResponse, Error> {
+    let (field, value) = condition(target).unzip();
+    let values = Vec::from_iter(value.cloned());
+    let names = vec![target.service.clone()];
+    let request = v1::ListRequest {
+        selector: Some(v1::Selector {
+            namespace: target.namespace.clone(),
+            all_namespaces: target.all_namespaces,
+            scope: Some(match target.service.as_str() {
+                "" => Scope::AllServices(true),
+                _ => Scope::Services(v1::Services { names }),
+            }),
+            serving: false,
+            matches: matches_from_filters(&[], &[(field.unwrap_or_default(), &values)], &[]),
+        }),
+        ..Default::default()
+    };
+    client.list_all(request).await
+}
+
+/// Returns the field and the value of a drain.
+fn condition(target: &v1::RuleTarget) -> Option<(&'static str, &String)> {
+    match target.kind.as_ref()? {
+        Kind::Address(address) => Some(("address", address)),
+        Kind::Zone(zone) => Some(("zone", zone)),
+        Kind::Version(version) => Some(("version", version)),
+        Kind::Split(_) => None,
+    }
+}
+
+/// A node of an earlier release has no rules.
+pub(super) async fn list(client: &Client, request: v1::ListRulesRequest) -> Result<Vec<v1::Rule>, Error> {
+    match client.list_all_rules(request).await {
+        Err(error) if error.code() == Code::Unimplemented => Ok(Vec::new()),
+        result => Ok(result?.rules),
+    }
+}
+
+/// Returns the rules that can cover the instances of a service.
+pub(super) async fn of_service(
+    client: &Client,
+    namespace: &str,
+    service: &str,
+    read: Option<v1::ReadOptions>,
+) -> Result<Vec<v1::Rule>, Error> {
+    let request = v1::ListRulesRequest {
+        namespace: namespace.into(),
+        service: service.into(),
+        read,
+        ..Default::default()
+    };
+    list(client, request).await
+}
+
+/// Returns true if a rule of the instance's service is the reason for its drain or its share.
+pub(super) fn steers(rule: &v1::Rule, instance: &v1::Instance) -> bool {
+    use drain_override::Rule as Cause;
+    let cause = instance.drain.unwrap_or_default().rule();
+    match rule.target.as_ref().and_then(|target| target.kind.as_ref()) {
+        Some(Kind::Address(address)) => {
+            let mut hosts = instance
+                .ports
+                .iter()
+                .map(|port| &port.address)
+                .chain([&instance.address]);
+            cause == Cause::Address && hosts.any(|host| crate::model::canonical_host(host) == **address)
+        }
+        Some(Kind::Zone(zone)) => cause == Cause::Zone && *zone == instance.zone,
+        Some(Kind::Version(version)) => cause == Cause::Version && *version == instance.version,
+        Some(Kind::Split(_)) => true,
+        None => false,
+    }
+}
+
+fn describe_target(target: &v1::RuleTarget) -> String {
+    let scope = match (
+        target.all_namespaces,
+        target.namespace.as_str(),
+        target.service.as_str(),
+    ) {
+        (true, ..) => "all namespaces".into(),
+        (false, namespace, "") => format!("namespace {namespace}"),
+        (false, namespace, service) => format_service(namespace, service),
+    };
+    match condition(target) {
+        Some((field, value)) => format!("drain of {field} {value} in {scope}"),
+        None => format!("split of {scope}"),
+    }
+}
+
+fn describe(rule: &v1::Rule) -> String {
+    let shares = rule.shares.iter().map(|(version, share)| format!(" {version}={share}"));
+    let state = if rule.ignored { " (ignored)" } else { "" };
+    describe_target(&rule.target.clone().unwrap_or_default()) + &String::from_iter(shares) + state
+}
+
+pub(super) fn sentence(rule: &v1::Rule) -> String {
+    let author = author_name(rule.author.as_ref()).map(|name| format!(" by {name}"));
+    let reason = (!rule.reason.is_empty()).then(|| format!(": {}", rule.reason));
+    let (author, reason) = (author.unwrap_or_default(), reason.unwrap_or_default());
+    format!(
+        "the {} was set{author} at {}{reason}",
+        describe(rule),
+        time_or_dash(rule.time)
+    )
+}
+
+pub(super) fn lines(rules: &[v1::Rule]) -> Vec<String> {
+    Table::new(rules)
+        .column("RULE", describe)
+        .column("SINCE", |rule| time_or_dash(rule.time))
+        .column("AUTHOR", |rule| author_or_dash(rule.author.as_ref()))
+        .column("REASON", |rule| or_dash(&rule.reason))
+        .lines()
+}
