@@ -26,6 +26,8 @@ type Instance struct {
 	Version  string            `json:"version,omitempty"`
 	Tags     []string          `json:"tags,omitempty"`
 	Metadata map[string]string `json:"metadata,omitempty"`
+	// Share is the percentage of the calls that a split gives this version, or 0 without a split.
+	Share int `json:"share,omitempty"`
 	// Incarnation grows with each start of the instance's process.
 	Incarnation int64 `json:"incarnation,string,omitempty"`
 	// ModRevision is the revision of the last change.

@@ -128,8 +128,13 @@ func (a *attempt) request(original *http.Request, address string) *http.Request 
 
 // endWithBody counts a call as in flight until its response is closed. The body of an upgrade must stay writable.
 func endWithBody(pick Pick, response *http.Response) {
+	if response.StatusCode >= http.StatusInternalServerError {
+		pick.report(ErrFailed)
+	} else {
+		pick.report(nil)
+	}
 	if pick.load == nil || response.StatusCode == http.StatusSwitchingProtocols {
-		pick.Done(nil)
+		pick.end()
 		return
 	}
 	response.Body = &countedBody{ReadCloser: response.Body, pick: pick}
@@ -142,6 +147,6 @@ type countedBody struct {
 }
 
 func (b *countedBody) Close() error {
-	b.once.Do(func() { b.pick.Done(nil) })
+	b.once.Do(b.pick.end)
 	return b.ReadCloser.Close()
 }

@@ -37,6 +37,7 @@ def test_go_tests_pass_with_the_race_detector(cluster, tmp_path):
     options = ["-race", "-vet=off", "-v", "-bench=.", "-benchtime=1x"]
     vectors = REPO_ROOT / "tests/libraries/patience.json"
     variables = {"ROSTER_TEST_ENDPOINTS": cluster.endpoints, "ROSTER_TEST_PATIENCE": str(vectors)}
+    variables["ROSTER_TEST_FAILURES"] = str(vectors.with_name("failures.json"))
     output = with_grpc(tmp_path)("test", *options, "./...", **variables)
     assert "--- PASS" in output and "--- SKIP" not in output, output
 

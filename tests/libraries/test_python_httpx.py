@@ -23,7 +23,7 @@ class Echo(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["content-length"])).decode()
         if self.path == "/drop":
             return
-        self.send_response(200)
+        self.send_response(self.server.status)
         self.end_headers()
         self.wfile.write(f"{self.server.server_port} {self.headers['host']} {self.path} {body}".encode())
 
@@ -37,7 +37,7 @@ def start_server():
 
         def start():
             server = cleanup.enter_context(ThreadingHTTPServer(("127.0.0.1", free_port()), Echo))
-            server.requests = 0
+            server.requests, server.status = 0, 200
             threading.Thread(target=server.serve_forever, args=[0.01]).start()
             cleanup.callback(server.shutdown)
             return server
@@ -97,6 +97,18 @@ def test_sent_request_is_not_repeated(new_client, service, start_server):
     with pytest.raises(httpx.RemoteProtocolError):
         new_client().post(f"http://{service.name}/drop")
     assert sum(server.requests for server in servers) == 1
+
+
+def test_instance_that_answers_500_is_skipped(new_client, service, start_server):
+    servers = [start_server() for _ in range(4)]
+    servers[0].status = 500
+    for server in servers:
+        service.add(str(server.server_port), server.server_port)
+    client = new_client(policy="round_robin")
+    statuses = [client.post(f"http://{service.name}/").status_code for _ in range(100)]
+    # A slow machine may outlast the first skip.
+    assert 5 <= statuses.count(500) <= 10
+    assert sum(server.requests for server in servers) == 100
 
 
 def test_failures_are_connect_errors(new_client, service):

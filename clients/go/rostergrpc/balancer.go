@@ -2,10 +2,14 @@ package rostergrpc
 
 import (
 	"errors"
+	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/balancer/base"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"roster.invalid/roster/internal/choose"
 )
@@ -20,7 +24,7 @@ type balancerBuilder struct{}
 func (balancerBuilder) Name() string { return BalancerName }
 
 func (balancerBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
-	p := &picker{}
+	p := &picker{failures: choose.Failures{}}
 	return &weightedBalancer{base.NewBalancerBuilder(BalancerName, p, base.Config{HealthCheck: true}).Build(cc, options), p}
 }
 
@@ -37,8 +41,7 @@ func (b *weightedBalancer) UpdateClientConnState(state balancer.ClientConnState)
 		return balancer.ErrBadResolverState
 	}
 	// Old versions only build a picker when a connection changes its state.
-	b.picker.servers = list.servers
-	b.picker.rebuild()
+	b.picker.setServers(list.servers)
 	err := b.Balancer.UpdateClientConnState(state)
 	if len(list.servers) == 0 {
 		b.ResolverError(list.errIfEmpty)
@@ -47,47 +50,87 @@ func (b *weightedBalancer) UpdateClientConnState(state balancer.ClientConnState)
 	return err
 }
 
-// picker chooses among the servers that are listed and connected. grpc-go serializes all calls but those of Pick.
+// picker chooses among the servers that are listed and connected, and that don't fail calls.
 type picker struct {
-	servers    map[string]server
-	ready      map[balancer.SubConn]base.SubConnInfo
-	candidates atomic.Pointer[candidates]
+	candidates  atomic.Pointer[candidates]
+	hasFailures atomic.Bool // Lets a success take no lock.
+
+	mu       sync.Mutex
+	servers  map[string]server
+	ready    map[balancer.SubConn]base.SubConnInfo
+	failures choose.Failures
 }
 
 type candidates struct {
-	conns   []balancer.SubConn
-	weights choose.Table
+	results []balancer.PickResult
+	split   choose.Split
+}
+
+func (p *picker) setServers(servers map[string]server) {
+	p.update(func() {
+		for address := range p.failures {
+			if server, ok := servers[address]; !ok || server != p.servers[address] {
+				delete(p.failures, address)
+			}
+		}
+		p.servers = servers
+	})
 }
 
 func (p *picker) Build(info base.PickerBuildInfo) balancer.Picker {
-	p.ready = info.ReadySCs
-	p.rebuild()
+	p.update(func() { p.ready = info.ReadySCs })
 	return p
 }
 
+func (p *picker) update(change func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	change()
+	p.rebuild()
+}
+
 func (p *picker) rebuild() {
-	next := p.connected(true)
-	if len(next.conns) == 0 {
-		next = p.connected(false)
+	next := p.connected(false)
+	if len(next.results) == 0 {
+		next = p.connected(true)
 	}
 	p.candidates.Store(next)
 }
 
-func (p *picker) connected(isPreferred bool) *candidates {
-	var conns []balancer.SubConn
-	var weights []int
+func (p *picker) connected(isSkipped bool) *candidates {
+	var results []balancer.PickResult
+	var described []choose.Candidate
 	for conn, info := range p.ready {
-		if server, ok := p.servers[info.Address.Addr]; ok && server.isPreferred == isPreferred {
-			conns, weights = append(conns, conn), append(weights, server.weight)
+		address := info.Address.Addr
+		if server, ok := p.servers[address]; ok && p.failures.IsSkipped(address, time.Now()) == isSkipped {
+			done := func(info balancer.DoneInfo) { p.report(address, status.Code(info.Err)) }
+			results = append(results, balancer.PickResult{SubConn: conn, Done: done})
+			described = append(described, server.Candidate)
 		}
 	}
-	return &candidates{conns, choose.NewTable(weights)}
+	return &candidates{results, choose.NewSplit(described)}
+}
+
+func (p *picker) report(address string, code codes.Code) {
+	hasFailed := code == codes.Unavailable || code == codes.DeadlineExceeded
+	if code == codes.Canceled || !(hasFailed || p.hasFailures.Load()) {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !hasFailed {
+		p.failures.Succeed(address, time.Now())
+	} else if duration := p.failures.Fail(address, len(p.servers), time.Now()); duration > 0 {
+		p.rebuild()
+		time.AfterFunc(duration, func() { p.update(func() {}) })
+	}
+	p.hasFailures.Store(len(p.failures) > 0)
 }
 
 func (p *picker) Pick(balancer.PickInfo) (balancer.PickResult, error) {
 	c := p.candidates.Load()
-	if len(c.conns) == 0 {
+	if len(c.results) == 0 {
 		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
 	}
-	return balancer.PickResult{SubConn: c.conns[c.weights.Index()]}, nil
+	return c.results[c.split.Group().Index()], nil
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"roster.invalid/roster"
+	"roster.invalid/roster/internal/choose"
 )
 
 type serverListKey struct{}
@@ -17,8 +18,7 @@ type serverList struct {
 
 // server combines the instances at one address.
 type server struct {
-	weight      int
-	isPreferred bool
+	choose.Candidate
 	incarnation int64
 }
 
@@ -36,8 +36,9 @@ func newServerList(service string, instances []*roster.Instance, options roster.
 			continue
 		}
 		combined := list.servers[address]
-		combined.weight += instance.Weight
-		combined.isPreferred = options.Zone == "" || options.Zone == instance.Zone
+		combined.Weight += instance.Weight
+		combined.Version, combined.Share = instance.Version, instance.Share
+		combined.IsPreferred = options.Zone == "" || options.Zone == instance.Zone
 		if instance.Incarnation > combined.incarnation {
 			combined.incarnation = instance.Incarnation
 		}

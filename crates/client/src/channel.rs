@@ -15,7 +15,7 @@ use http_body::Frame;
 use http_body_util::BodyExt as _;
 use prost::bytes::Bytes;
 use tonic::{
-    Status, TimeoutExpired,
+    Code, Status, TimeoutExpired,
     body::Body,
     transport::{self, Channel, Endpoint},
 };
@@ -71,8 +71,18 @@ impl ServiceChannel {
             let pick = self.balancer.pick().map_err(|it| Status::unavailable(it.to_string()))?;
             attempts_left -= 1;
             match self.attempt(&pick, head.clone(), body, attempts_left > 0).await {
-                Attempt::Answered(response) => return Ok(response.map(|body| hold_until_dropped(body, pick))),
-                Attempt::Failed(status) => return Err(status),
+                Attempt::Answered(response) => {
+                    if response.status().is_server_error() {
+                        pick.failed();
+                    } else {
+                        report_status(&pick, response.headers());
+                    }
+                    return Ok(response.map(|body| hold_until_dropped(body, pick)));
+                }
+                Attempt::Failed(status) => {
+                    pick.failed();
+                    return Err(status);
+                }
                 Attempt::NotSent(unread, status) => {
                     pick.refused();
                     if attempts_left == 0 {
@@ -137,9 +147,23 @@ enum Attempt {
 /// Counts a call as in flight for as long as its response is being read.
 fn hold_until_dropped(body: Body, pick: Pick) -> Body {
     Body::new(body.map_frame(move |frame| {
-        let _in_flight = &pick;
+        if let Some(trailers) = frame.trailers_ref() {
+            report_status(&pick, trailers);
+        }
         frame
     }))
+}
+
+/// Reports the outcome of a call if the headers or trailers have it.
+fn report_status(pick: &Pick, fields: &http::HeaderMap) {
+    match fields
+        .get(Status::GRPC_STATUS)
+        .map(|code| Code::from_bytes(code.as_bytes()))
+    {
+        Some(Code::Unavailable | Code::DeadlineExceeded) => pick.failed(),
+        Some(_) => pick.succeeded(),
+        None => {}
+    }
 }
 
 impl Service<http::Request<Body>> for ServiceChannel {

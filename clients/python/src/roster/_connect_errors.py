@@ -1,4 +1,4 @@
-"""Recognizes the exceptions with which sockets and client libraries report a failure to connect."""
+"""Recognizes the exceptions with which sockets and client libraries report a failure to connect, or a failed call."""
 
 import errno
 import socket
@@ -17,6 +17,24 @@ def is_connect_error(error: BaseException, earlier: BaseException | None) -> boo
     """Searches the chain of exceptions, because libraries wrap the error of the socket. `earlier` was already being
     handled when the call began, so it belongs to another call."""
     return any(map(_failed_to_connect, _chain(error, {id(earlier)})))
+
+
+def is_call_failure(error: BaseException, earlier: BaseException | None) -> bool:
+    """Like `is_connect_error`, for a 5xx response, `UNAVAILABLE` or a timeout."""
+    return any(map(_failed_call, _chain(error, {id(earlier)})))
+
+
+def _failed_call(error: BaseException) -> bool:
+    classes = {kind.__name__ for kind in type(error).__mro__}
+    if "PoolTimeout" in classes:
+        return False
+    if isinstance(error, TimeoutError) or classes & {"ReadTimeout", "WriteTimeout"}:
+        return True
+    if "RpcError" in classes and callable(code := getattr(error, "code", None)):
+        return getattr(code(), "name", None) in ("UNAVAILABLE", "DEADLINE_EXCEEDED")
+    # httpx and requests attach the response. The errors of urllib and aiohttp have the status themselves.
+    status = getattr(getattr(error, "response", None), "status_code", None) or getattr(error, "status", None)
+    return isinstance(status, int) and status >= 500
 
 
 def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:

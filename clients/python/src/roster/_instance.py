@@ -32,6 +32,8 @@ class Instance:
     tags: frozenset[str] = frozenset()
     metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
     mod_revision: int = 0
+    share: int = 0
+    """The percentage of the calls that a split gives this version, or 0 without a split."""
 
 
 def from_record(record: pb.Instance) -> Instance:
@@ -46,6 +48,7 @@ def from_record(record: pb.Instance) -> Instance:
         tags=frozenset(record.tags),
         metadata=dict(record.metadata),
         mod_revision=record.mod_revision,
+        share=record.share,
     )
 
 
@@ -63,4 +66,5 @@ def to_record(instance: Instance) -> pb.Instance:
         tags=sorted(instance.tags),
         metadata=instance.metadata,
         mod_revision=instance.mod_revision,
+        share=instance.share or None,
     )

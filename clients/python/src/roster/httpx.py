@@ -179,7 +179,9 @@ class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
         await self._stream.aclose()
 
 
-def _hold_until_closed(response: httpx.Response, in_flight: ExitStack) -> httpx.Response:
+def _hold_until_closed(response: httpx.Response, pick: Pick, in_flight: ExitStack) -> httpx.Response:
+    if response.is_server_error:
+        pick.failed()
     if not response.is_closed:
         response.stream = _Body(response.stream, in_flight.pop_all())
     return response
@@ -209,7 +211,8 @@ class Transport(httpx.BaseTransport):
             with ExitStack() as in_flight:
                 in_flight.enter_context(attempts.pick)
                 try:
-                    return _hold_until_closed(self._transport.handle_request(attempts.request()), in_flight)
+                    response = self._transport.handle_request(attempts.request())
+                    return _hold_until_closed(response, attempts.pick, in_flight)
                 except _NOT_SENT as error:
                     attempts.advance(error)
 
@@ -243,7 +246,8 @@ class AsyncTransport(httpx.AsyncBaseTransport):
             with ExitStack() as in_flight:
                 in_flight.enter_context(attempts.pick)
                 try:
-                    return _hold_until_closed(await self._transport.handle_async_request(attempts.request()), in_flight)
+                    response = await self._transport.handle_async_request(attempts.request())
+                    return _hold_until_closed(response, attempts.pick, in_flight)
                 except _NOT_SENT as error:
                     attempts.advance(error)
 

@@ -1,5 +1,6 @@
 //! Spreads calls over the instances of a [`Discovery`].
 
+mod failures;
 mod pool;
 mod weights;
 
@@ -93,6 +94,17 @@ impl Pick {
     pub fn refused(self) {
         lock(&self.pool).skip(Arc::clone(self.instance()), Instant::now());
         self.destination().refused.notify_waiters();
+    }
+
+    /// Reports a 5xx response, `UNAVAILABLE` or a timeout. After five in a row, the balancer skips the instance for 10 s,
+    /// and for 10 s more each further time. It skips at most half of the instances for that.
+    pub fn failed(&self) {
+        lock(&self.pool).report(&self.target, true, Instant::now());
+    }
+
+    /// Reports any other response, which ends a row of failures.
+    pub fn succeeded(&self) {
+        lock(&self.pool).report(&self.target, false, Instant::now());
     }
 
     pub(crate) fn destination(&self) -> &Destination {

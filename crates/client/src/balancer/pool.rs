@@ -1,7 +1,8 @@
 //! Chooses among instances. This module does no I/O, and takes the time and random numbers as arguments.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
+    ops::Range,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -13,7 +14,7 @@ use roster_api::{limits::WEIGHT_DEFAULT, v1};
 use tokio::{sync::Notify, time::Instant};
 use tonic::transport::Channel;
 
-use super::weights::Weights;
+use super::{failures::Failures, weights::Weights};
 use crate::host_port;
 
 /// The time for which an instance that has refused a connection is skipped.
@@ -71,6 +72,10 @@ pub(super) struct Target {
 }
 
 impl Target {
+    fn address(&self) -> &str {
+        &self.destination.address
+    }
+
     fn weight(&self) -> u64 {
         self.instance.weight.unwrap_or(WEIGHT_DEFAULT).into()
     }
@@ -81,12 +86,22 @@ impl Target {
     }
 }
 
+/// The targets of one version of a split, or all that have no share.
+#[derive(Debug)]
+struct Group {
+    share: u64,
+    /// The targets in the caller's zone, and all of them.
+    ranges: [Range<usize>; 2],
+}
+
 #[derive(Debug)]
 pub(super) struct Pool {
     options: BalancerOptions,
-    /// The instances in the order of [`Pool::rank`], so the first `local_count` are in the caller's zone.
+    /// The instances in the order of [`Pool::rank`].
     targets: Vec<Target>,
-    local_count: usize,
+    groups: Vec<Group>,
+    address_count: usize,
+    failures: Failures,
     /// The share of each target, which is 0 while it is skipped.
     shares: Weights,
     /// The skipped records, in the order in which they become usable again.
@@ -99,7 +114,9 @@ impl Pool {
         Self {
             options,
             targets: Vec::new(),
-            local_count: 0,
+            groups: Vec::new(),
+            address_count: 0,
+            failures: Failures::default(),
             shares: Weights::default(),
             skipped: VecDeque::new(),
             turn: first_turn.into(),
@@ -118,7 +135,14 @@ impl Pool {
     pub(super) fn replace(&mut self, instances: &[Arc<v1::Instance>]) {
         let mut targets: Vec<Target> = instances.iter().filter_map(|it| self.new_target(it)).collect();
         targets.sort_by(|a, b| self.rank(&a.instance).cmp(&self.rank(&b.instance)));
-        self.local_count = targets.partition_point(|target| !self.is_remote(&target.instance));
+        self.groups = self.group(&targets);
+        let is_unchanged = |new: &&Target| {
+            self.index_of(&new.instance)
+                .is_some_and(|old| self.targets[old].instance == new.instance)
+        };
+        let unchanged = HashSet::<&str>::from_iter(targets.iter().filter(is_unchanged).map(Target::address));
+        self.failures.retain(|address| unchanged.contains(address));
+        self.address_count = HashSet::<&str>::from_iter(targets.iter().map(Target::address)).len();
         self.shares = Weights::new(targets.iter().map(|target| self.share(target)).collect());
         self.targets = targets;
         for (until, instance) in std::mem::take(&mut self.skipped) {
@@ -130,6 +154,55 @@ impl Pool {
         self.skip_until(instance, now + SKIP_DURATION);
     }
 
+    /// Counts the outcome of a call. The workers of one server have one address, and are skipped together.
+    pub(super) fn report(&mut self, target: &Target, has_failed: bool, now: Instant) {
+        if !has_failed {
+            return self.failures.succeed(target.address(), now);
+        }
+        // The instance may have been restarted since it was picked.
+        if self
+            .index_of(&target.instance)
+            .is_some_and(|index| self.targets[index].instance == target.instance)
+            && let Some(duration) = self.failures.fail(target.address(), self.address_count, now)
+        {
+            let workers = self.targets.iter().filter(|it| it.address() == target.address());
+            for instance in Vec::from_iter(workers.map(|it| Arc::clone(&it.instance))) {
+                self.skip_until(instance, now + duration);
+            }
+        }
+    }
+
+    fn group(&self, targets: &[Target]) -> Vec<Group> {
+        let mut start = 0;
+        let group = |targets: &[Target]| {
+            let local_count = targets.partition_point(|target| !self.is_remote(&target.instance));
+            let ranges = [local_count, targets.len()].map(|count| start..start + count);
+            start += targets.len();
+            let share = targets[0].instance.share.unwrap_or(100).into();
+            Group { share, ranges }
+        };
+        let versions = targets.chunk_by(|a, b| split_version(&a.instance) == split_version(&b.instance));
+        versions.map(group).collect()
+    }
+
+    /// Chooses a version that has a usable target. Returns the points of `shares` that belong to its best ones.
+    fn choose_points(&self, random: impl FnOnce() -> u64) -> Option<Range<u64>> {
+        let points = |range: &Range<usize>| self.shares.sum(range.start)..self.shares.sum(range.end);
+        let usable = |group: &Group| Some((group.share, group.ranges.iter().map(points).find(|it| !it.is_empty())?));
+        if let [only] = &self.groups[..] {
+            return Some(usable(only)?.1);
+        }
+        let groups = Vec::from_iter(self.groups.iter().filter_map(usable));
+        let mut point = random().checked_rem(groups.iter().map(|(share, _)| share).sum())?;
+        for (share, points) in groups {
+            if point < share {
+                return Some(points);
+            }
+            point -= share;
+        }
+        None
+    }
+
     pub(super) fn pick(&mut self, now: Instant, mut random: impl FnMut() -> u64) -> Option<&Target> {
         while let Some((_, instance)) = self.skipped.pop_front_if(|(until, _)| *until <= now) {
             if let Some(index) = self.index_of(&instance) {
@@ -137,21 +210,21 @@ impl Pool {
             }
         }
         self.turn += 1;
-        let mut totals = [self.local_count, self.len()].into_iter().map(|it| self.shares.sum(it));
-        let Some(total) = totals.find(|total| *total > 0) else {
+        let Some(Range { start, end }) = self.choose_points(&mut random) else {
             // All instances are skipped. One of them may be back, so try them in turn.
             let index = self.turn.checked_rem(self.len() as u64)?;
             return self.targets.get(usize::try_from(index).ok()?);
         };
+        let total = end - start;
         let first = match self.options.policy {
-            Policy::RoundRobin => self.shares.find(self.turn % total),
-            Policy::Weighted | Policy::LeastLoad => self.shares.find(random() % total),
+            Policy::RoundRobin => self.shares.find(start + self.turn % total),
+            Policy::Weighted | Policy::LeastLoad => self.shares.find(start + random() % total),
         };
         let others = total - self.shares.weight(first);
         if self.options.policy != Policy::LeastLoad || others == 0 {
             return self.targets.get(first);
         }
-        let mut point = random() % others;
+        let mut point = start + random() % others;
         if point >= self.shares.sum(first) {
             point += self.shares.weight(first);
         }
@@ -177,7 +250,13 @@ impl Pool {
             Some(port) => host_port(&port.address, port.number),
             None => instance.address.clone(),
         };
-        let previous = self.index_of(instance).map(|index| &self.targets[index].destination);
+        // The connection outlasts the start and the end of a split.
+        let mut ranks = [None, Some(instance.version.as_str())]
+            .into_iter()
+            .map(|version| (version, self.rank(instance).1));
+        let previous = ranks
+            .find_map(|rank| self.index_at(rank))
+            .map(|index| &self.targets[index].destination);
         let destination = match previous {
             Some(previous) if previous.address == address => Arc::clone(previous),
             _ => Arc::new(Destination {
@@ -192,10 +271,15 @@ impl Pool {
     fn skip_until(&mut self, instance: Arc<v1::Instance>, until: Instant) {
         if let Some(index) = self.index_of(&instance)
             && self.targets[index].instance == instance
-            && self.shares.weight(index) > 0
         {
-            self.shares.set(index, 0);
-            self.skipped.push_back((until, instance));
+            if self.shares.weight(index) == 0 {
+                self.skipped.retain(|(end, other)| *end > until || *other != instance);
+            }
+            if self.shares.weight(index) > 0 || self.skipped.iter().all(|(_, other)| *other != instance) {
+                self.shares.set(index, 0);
+                let position = self.skipped.partition_point(|(end, _)| *end <= until);
+                self.skipped.insert(position, (until, instance));
+            }
         }
     }
 
@@ -210,18 +294,28 @@ impl Pool {
         self.options.zone.as_ref().is_some_and(|zone| *zone != instance.zone)
     }
 
-    fn rank<'a>(&self, instance: &'a v1::Instance) -> (bool, Option<[&'a str; 3]>) {
+    fn rank<'a>(&self, instance: &'a v1::Instance) -> Rank<'a> {
         let key = instance.key.as_ref();
         let key = key.map(|key| [key.namespace.as_str(), &key.service, &key.id]);
-        (self.is_remote(instance), key)
+        (split_version(instance), (self.is_remote(instance), key))
     }
 
     fn index_of(&self, instance: &v1::Instance) -> Option<usize> {
-        let rank = self.rank(instance);
+        self.index_at(self.rank(instance))
+    }
+
+    fn index_at(&self, rank: Rank<'_>) -> Option<usize> {
         self.targets
             .binary_search_by(|it| self.rank(&it.instance).cmp(&rank))
             .ok()
     }
+}
+
+/// The version in a split, then whether the zone is another than the caller's, and the key.
+type Rank<'a> = (Option<&'a str>, (bool, Option<[&'a str; 3]>));
+
+fn split_version(instance: &v1::Instance) -> Option<&str> {
+    instance.share.map(|_| instance.version.as_str())
 }
 
 #[cfg(test)]
@@ -316,6 +410,40 @@ mod tests {
             pool.skip(Arc::clone(instance), now);
         }
         assert_eq!(picks(&mut pool, now, 2), "ab");
+    }
+
+    #[test]
+    fn version_keeps_its_share_in_any_zone_until_all_of_it_is_skipped() {
+        let mut instances = [
+            instance("a", 1, "east"),
+            instance("b", 1, "west"),
+            instance("c", 9, "west"),
+        ];
+        for (instance, (version, share)) in instances.iter_mut().zip([("v1", 75), ("v1", 75), ("v2", 25)]) {
+            let instance = Arc::make_mut(instance);
+            (instance.version, instance.share) = (version.into(), Some(share));
+        }
+        let options = BalancerOptions {
+            zone: Some("east".into()),
+            ..BalancerOptions::default()
+        };
+        let (mut pool, now) = (new_pool(options, &instances), Instant::now());
+        assert_eq!(picks(&mut pool, now, 100), "a".repeat(75) + &"c".repeat(25));
+        pool.skip(Arc::clone(&instances[0]), now);
+        assert_eq!(picks(&mut pool, now, 100), "b".repeat(75) + &"c".repeat(25));
+        pool.skip(Arc::clone(&instances[2]), now);
+        assert_eq!(picks(&mut pool, now, 100), "b".repeat(100));
+    }
+
+    #[test]
+    fn failing_instance_is_skipped_for_longer_than_a_refusal() {
+        let instances = [instance("a", 1, ""), instance("b", 1, "")];
+        let (mut pool, now) = (new_pool(Policy::RoundRobin, &instances), Instant::now());
+        let target = pool.targets[0].clone();
+        (0..5).for_each(|_| pool.report(&target, true, now));
+        pool.skip(Arc::clone(&instances[0]), now);
+        assert_eq!(picks(&mut pool, now + SKIP_DURATION, 2), "bb");
+        assert_eq!(picks(&mut pool, now + 2 * SKIP_DURATION, 2), "ab");
     }
 
     #[test]
