@@ -45,6 +45,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "leases.js",
     "locks.js",
     "parts.js",
+    "rules.js",
     "search.js",
     "service.js",
     "services.js",

@@ -11,7 +11,7 @@ import { icon } from "./parts.js";
 const REJECTED_STATUSES = [400, 401, 403, 413, 429];
 
 /** Returns a function that describes the `buttons` and the `message` for the current record of an instance. */
-export function instanceActions(sources, key) {
+export function instanceActions(sources, key, rules) {
   let state = {};
   const setState = (next) => {
     state = next;
@@ -31,9 +31,10 @@ export function instanceActions(sources, key) {
   return (instance) => {
     if (!instance || !mayWrite(key)) return {};
     const buttons = h("div.actions",
-      instance.drain
+      instance.drain && !instance.drain.rule
         ? button("button.button", "Undrain", () => write("undrain", "DELETE", "drain"))
         : button("button.button", "Drain", () => write("drain", "PUT", "drain")),
+      rules.drainHostButton(instance),
       button("button.button", "Deregister…", () => setState({ isConfirming: true })));
     if (state.failure) return { buttons, message: banner(...state.failure) };
     const confirmation = () => banner(`Deregister ${key.id}?`, consequence(instance), h("div.actions",

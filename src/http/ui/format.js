@@ -105,6 +105,7 @@ function describeField(name, before, after) {
 function fieldsOf(instance) {
   return new Map([
     ["Status", instance.status],
+    ["Share", instance.share ? `${instance.share} %` : ""],
     ["Override", instance.drain ? "drained" : ""],
     ["Expiry guard", instance.kept ? "kept" : ""],
     ["Address", endpoints(instance).join(", ")],

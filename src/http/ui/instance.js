@@ -8,6 +8,7 @@ import {
   card, emptyState, facts, heading, instanceStatus, leaseHref, leaseMeter, leaseStatus, loading, serviceHref, status,
   tags, time, timeline,
 } from "./parts.js";
+import { followRules } from "./rules.js";
 import { followRemoteService, serviceTrail } from "./service.js";
 import { describeEvent, followStory, storyCard } from "./story.js";
 import { actionsCard, followActions } from "./timeline.js";
@@ -19,11 +20,12 @@ export function openInstance(sources, namespace, service, id) {
   const key = { namespace, service, id };
   const details = sources.poll(INTERVAL_MS, (previous) => loadDetails(key, previous));
   const lease = sources.poll(INTERVAL_MS, () => findLease(key));
-  const actions = instanceActions(sources, key);
+  const rules = followRules(sources, key);
+  const actions = instanceActions(sources, key, rules);
   const story = followStory(sources, key);
   const events = () => story.data?.events.filter((event) => event.id === id && event.kind !== "DISMISSED") ?? [];
   const operations = followActions(sources, key);
-  const past = () => ({ events: events(), rows: operations.data?.filter(({ ids }) => ids.includes(id)) });
+  const past = () => ({ events: events(), rows: operations.data?.filter(({ ids }) => ids.includes(id)), rules });
   return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, past(), actions) };
 }
 
@@ -50,19 +52,22 @@ async function loadDetails(key, previous) {
 
 const titleOf = (key) => ({ trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id });
 
-function view(key, details, lease, { events, rows }, actions) {
+function view(key, details, lease, { events, rows, rules }, actions) {
   if (!details) return [heading(titleOf(key)), loading()];
   const { instance, changes } = details;
   const { buttons, message } = actions(instance);
   return [
     instanceHeading(key, instance, buttons),
     message,
+    rules.message(),
     h("div.columns",
       h("div.stack",
         instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, removal(changes.events, events)),
         events.length > 0 && storyCard(key, { events }),
         actionsCard(key, rows)),
-      h("div.stack", instance && leaseCard(instance, lease), card("History", timeline(changes)))),
+      h("div.stack",
+        instance && rules.drainsCard([instance]), instance && leaseCard(instance, lease),
+        card("History", timeline(changes)))),
   ];
 }
 
@@ -82,6 +87,7 @@ function instanceHeading(key, instance, actions) {
 }
 
 function trafficSummary(instance) {
+  if (instance.drain?.rule === "SPLIT") return "This instance gets no traffic, because its version has no share.";
   if (instance.drain) return `This instance is drained. Its owner reports ${instance.drain.ownerStatus}.`;
   if (instance.kept) return "This instance's lease ran out. The expiry guard is keeping the instance for now.";
   const reason = instance.metadata?.check;
@@ -99,7 +105,7 @@ function recordCard(instance) {
     ["Region", instance.region],
     ["Zone", instance.zone],
     ["Version", instance.version],
-    ["Weight", number(instance.weight)],
+    ["Weight", [number(instance.weight), instance.ownerWeight !== null && ` (the owner's is ${instance.ownerWeight})`]],
     ["Tags", tags(instance.tags)],
     ["Incarnation", instance.incarnation !== "0" && h("code", instance.incarnation)],
     ["Registered", when(instance.registeredAt, instance.createRevision)],

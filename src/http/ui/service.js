@@ -9,6 +9,7 @@ import {
   STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, lossPhrase, noMatches,
   orDash, registerCommand, rowLink, rowTags, search, searchBox, table, tags, timeline, toneOf, withDatacenter,
 } from "./parts.js";
+import { followRules } from "./rules.js";
 import { countFailures, healthStatus } from "./services.js";
 import { followStory, storyCard } from "./story.js";
 import { actionsCard, followActions } from "./timeline.js";
@@ -45,8 +46,9 @@ export function openService(sources, namespace, service) {
   const watchers = followWatchers(sources, key);
   const dismiss = dismissal(sources, story);
   const actions = followActions(sources, key);
+  const rules = followRules(sources, key);
   const details = () =>
-    ({ changes: changes.data, story: story.data, watchers: watchers.data, actions: actions.data, dismiss });
+    ({ changes: changes.data, story: story.data, watchers: watchers.data, actions: actions.data, dismiss, rules });
   return { title: qualifiedName(key), view: () => view(key, instances.data, details()) };
 }
 
@@ -75,18 +77,20 @@ export function serviceTrail({ namespace }) {
   return trail;
 }
 
-function view(key, instances, { changes, story, watchers, actions, dismiss }) {
+function view(key, instances, { changes, story, watchers, actions, dismiss, rules }) {
   if (!instances) return [serviceHeading(key), loading()];
   const { health, list } = describeInstances(instances, story?.events);
   const isLost = !list && story?.lost;
   return [
     isLost ? serviceHeading(key, describeLoss(story), dismiss.button(key)) : serviceHeading(key, health),
     isLost && dismiss.message(),
+    rules.message(),
     h("div.columns",
       h("div.stack",
         !isLost && h("div.card.list", list ?? noInstances(key)),
         storyCard(key, story), actionsCard(key, actions), watchersCard(watchers)),
       h("div.stack",
+        rules.splitCard([...instances.values()]), rules.drainsCard([...instances.values()]),
         card("Recent changes", timeline(changes, (instance) => h("a", { href: instanceHref(instance) }, instance.id))),
         usage(key))),
   ];

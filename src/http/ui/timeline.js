@@ -10,7 +10,7 @@ import { card, exactTime, instanceHref, keyHref, serviceHref } from "./parts.js"
 const ACTIONS_INTERVAL_MS = 2000;
 const ACTIONS_SEARCHED = 200;
 const ACTIONS_SHOWN = 10;
-const OPERATOR_KINDS = ["DRAINED", "UNDRAINED", "UPDATED"];
+const OPERATOR_KINDS = ["DRAINED", "UNDRAINED", "UPDATED", "RULE_SET", "RULE_CLEARED"];
 
 /** The words and the tone of each kind of row. */
 const KINDS = {
@@ -24,6 +24,8 @@ const KINDS = {
   DRAINED: ["Drained", "draining"],
   UNDRAINED: ["Undrained", "up"],
   UPDATED: ["Updated", "draining"],
+  RULE_SET: ["Rule set", "draining"],
+  RULE_CLEARED: ["Rule cleared", "up"],
   KEYS_CHANGED: ["Changed", "starting"],
   TOKEN_CREATED: ["Token created", "unknown"],
   TOKEN_REVOKED: ["Token revoked", "unknown"],

@@ -1,0 +1,115 @@
+// An operator's rules: the split of a service, and the drains of hosts, zones and versions.
+
+import { mayWrite } from "./access.js";
+import { banner, describeFailure } from "./actions.js";
+import { post } from "./api.js";
+import { h } from "./dom.js";
+import { byAuthor, capitalize, compareText, isServing } from "./format.js";
+import { card, time } from "./parts.js";
+
+const INTERVAL_MS = 2000;
+const NEEDS_FORCE = "force: is needed, because ";
+
+/** Follows the rules that can cover a service. Returns the views of its cards, and of a refusal or a failure. */
+export function followRules(sources, { namespace, service }) {
+  const key = { namespace, service };
+  const source = sources.poll(INTERVAL_MS, () => loadRules(key));
+  let state = {};
+  let typed = new Map();
+  const setState = (next) => {
+    state = next;
+    sources.redraw();
+  };
+  const write = async (action, method, request) => {
+    setState({});
+    try {
+      await post(`/roster.v1.Registry/${method}`, request);
+      typed = new Map();
+      source.refresh();
+    } catch (error) {
+      const objection = error.message.split(NEEDS_FORCE)[1];
+      const confirm = () => write(action, method, { ...request, force: true });
+      setState(objection ? { question: [`Really ${action}?`, `${capitalize(objection)}.`], confirm }
+        : { failure: describeFailure(action, error) });
+    }
+  };
+  const clear = (target) => write("end the rule", "ClearRule", { target });
+  const message = () => state.failure ? banner(...state.failure) : state.question && banner(...state.question,
+    h("div.actions", h("button.button", { onclick: () => setState({}) }, "Cancel"),
+      h("button.button.danger", { onclick: state.confirm }, "Confirm")));
+
+  const splitCard = (instances) => {
+    const split = source.data?.find(({ target }) => target.split);
+    const shares = new Map(Object.entries(split?.shares ?? {}));
+    const versions = [...new Set([...instances.map((it) => it.version), ...shares.keys()])].sort(compareText);
+    const shareOf = (version) => typed.get(version) ?? String(shares.get(version) ?? "");
+    const target = { ...key, split: true };
+    const onsubmit = (event) => {
+      event.preventDefault();
+      const entries = versions.filter(shareOf).map((version) => [version, Number(shareOf(version))]);
+      write("set the split", "SetRule", { rule: { target, shares: Object.fromEntries(entries) } });
+    };
+    const row = (version) => h("label.inline-form.share", { key: version },
+      h("strong", version || "No version"),
+      h("span.muted", `${instances.filter((it) => it.version === version && isServing(it)).length} serving`),
+      h("input", {
+        type: "number", min: 0, max: 100, value: shareOf(version), disabled: !mayWrite(key) && "",
+        "aria-label": `Share of ${version || "no version"}`,
+        oninput: (event) => typed.set(version, event.target.value),
+      }), "%");
+    return (split || (versions.length > 1 && mayWrite(key))) && card("Split", h("form", { onsubmit },
+      versions.map(row),
+      h("p.footnote", split ? origin(split) : "There is no split, so calls follow the weights.",
+        split?.ignored && h("strong", " It is ignored: no version with a share has a serving instance.")),
+      mayWrite(key) && h("div.actions", h("button.button", "Set split"),
+        split && h("button.button", { type: "button", onclick: () => clear(target) }, "End split"))));
+  };
+
+  const drainsCard = (instances) => {
+    const rules = source.data?.filter(({ target }) => instances.some((it) => drains(target, it))) ?? [];
+    return rules.length > 0 && card("Drained by rules", h("ol.timeline.changes", rules.map((rule) =>
+      h("li", { "data-tone": "draining" },
+        h("div.tags", h("span", describeTarget(rule.target), rule.reason && `: ${rule.reason}`),
+          mayChange(rule.target) && h("button.button", { onclick: () => clear(rule.target) }, "End drain")),
+        h("p.footnote", origin(rule))))));
+  };
+
+  const drainHostButton = ({ address }) => {
+    const target = { allNamespaces: true, address };
+    const confirm = () => write("drain the host", "SetRule", { rule: { target } });
+    const question = [`Drain ${address}?`, "All present and later instances at this address get no new calls."];
+    const isDrained = source.data?.some((rule) => rule.target.allNamespaces && rule.target.address === address);
+    return mayChange(target) && !isDrained &&
+      h("button.button", { onclick: () => setState({ question, confirm }) }, "Drain host…");
+  };
+  return { message, splitCard, drainsCard, drainHostButton };
+}
+
+async function loadRules(key) {
+  const rules = [];
+  for (let pageToken = ""; ;) {
+    const page = await post("/roster.v1.Registry/ListRules", { ...key, pageToken, read: { consistency: "STALE" } });
+    rules.push(...page.rules);
+    if (!page.nextPageToken) return rules;
+    pageToken = page.nextPageToken;
+  }
+}
+
+/** No name is empty, so only a grant for a whole namespace, or for all of them, covers an empty one. */
+function mayChange({ namespace = "", service = "" }) {
+  return mayWrite({ namespace, service });
+}
+
+function drains({ address, zone, version }, instance) {
+  const hosts = [instance, ...instance.ports].map((it) => it.address.toLowerCase());
+  return Boolean(instance.drain) && (hosts.includes(address) || zone === instance.zone || version === instance.version);
+}
+
+function describeTarget({ address, zone, version }) {
+  if (address) return `Host ${address}`;
+  return zone ? `Zone ${zone}` : `Version ${version}`;
+}
+
+function origin(rule) {
+  return [`Set${byAuthor(rule.author)} `, time(rule.time), "."];
+}
