@@ -1,0 +1,133 @@
+"""An operator's rules, as the command line, Consul's clients and DNS see them."""
+
+import itertools
+
+import pytest
+
+from clients.agent import Agent
+from clients.dns import answers, query
+from clients.support import request
+from history.cli_support import Cli
+from libraries.support import Service, eventually
+from programs.test_import_consul import call
+from prove.client import batch_register, new_instance, register
+from prove.logs import REJECTED_CALL_LOGS
+
+_numbers = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def cluster(module_harness):
+    return module_harness.new_cluster("single", size=1).start()
+
+
+@pytest.fixture
+def cli(cluster):
+    return Cli(cluster)
+
+
+@pytest.fixture
+def shop(cluster):
+    return Service(cluster, f"shop-{next(_numbers)}")
+
+
+def serving(service):
+    return sorted(id for id, status in service.statuses().items() if status == "UP")
+
+
+def test_host_stays_drained_for_later_instances_of_all_namespaces(cli, cluster, shop):
+    shop.add("a", 80, address="2001:DB8::7")
+    shop.add("b", 80, address="10.0.0.8")
+    assert "covers no instance" in cli.error("drain", "--address", "10.9.9.9")
+    assert "watchers" in cli.lines("drain", "--address", "[2001:db8:0::7]", "--reason", "new kernel", "--wait")[1]
+    shop.remove("a")
+    shop.add("c", 81, address="2001:db8::7")
+    assert serving(shop) == ["b"]
+    cli.run("register", "db/a", "-n", "prod", "--address", "2001:db8::7", "--permanent")
+    assert cli.json("get", "db/a", "-n", "prod")["instance"]["drain"]["rule"] == "ADDRESS"
+    assert "new kernel" in cli.lines("drains", shop.name)[1]
+    assert "new kernel" in cli.notes("explain", f"{shop.name}/c")
+    assert "a rule still drains it" in cli.notes("undrain", f"{shop.name}/c")
+    assert f"would be left of default/{shop.name}; " in cli.error("drain", "--address", "10.0.0.8")
+    assert [it["key"]["id"] for it in cli.json("list", "--address", "2001:db8::7")["instances"]] == ["c"]
+    cli.run("undrain", "--address", "2001:db8::7")
+    assert serving(shop) == ["b", "c"]
+    assert "set a rule: drain address 2001:db8::7 (new kernel)" in "".join(cli.lines("changes"))
+
+
+def test_split_never_empties_a_service(cli, shop):
+    shop.add("a", 80, version="v1")
+    assert "no instance has the version v2" in cli.error("split", shop.name, "v2=100")
+    assert "add up to 100" in cli.error("split", shop.name, "v1=5")
+    cli.run("split", shop.name, "v2=100", "--force")
+    assert serving(shop) == ["a"] and "ignored" in cli.notes("split", shop.name)
+    shop.add("b", 81, version="v2")
+    before = shop.records()
+    shop.add("c", 82, version="v2")
+    assert serving(shop) == ["b", "c"] and before.items() <= shop.records().items()
+    assert cli.lines("resolve", shop.name, "--version", "v2") == ["127.0.0.1:81", "127.0.0.1:82"]
+    cli.run("drain", shop.name, "--version", "v2")
+    assert serving(shop) == ["a"]
+    cli.run("undrain", shop.name, "--version", "v2")
+    assert [it["calls"] for it in cli.json("split", shop.name)["versions"]] == [0, 100]
+    cli.run("split", shop.name, "--clear")
+    assert serving(shop) == ["a", "b", "c"]
+
+
+def test_operators_weight_outlasts_the_record(cli, shop):
+    shop.add("a", 80)
+    cli.run("update", f"{shop.name}/a", "--weight", "20")
+    shop.remove("a")
+    shop.add("a", 80, weight=50)
+    assert (shop.records()["a"].weight, shop.records()["a"].owner_weight) == (20, 50)
+    cli.run("update", f"{shop.name}/a", "--weight", "50")
+    shop.add("a", 80)
+    assert shop.records()["a"].weight == 100
+
+
+def test_consul_and_dns_get_the_ratios(harness, cli, cluster, shop):
+    def consul():
+        entries = call(agent.address("consul"), "GET", f"health/service/{shop.name}?passing")
+        return sorted((it["Service"]["Meta"]["version"], it["Service"]["Weights"]["Passing"]) for it in entries)
+
+    for number, (version, weight) in enumerate([("v1", 100), ("v2", 5), ("v2", 5), ("v3", 100)], start=1):
+        shop.add(str(number), 80, address=f"10.0.1.{number}", version=version, weight=weight)
+    agent, name = Agent(harness, cluster.endpoints).start(), f"{shop.name}.service.consul"
+    eventually(consul, [("v1", 20), ("v2", 1), ("v2", 1), ("v3", 20)])
+    cli.run("split", shop.name, "v1=80", "v2=20")
+    eventually(consul, [("v1", 256), ("v2", 32), ("v2", 32)])
+    assert sorted(it[0].weight for it in query(agent, name, "SRV").answer) == [8192, 8192, 65535]
+    assert answers(agent, name) == ["10.0.1.1", "10.0.1.2", "10.0.1.3"]
+    assert len(request(cluster["n1"], "GET", f"/v1/services/{shop.name}?version=v2").ok()["instances"]) == 2
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_rule_needs_a_grant_for_all_that_it_can_cover(cli):
+    team = cli.with_token("team", "--write", "team/*")
+    assert "all namespaces" in team.error("drain", "--zone", "a", "--force")
+    team.run("drain", "--zone", "a", "-n", "team", "--force")
+    [rule] = team.json("drains", "-n", "team")["rules"]
+    assert rule["author"]["token"] == "team"
+
+
+@pytest.mark.full
+@pytest.mark.alone
+def test_rule_over_many_instances_expires_no_lease_and_is_in_backups(harness, tmp_path):
+    cluster = harness.new_cluster("large").start()
+    node, cli = cluster.leader().node, Cli(cluster)
+    for first in range(0, 100_000, 1000):
+        batch_register(node, [new_instance(f"s{first}", str(number), zone="a") for number in range(1000)])
+    holder = harness.new_process("register")
+    holder.spawn([cluster.binary, "register", "web/a", "--ttl", "2s", "--endpoints", cluster.endpoints])
+    web = Service(cluster, "web")
+    eventually(web.statuses, {"a": "UP"})
+    before = web.records()
+    cli.run("drain", "--zone", "a", "--force", "--timeout", "60s")
+    web.wait_for_renewals("a", 3)
+    assert web.records() == before
+
+    cli.run("snapshot", "save", tmp_path / "backup")
+    restored = harness.new_cluster("restored", size=1)
+    restored["n1"].flags["restore"] = tmp_path / "backup"
+    register(restored.start()["n1"].node, new_instance("later", "a", zone="a"), permanent=True)
+    assert Service(restored, "later").statuses() == {"a": "DRAINING"}
