@@ -129,9 +129,16 @@ fn to_json(template: &Template, subject: Subject<'_>) -> Json {
         Some(Placeholder::Tags) => spec.tags.iter().map(String::from).collect(),
         Some(Placeholder::Metadata) => Json::Object(spec.metadata.iter().map(entry).collect()),
         Some(Placeholder::Endpoints) => spec.ports.iter().map(endpoint).collect(),
-        Some(Placeholder::Instance) => instance
-            .map(|it| json!(wire::json::Json::new(&instance_to_proto(it))))
-            .into(),
+        Some(Placeholder::Instance) => instance.map(record_to_json).into(),
         _ => template.render(spec, times).into(),
     }
+}
+
+/// Leaves out the unset fields of log format 5, because a key's value at a revision must be the same in every release.
+fn record_to_json(record: &crate::model::Instance) -> Json {
+    let mut json = json!(wire::json::Json::new(&instance_to_proto(record)));
+    if let Some(fields) = json.as_object_mut() {
+        fields.retain(|name, value| !(value.is_null() && matches!(name.as_str(), "share" | "ownerWeight")));
+    }
+    json
 }
