@@ -127,6 +127,7 @@ def _test_update(node):
         key=instance_key("rpc", "a"),
         status=pb.Instance.DRAINING,
         weight=3,
+        incarnation=1,
         version="2",
         add_tags=["t"],
         set_metadata={"k": "v"},

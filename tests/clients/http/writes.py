@@ -21,7 +21,7 @@ def writes_change_instances(harness):
     conflict = request(server, "PUT", f"{path}?permanent&expect=0", INSTANCE).error(409, "REVISION_MISMATCH")
     assert_equal((conflict["code"], conflict["outcome"]), ("ABORTED", "not_applied"), "code and outcome")
 
-    patch = {"status": "DRAINING", "weight": 5, "addTags": ["x"], "setMetadata": {"k": "v"}}
+    patch = {"status": "DRAINING", "weight": 5, "addTags": ["x"], "setMetadata": {"k": "v"}, "incarnation": "1"}
     patched = request(server, "PATCH", path, patch).ok()["instance"]
     actual = [patched[field] for field in ("status", "weight", "tags", "metadata", "address")]
     assert_equal(actual, ["DRAINING", 5, ["x"], {"k": "v"}, "10.0.0.1"], "fields after PATCH")

@@ -248,6 +248,7 @@ fn valid_request(method: &MethodDescriptor, current_revision: i64) -> DynamicMes
         "ListTimeline" | "ListLostServices" | "ListDrains" | "ListServices" | "ListNamespaces" | "WatchServices"
         | "ListLeases" | "GetNodeStatus" | "GetClusterStatus" | "ListMembers" | "GetSettings" | "GetStateHash"
         | "ListDatacenters" => DynamicMessage::new(input),
+        "SetRule" | "ClearRule" => valid_rule_write(method),
         _ => valid_write(method),
     }
 }
@@ -275,17 +276,8 @@ fn valid_watch() -> v1::WatchRequest {
     }
 }
 
-fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
+fn valid_rule_write(method: &MethodDescriptor) -> DynamicMessage {
     let input = method.input();
-    let instance = || {
-        let mut instance = new_instance("web", ID_PLACEHOLDER, 10);
-        instance.ports = vec![v1::Port {
-            name: "http".into(),
-            number: 80,
-            ..v1::Port::default()
-        }];
-        instance
-    };
     let target = Some(v1::RuleTarget {
         service: "ruled".into(),
         kind: Some(v1::rule_target::Kind::Zone("a".into())),
@@ -306,13 +298,28 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
                 },
             )
         }
-        "ClearRule" => to_dynamic(
+        _ => to_dynamic(
             &input,
             &v1::ClearRuleRequest {
                 target,
                 ..Default::default()
             },
         ),
+    }
+}
+
+fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
+    let input = method.input();
+    let instance = || {
+        let mut instance = new_instance("web", ID_PLACEHOLDER, 10);
+        instance.ports = vec![v1::Port {
+            name: "http".into(),
+            number: 80,
+            ..v1::Port::default()
+        }];
+        instance
+    };
+    match method.name() {
         "Register" => to_dynamic(
             &input,
             &v1::RegisterRequest {

@@ -34,18 +34,19 @@ pub(super) fn writes() -> Vec<WriteRequest> {
     writes
 }
 
+fn key(id: &str) -> v1::InstanceKey {
+    v1::InstanceKey {
+        service: "shop".into(),
+        id: id.into(),
+        ..Default::default()
+    }
+}
+
 fn traffic() -> Vec<WriteRequest> {
     use v1::rule_target::Kind;
-    let key = |id: &str| {
-        Some(v1::InstanceKey {
-            service: "shop".into(),
-            id: id.into(),
-            ..Default::default()
-        })
-    };
     let register = |id: &str, request_id: &str| {
         let instance = v1::Instance {
-            key: key(id),
+            key: Some(key(id)),
             address: "10.0.8.1".into(),
             version: id.into(),
             ..Default::default()
@@ -87,7 +88,7 @@ fn traffic() -> Vec<WriteRequest> {
     };
     let weigh = |id| {
         WriteRequest::Update(v1::UpdateRequest {
-            key: key(id),
+            key: Some(key(id)),
             weight: Some(7),
             ..Default::default()
         })
@@ -115,7 +116,7 @@ fn traffic() -> Vec<WriteRequest> {
         weigh("v3"),
         register("v2", "again"),
         WriteRequest::Deregister(v1::DeregisterRequest {
-            key: key("v3"),
+            key: Some(key("v3")),
             ..Default::default()
         }),
     ]
