@@ -88,6 +88,8 @@ fn counted_bytes(write: &Write) -> usize {
     let count = match &write.request.command {
         Command::BatchRegister(batch) => batch.instances.len(),
         Command::BatchDeregister(batch) => batch.len(),
+        // These may visit all instances.
+        Command::SetRule { .. } | Command::ClearRule(_) => ENTRY_MAX_WRITES / 4,
         _ => 1,
     };
     write.encoded.len().max(count * MIN_BYTES_COUNTED_PER_WRITE)
@@ -371,7 +373,9 @@ impl Proposer {
             .last_quorum_ack()
             .map_or(Duration::ZERO, |ack| now.saturating_sub(ack.elapsed()));
         lead.clock.set_slowed(self.raft.has_backlog());
-        lead.clock.step(now, ack);
+        // Owners wait for the answers to their renewals while a long entry is applied, as they do without a quorum.
+        lead.clock
+            .step(now, ack.min(now.saturating_sub(self.raft.time_in_apply())));
         self.status
             .clock_running
             .store(lead.clock.is_running(now, ack), Ordering::Relaxed);

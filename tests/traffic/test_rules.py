@@ -80,6 +80,8 @@ def test_operators_weight_outlasts_the_record(cli, shop):
     shop.remove("a")
     shop.add("a", 80, weight=50)
     assert (shop.records()["a"].weight, shop.records()["a"].owner_weight) == (20, 50)
+    shop.add("a", 80, weight=20)
+    assert shop.records()["a"].owner_weight == 50, "a record that is written back keeps the owner's weight"
     cli.run("update", f"{shop.name}/a", "--weight", "50")
     shop.add("a", 80)
     assert shop.records()["a"].weight == 100

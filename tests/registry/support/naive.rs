@@ -730,7 +730,10 @@ impl NaiveModel {
         let weight = remembered.or(before
             .as_ref()
             .and_then(|it| it.marks.owner_weight.and(Some(it.spec.weight))));
-        let owner_weight = weight.and(Some(spec.weight));
+        let owner_weight = match before.as_ref().and_then(|it| it.marks.owner_weight) {
+            Some(owners) if weight == Some(spec.weight) => Some(owners),
+            _ => weight.and(Some(spec.weight)),
+        };
         let spec = &InstanceSpec {
             weight: weight.unwrap_or(spec.weight),
             ..spec.clone()

@@ -180,6 +180,7 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
             rule,
             share,
             operator_weight,
+            owner_weight,
             create_revision,
             mod_revision,
             registered_at_ms,
@@ -197,6 +198,7 @@ pub(super) fn dedup_entry_to_proto(entry: &DedupEntry) -> internal::RequestItem 
             rule: rule.map(kind_to_proto),
             share: (*share).into(),
             operator_weight: *operator_weight,
+            owner_weight: *owner_weight,
         }),
         CachedOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
             revision: revision.0,
@@ -270,6 +272,7 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         rule,
         share,
         operator_weight,
+        owner_weight,
     } = item;
     let lease = match lease_id {
         0 => None,
@@ -282,6 +285,7 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         rule: rule.and_then(kind_from_proto),
         share: u8::try_from(share).map_err(|error| invalid_field("request.registered.share", error))?,
         operator_weight,
+        owner_weight,
         create_revision: Revision(create_revision),
         mod_revision: Revision(mod_revision),
         registered_at_ms,

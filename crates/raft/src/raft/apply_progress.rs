@@ -45,6 +45,8 @@ pub(super) struct ApplyProgress {
     next_expiry: AtomicU64,
     /// Likewise for `Raft::next_history_tick`.
     next_history_tick: AtomicU64,
+    /// The start of the work on the entries that are being applied.
+    pub(super) applying_since: Mutex<Option<Instant>>,
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
     state_waiters: Mutex<StateWaiters>,
@@ -130,6 +132,7 @@ impl ApplyProgress {
             term_start: watch::Sender::new(None),
             next_expiry: AtomicU64::new(NO_DEADLINE),
             next_history_tick: AtomicU64::new(NO_DEADLINE),
+            applying_since: Mutex::default(),
             growth: Mutex::new(growth),
             snapshot_due: Notify::new(),
             state_waiters: Mutex::default(),

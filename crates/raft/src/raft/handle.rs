@@ -184,6 +184,12 @@ impl Raft {
         self.shared.backlogs.local.is_recent() || self.shared.backlogs.followers.is_recent()
     }
 
+    /// Returns the time for which the state machine has been busy with its current entries.
+    pub fn time_in_apply(&self) -> Duration {
+        let since = *self.shared.progress.applying_since.lock();
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Returns an approximate upper bound on the size of the next snapshot.
     pub fn next_snapshot_bytes(&self) -> u64 {
         self.shared.progress.next_snapshot_bytes()

@@ -11,6 +11,7 @@ use openraft::{
     EntryPayload, LogIdOptionExt as _, OptionalSend, RaftLogReader as _,
     storage::{ApplyResponder, EntryResponder, RaftLogStorage as _, RaftStateMachine},
 };
+use tokio::time::Instant;
 
 use super::{
     apply_progress::ApplyProgress,
@@ -171,6 +172,7 @@ impl StateMachine {
         let mut batch = Batch::default();
         let mut entries = entries.ready_chunks(BATCH_MAX_ENTRIES);
         while let Some(ready) = entries.next().await {
+            *self.progress.applying_since.lock() = Some(Instant::now());
             let catching_up = ready.len() == BATCH_MAX_ENTRIES;
             for entry in ready {
                 // On failure, still publish the entries that were already applied.
@@ -193,6 +195,7 @@ impl StateMachine {
             if !catching_up || !batch.responses.is_empty() {
                 self.publish(&mut batch);
             }
+            *self.progress.applying_since.lock() = None;
         }
         self.publish(&mut batch);
         Ok(())

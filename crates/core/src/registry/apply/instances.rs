@@ -101,9 +101,12 @@ impl Applier<'_> {
         let key = before.map_or(key, |before| before.key().clone());
         let lease = self.move_to_lease(&key, before.and_then(|before| before.lease_id()), target);
         let operator_weight = self.state.weights.get(&key).copied();
+        // A record that is read and written back has the operator's weight, which must not become the owner's.
+        let is_echo = operator_weight == Some(spec.weight);
+        let kept_weight = before.and_then(|it| it.marks.owner_weight).filter(|_| is_echo);
         let marks = Marks {
             drained: self.state.drains.contains(&key),
-            owner_weight: operator_weight.map(|_| spec.weight),
+            owner_weight: operator_weight.map(|_| kept_weight.unwrap_or(spec.weight)),
             ..Marks::default()
         };
         let spec = InstanceSpec {
