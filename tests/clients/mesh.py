@@ -44,6 +44,7 @@ class Greeter:
     """A gRPC server under `roster run`."""
 
     name: str
+    host: str
     port: int
     process: Process
 
@@ -59,7 +60,7 @@ class Greeter:
 
     def _refuses_connections(self) -> bool:
         with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.port)) != 0
+            return probe.connect_ex((self.host, self.port)) != 0
 
 
 @dataclass
@@ -150,19 +151,20 @@ class Mesh:
         self.xds_address = xds_address
         self.ca_file: Path | None = None
         self.token_file: Path | None = None
+        self.greeter_options: list = []
         self.greeters: list[Greeter] = []
         self._client_prefix = with_hosts_file(hosts_file) if hosts_file else []
         self._directory = harness.new_dir("mesh")
         self._processes: list[Process] = []
         self._call_lock = self._write("calls.lock", "")
 
-    def start_greeter(self, service: str, name: str, *options: str) -> Greeter:
+    def start_greeter(self, service: str, name: str, *options: str, host: str = "127.0.0.1") -> Greeter:
         """Starts a greeter under `roster run` with more `options`. Doesn't wait for its registration."""
         port = free_port()
         command = [self.harness.binary, "run", f"{service}/{name}", "--endpoints", self.cluster.endpoints]
-        command += ["--address", "127.0.0.1", "--port", f"grpc={port}", "--check", "grpc", "--check-interval", "500ms"]
-        command += [*options, "--", sys.executable, "-m", "clients.greeter", name, port]
-        self.greeters.append(Greeter(name, port, self._spawn(name, command)))
+        command += ["--address", host, "--port", f"grpc={port}", "--check", "grpc", "--check-interval", "500ms"]
+        command += [*self.greeter_options, *options, "--", sys.executable, "-m", "clients.greeter", name, port, host]
+        self.greeters.append(Greeter(name, host, port, self._spawn(name, command)))
         return self.greeters[-1]
 
     def start_server(self, name: str, port: int) -> Process:
@@ -220,7 +222,11 @@ class Mesh:
 
     def start_envoy_caller(self, envoy: Envoy, timeout_s: float = 10.0) -> Caller:
         """Starts a client that calls through Envoy."""
-        return self._start_caller("Envoy", f"127.0.0.1:{envoy.port}", timeout_s, [])
+        return self.start_proxy_caller("Envoy", envoy.port, timeout_s)
+
+    def start_proxy_caller(self, name: str, port: int, timeout_s: float = 10.0) -> Caller:
+        """Starts a client that calls through the proxy on a port."""
+        return self._start_caller(name, f"127.0.0.1:{port}", timeout_s, [])
 
     @contextmanager
     def between_calls(self):

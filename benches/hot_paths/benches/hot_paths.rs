@@ -25,7 +25,7 @@ use roster_core::{
         raw, request,
         time::duration_to_proto,
         timeline::row_to_proto,
-        v1::{self, register_request::Hold},
+        v1::{self, register_request::Hold, rule_target::Kind},
     },
 };
 use roster_runtime::metrics::{RequestMetrics, Stage};
@@ -111,11 +111,33 @@ fn setup_register(instances: usize, has_request_id: bool) -> (Registry, Vec<Vec<
     (populated_registry(instances), requests.collect())
 }
 
+/// Adds 1,000 rules: a split of each service, the new one included, and drains of addresses.
+fn setup_register_with_rules(instances: usize) -> (Registry, Vec<Vec<u8>>) {
+    let (registry, requests) = setup_register(instances, true);
+    let request = |index: usize| {
+        let (mut rule, mut target) = (v1::Rule::default(), v1::RuleTarget::default());
+        if index <= instances / INSTANCES_PER_SERVICE {
+            (target.service, target.kind) = (format!("service-{index}"), Some(Kind::Split(true)));
+            rule.shares = [(instance(0).version, 100)].into();
+        } else {
+            target.kind = Some(Kind::Address(format!("host-{index}")));
+        }
+        rule.target = Some(target);
+        WriteRequest::SetRule(v1::SetRuleRequest {
+            rule: Some(rule),
+            force: true,
+            ..Default::default()
+        })
+    };
+    (apply_each(registry, (0..1_000).map(request)), requests)
+}
+
 // Registers one instance per log entry. Measures decoding the request, encoding and decoding the entry, applying the
 // entry, and encoding the record for readers.
 #[library_benchmark]
 #[bench::at_10_thousand(args = (10_000, true), setup = setup_register)]
 #[bench::at_100_thousand(args = (100_000, true), setup = setup_register)]
+#[bench::at_10_thousand_with_rules(args = (10_000), setup = setup_register_with_rules)]
 #[bench::at_10_thousand_without_request_id(args = (10_000, false), setup = setup_register)]
 #[bench::at_100_thousand_without_request_id(args = (100_000, false), setup = setup_register)]
 fn register((mut registry, requests): (Registry, Vec<Vec<u8>>)) -> (Registry, Vec<Vec<u8>>) {

@@ -2,10 +2,13 @@
 //
 //	greeter serve http|grpc SERVICE NAME PORT    answers each call with its name, after a second
 //	greeter call http|pick|grpc SERVICE          prints the answer or the error of each call
+//	greeter report http|raw SERVICE              calls one at a time, and reports as tests/clients/caller.py does
 package main
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -26,8 +29,9 @@ import (
 )
 
 const (
-	callDuration = time.Second
-	callInterval = 20 * time.Millisecond
+	callDuration   = time.Second
+	callInterval   = 20 * time.Millisecond
+	reportInterval = 3 * time.Millisecond
 )
 
 func main() {
@@ -37,6 +41,8 @@ func main() {
 	defer client.Close()
 	if protocol, service := os.Args[2], os.Args[3]; os.Args[1] == "serve" {
 		serve(ctx, client, protocol, service, os.Args[4], os.Args[5])
+	} else if os.Args[1] == "report" {
+		report(ctx, newCaller(ctx, client, protocol, service))
 	} else {
 		callSteadily(ctx, newCaller(ctx, client, protocol, service))
 	}
@@ -82,6 +88,12 @@ func newCaller(ctx context.Context, client *roster.Client, protocol, service str
 			err := conn.Invoke(context.Background(), "/Greeter/Hello", wrapperspb.String(""), &name)
 			return name.Value, err
 		}
+	case "raw":
+		conn := must(grpc.Dial("roster:///"+service, grpc.WithInsecure()))
+		return func() (name string, err error) {
+			err = conn.Invoke(context.Background(), "/Greeter/Hello", nil, &name, grpc.ForceCodec(textCodec{}))
+			return name, err
+		}
 	case "http":
 		transport := must(client.NewTransport(roster.TransportOptions{}))
 		return func() (string, error) { return post(transport, service) }
@@ -107,7 +119,34 @@ func post(transport http.RoundTripper, host string) (string, error) {
 	}
 	defer response.Body.Close()
 	name, err := io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusOK {
+		return "", errors.New(response.Status)
+	}
 	return string(name), err
+}
+
+// textCodec sends empty messages and receives plain text, as tests/clients/greeter.py expects.
+type textCodec struct{}
+
+func (textCodec) Name() string                { return "text" }
+func (textCodec) Marshal(any) ([]byte, error) { return nil, nil }
+
+func (textCodec) Unmarshal(data []byte, text any) error {
+	*text.(*string) = string(data)
+	return nil
+}
+
+func report(ctx context.Context, call func() (string, error)) {
+	for begin := time.Now(); ctx.Err() == nil; time.Sleep(reportInterval) {
+		line := map[string]any{"started_at": time.Since(begin).Seconds(), "greeter": nil, "error": nil}
+		if name, err := call(); err != nil {
+			line["error"] = err.Error()
+		} else {
+			line["greeter"] = name
+		}
+		line["ended_at"] = time.Since(begin).Seconds()
+		fmt.Println(string(must(json.Marshal(line))))
+	}
 }
 
 func callSteadily(ctx context.Context, call func() (string, error)) {
