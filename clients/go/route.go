@@ -126,27 +126,39 @@ func (a *attempt) request(original *http.Request, address string) *http.Request 
 	return req
 }
 
-// endWithBody counts a call as in flight until its response is closed. The body of an upgrade must stay writable.
+// endWithBody ends a call when its response is closed, or fails to arrive. The body of an upgrade must stay writable.
 func endWithBody(pick Pick, response *http.Response) {
-	if response.StatusCode >= http.StatusInternalServerError {
-		pick.report(ErrFailed)
-	} else {
-		pick.report(nil)
-	}
-	if pick.load == nil || response.StatusCode == http.StatusSwitchingProtocols {
-		pick.end()
+	if response.StatusCode == http.StatusSwitchingProtocols {
+		pick.Done(nil)
 		return
 	}
-	response.Body = &countedBody{ReadCloser: response.Body, pick: pick}
+	body := &countedBody{ReadCloser: response.Body, pick: pick}
+	if response.StatusCode >= http.StatusInternalServerError {
+		body.report(ErrFailed)
+	}
+	response.Body = body
 }
 
 type countedBody struct {
 	io.ReadCloser
-	pick Pick
-	once sync.Once
+	pick            Pick
+	reported, ended sync.Once
+}
+
+func (b *countedBody) report(err error) {
+	b.reported.Do(func() { b.pick.report(err) })
+}
+
+func (b *countedBody) Read(buffer []byte) (int, error) {
+	n, err := b.ReadCloser.Read(buffer)
+	if err != nil && err != io.EOF {
+		b.report(err)
+	}
+	return n, err
 }
 
 func (b *countedBody) Close() error {
-	b.once.Do(b.pick.end)
+	b.report(nil)
+	b.ended.Do(b.pick.end)
 	return b.ReadCloser.Close()
 }

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
@@ -25,6 +25,9 @@ class Echo(BaseHTTPRequestHandler):
             return
         self.send_response(self.server.status)
         self.end_headers()
+        if self.server.hangs:
+            self.rfile.read()
+            return
         self.wfile.write(f"{self.server.server_port} {self.headers['host']} {self.path} {body}".encode())
 
     def log_message(self, *_):
@@ -37,7 +40,7 @@ def start_server():
 
         def start():
             server = cleanup.enter_context(ThreadingHTTPServer(("127.0.0.1", free_port()), Echo))
-            server.requests, server.status = 0, 200
+            server.requests, server.status, server.hangs = 0, 200, False
             threading.Thread(target=server.serve_forever, args=[0.01]).start()
             cleanup.callback(server.shutdown)
             return server
@@ -109,6 +112,19 @@ def test_instance_that_answers_500_is_skipped(new_client, service, start_server)
     # A slow machine may outlast the first skip.
     assert 5 <= statuses.count(500) <= 10
     assert sum(server.requests for server in servers) == 100
+
+
+def test_instance_that_hangs_after_its_headers_is_skipped(new_client, service, start_server):
+    servers = [start_server() for _ in range(2)]
+    servers[0].hangs = True
+    for server in servers:
+        service.add(str(server.server_port), server.server_port)
+    client = new_client(policy="round_robin")
+    client.client.timeout = httpx.Timeout(30, read=0.2)
+    for _ in range(30):
+        with suppress(httpx.ReadTimeout):
+            client.post(f"http://{service.name}/")
+    assert 5 <= servers[0].requests <= 10
 
 
 def test_failures_are_connect_errors(new_client, service):

@@ -156,17 +156,27 @@ def _names_service(url: httpx.URL) -> bool:
 class _Body(httpx.SyncByteStream, httpx.AsyncByteStream):
     """A response body that counts as a call in flight until it is closed."""
 
-    def __init__(self, stream: httpx.SyncByteStream | httpx.AsyncByteStream, in_flight: ExitStack) -> None:
+    def __init__(self, stream: httpx.SyncByteStream | httpx.AsyncByteStream, pick: Pick, in_flight: ExitStack) -> None:
         self._stream = stream
+        self._pick = pick
         self._in_flight = in_flight
 
     def __iter__(self) -> Iterator[bytes]:
         assert isinstance(self._stream, httpx.SyncByteStream)
-        return iter(self._stream)
+        try:
+            yield from self._stream
+        except httpx.ReadTimeout:
+            self._pick.failed()
+            raise
 
-    def __aiter__(self) -> AsyncIterator[bytes]:
+    async def __aiter__(self) -> AsyncIterator[bytes]:
         assert isinstance(self._stream, httpx.AsyncByteStream)
-        return aiter(self._stream)
+        try:
+            async for chunk in self._stream:
+                yield chunk
+        except httpx.ReadTimeout:
+            self._pick.failed()
+            raise
 
     def close(self) -> None:
         assert isinstance(self._stream, httpx.SyncByteStream)
@@ -183,7 +193,7 @@ def _hold_until_closed(response: httpx.Response, pick: Pick, in_flight: ExitStac
     if response.is_server_error:
         pick.failed()
     if not response.is_closed:
-        response.stream = _Body(response.stream, in_flight.pop_all())
+        response.stream = _Body(response.stream, pick, in_flight.pop_all())
     return response
 
 
