@@ -127,5 +127,5 @@ def test_migration_loses_no_instance(teams):
     zookeeper.use_ssl, zookeeper.ca = True, str(teams.ca)
     agent.restart_with(*tls, *DNS)
     assert anonymous_heartbeats(teams.red) == set()
-    assert agent.consul(None, "GET", "catalog/nodes").status == 403
+    assert agent.consul(None, "GET", "agent/self").status == 403
     assert instances() == before

@@ -30,6 +30,10 @@ RED_DATA = re.compile(r"\bred\b", re.IGNORECASE)
 OK = "OK"
 
 
+# Spring reads these without a token.
+EMPTY_LISTS = ("catalog/services", "catalog/nodes", "agent/services", "health/checks/red-web")
+
+
 @pytest.fixture(scope="module")
 def teams(module_harness):
     with Teams(module_harness) as teams:
@@ -127,7 +131,8 @@ def test_each_command_admits_only_the_right_token(teams, agent, protocol):
     before = stored_data(teams.cluster)
     for secret, error in [(None, missing), (str(uuid.UUID(int=1)), unknown), (teams.revoked, unknown)]:
         for row, (result, text) in run(secret):
-            is_empty_list = secret is None and (row[-1], text) == ("catalog/services", "{}")
+            is_empty_list = secret is None and row[-1] in EMPTY_LISTS and text in ("{}", "[]")
+            assert is_empty_list == (secret is None and row[-1] in EMPTY_LISTS), (row, text)
             assert result == (OK if row[0] == PUBLIC or is_empty_list else error), (row, text)
     for row, (result, text) in run(teams.blue):
         assert result == (no_grant if row[0] in (DENIED, NEEDS_NAMESPACE) else OK), (row, text)

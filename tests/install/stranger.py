@@ -54,8 +54,8 @@ def try_http(host, port, uses_tls, request):
         response = connection.getresponse()
         status = {200: "served", 201: "served", 401: "refused", 403: "refused"}.get(response.status, "failed")
         text = response.read().decode(errors="replace")
-        # As in Consul, the list of services is empty instead of refused.
-        return "refused" if text.strip() == "{}" and request == "GET /v1/catalog/services" else status, text
+        # As in Consul, the lists of the catalog are empty instead of refused.
+        return "refused" if text.strip() in ("{}", "[]") and path.startswith("/v1/catalog/") else status, text
 
 
 def try_bytes(host, port, uses_tls, request):

@@ -142,7 +142,7 @@ def test_deb_sample_closes_the_agent(machine, packages):
         sed -i -E 's/^# (ROSTER_TOKEN_FILE)/\1/' /etc/roster-agent.env
         systemctl start roster-agent
     """)
-    url = "127.0.0.1:8500/v1/catalog/nodes"
+    url = "127.0.0.1:8500/v1/agent/self"
     machine.wait_for(f'curl -f -H "X-Consul-Token: $(cat /etc/roster-agent.token)" {url}')
     assert machine.run(f"curl -s -o /dev/null -w '%{{http_code}}' {url}") == "403"
 

@@ -44,9 +44,9 @@ def kitex_registers_and_resolves(harness):
     client.put(start + tagged["address"], json.dumps(tagged), lease)
     client.put(start + plain["address"], json.dumps(plain), lease)
     fields = [(found["address"], found["weight"], found["metadata"]) for found in instances(server, "echo").values()]
-    assert_equal(sorted(fields), [(HOST, 10, {"idc": "a"}), ("fd00::1", 100, {})], "instances")
+    assert_equal(sorted(fields), [(HOST, 100, {"idc": "a"}), ("fd00::1", 100, {})], "instances")
 
-    register(server, "echo", "native", 80, weight=7)
+    register(server, "echo", "native", 80, weight=70)
     native = {"network": "tcp", "address": f"{HOST}:80", "weight": 7, "tags": {}}
     expected = [tagged, plain, native]
     assert_equal(values(client, start), {start + found["address"]: found for found in expected}, "resolved instances")

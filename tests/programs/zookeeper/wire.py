@@ -52,6 +52,9 @@ class Reader(io.BytesIO):
     def acl(self):
         return [(self.integer(), self.string(), self.string()) for _ in range(self.integer())]
 
+    def identities(self):
+        return [(self.string(), self.string()) for _ in range(self.integer())]
+
     def fields(self, name):
         return [read(self) for read in OPERATIONS[name][1:]]
 
@@ -93,6 +96,7 @@ OPERATIONS = {
     "getAllChildrenNumber": (104, Reader.integer),
     "setWatches2": (105,),
     "addWatch": (106, Reader.integer),
+    "whoAmI": (107, Reader.identities),
 }
 NAMES = {code: name for name, (code, *_) in OPERATIONS.items()}
 
@@ -174,6 +178,7 @@ class Session:
             if xid != EVENT_XID:
                 break
             kind, _state = reader.unpack("!ii")
+            self.event_zxid = zxid
             self.events.append((EVENT_TYPES[kind], reader.string()))
         assert xid == expected_xid, f"got xid {xid}, want {expected_xid}"
         assert zxid >= self.zxid, f"the zxid went back from {self.zxid} to {zxid}"

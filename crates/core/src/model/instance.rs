@@ -51,6 +51,19 @@ pub struct Port {
     pub address: Text,
 }
 
+/// The name or the protocol of a port that needs TLS.
+pub const HTTPS: &str = "https";
+/// The key under which frameworks keep the zone in their metadata.
+pub const ZONE_KEY: &str = "zone";
+/// Likewise for the version.
+pub const VERSION_KEY: &str = "version";
+
+impl Port {
+    pub fn speaks(&self, protocol: &str) -> bool {
+        self.name == protocol || self.protocol == protocol
+    }
+}
+
 /// The fields of an instance that are set by the client.
 ///
 /// Tags and metadata are sorted, so equal records have equal encodings.
@@ -187,6 +200,11 @@ impl InstanceSpec {
 }
 
 impl Instance {
+    /// Ranks the records that claim one key or address. A rule rewrites several of them in one revision.
+    pub fn recency(&self) -> [Revision; 2] {
+        [self.mod_revision, self.create_revision]
+    }
+
     /// Returns the status that readers see.
     pub fn status(&self) -> Status {
         if self.marks.drained {

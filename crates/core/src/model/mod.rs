@@ -21,13 +21,13 @@ mod token;
 
 pub use author::Author;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
-pub use instance::{Instance, InstanceSpec, Marks, Port, Status};
+pub use instance::{HTTPS, Instance, InstanceSpec, Marks, Port, Status, VERSION_KEY, ZONE_KEY};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
 pub use member::{ADMIN_SOCKET_FILE, Member, MemberRole, Position};
 pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName, TokenName};
 pub use roster_api::limits;
-pub use rule::{Rule, RuleKind, RuleSpec, RuleTarget, canonical_host};
+pub use rule::{Rule, RuleKind, RuleSpec, RuleTarget, canonical_host, split_port};
 pub use selector::{Match, MatchCost, MatchField, MatchOp, Scope, Selector};
 pub use shares::{Load, SplitWeights};
 pub use stored_key::{KeyAttributes, KeyRange, LockHolder, StoredKey};

@@ -21,7 +21,7 @@ pub struct RuleTarget {
     /// `None` for all services. Only set with a namespace.
     pub service: Option<ServiceName>,
     pub kind: RuleKind,
-    /// The [canonical](canonical_host) address, the zone or the version. Empty for a split.
+    /// The [canonical](canonical_host) address with an optional port, the zone or the version. Empty for a split.
     pub value: Text,
 }
 
@@ -48,11 +48,19 @@ impl RuleTarget {
     pub fn covers(&self, spec: &InstanceSpec) -> bool {
         self.may_cover(Some(&spec.key.namespace), Some(&spec.key.service))
             && match self.kind {
-                RuleKind::Address => spec.hosts().any(|host| *host == *self.value),
+                RuleKind::Address => is_at(spec, &self.value),
                 RuleKind::Zone => spec.zone == self.value,
                 RuleKind::Version => spec.version == self.value,
                 RuleKind::Split => true,
             }
+    }
+
+    /// Returns the value without the port of an address.
+    pub fn value_without_port(&self) -> &str {
+        match self.kind {
+            RuleKind::Address => split_port(&self.value).0,
+            _ => &self.value,
+        }
     }
 
     /// Returns true if the rule can cover an instance of a service, of a namespace, or of the cluster.
@@ -98,6 +106,27 @@ impl fmt::Display for RuleSpec {
     }
 }
 
+fn is_at(spec: &InstanceSpec, address: &str) -> bool {
+    match split_port(address) {
+        (host, None) => spec.hosts().any(|own| own == host),
+        (host, Some(number)) => {
+            let mut ports = spec.ports.iter();
+            ports.any(|port| port.number == number && canonical_host(spec.host_of(port)) == host)
+        }
+    }
+}
+
+/// Splits `HOST:PORT` or `[IPV6]:PORT`. Any other text is a host.
+pub fn split_port(address: &str) -> (&str, Option<u16>) {
+    if let Some((host, port)) = address.rsplit_once(':')
+        && (host.ends_with(']') || !host.contains(':'))
+        && let Ok(port @ 1..) = port.parse::<u16>()
+    {
+        return (host.trim_matches(['[', ']']), Some(port));
+    }
+    (address, None)
+}
+
 /// Returns one spelling for all ways to write a host name or an IP address.
 pub fn canonical_host(host: &str) -> Cow<'_, str> {
     if !host.bytes().any(|byte| byte == b':' || byte.is_ascii_uppercase()) {
@@ -112,6 +141,15 @@ pub fn canonical_host(host: &str) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn port_of_an_ipv6_address_needs_brackets() {
+        assert_eq!(split_port("web-1:80"), ("web-1", Some(80)));
+        assert_eq!(split_port("[fd00::7]:80"), ("fd00::7", Some(80)));
+        for host in ["web-1", "fd00::7:80", "[fd00::7]", "web-1:0", "web-1:65536"] {
+            assert_eq!(split_port(host), (host, None));
+        }
+    }
 
     #[test]
     fn host_has_one_spelling() {

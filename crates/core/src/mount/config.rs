@@ -107,6 +107,11 @@ pub struct MountConfig {
     /// A JSON pointer to the port of a value that has no `{port}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fallback_port: Option<String>,
+    /// A JSON pointer to the port that needs TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) secure_port: Option<String>,
+    #[serde(skip_serializing_if = "Not::not", deserialize_with = "config_file::boolean")]
+    pub(super) container_parents: bool,
     /// The `{weight}` that stands for Roster's default weight.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) default_weight: Option<NonZeroU16>,

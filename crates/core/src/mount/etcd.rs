@@ -192,11 +192,11 @@ impl Mount {
 /// The serving records that share a key, ranked as in [`PathRecords::visible`]. All instances of a service may have the
 /// same key, so the records are kept sorted to avoid a scan for each change.
 #[derive(Default)]
-struct ServingRecords<'a>(BTreeMap<(Revision, &'a InstanceKey), &'a Arc<Instance>>);
+struct ServingRecords<'a>(BTreeMap<([Revision; 2], &'a InstanceKey), &'a Arc<Instance>>);
 
 impl<'a> ServingRecords<'a> {
     fn update(&mut self, record: &'a Arc<Instance>, exists: bool) {
-        let rank = (record.mod_revision, record.key());
+        let rank = (record.recency(), record.key());
         if exists && is_visible(record) {
             self.0.insert(rank, record);
         } else {

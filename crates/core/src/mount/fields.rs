@@ -13,7 +13,7 @@ use super::{
 use crate::{
     model::{
         InstanceSpec, Namespace,
-        limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES},
+        limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES, WEIGHT_MAX},
     },
     wire::{
         instance::spec_from_proto,
@@ -204,6 +204,8 @@ fn add_url(record: &mut v1::Instance, encoded: String) -> Result<(), String> {
     let parameters = url::parameters(&decoded).map(|(name, value)| (name.into(), value.into()));
     record.metadata = valid_metadata(parameters).collect();
     record.version = record.metadata.get("version").cloned().unwrap_or_default();
+    let weight = record.metadata.get("weight").and_then(|it| parse_digits::<u32>(it));
+    record.weight = weight.filter(|weight| *weight > 0).map(|weight| weight.min(WEIGHT_MAX));
     record.annotations.insert(url::ANNOTATION.into(), encoded);
     Ok(())
 }

@@ -11,6 +11,7 @@ mod irregular;
 mod kept;
 mod mounts;
 mod presets;
+mod properties;
 pub mod requests;
 mod shape;
 mod template;
@@ -27,6 +28,7 @@ pub use self::{
     irregular::is_visible,
     kept::annotate,
     mounts::Mounts,
+    presets::fitting_presets,
 };
 use self::{
     fields::Fields,
@@ -97,6 +99,11 @@ impl Mount {
 
     pub fn expire(&self) -> Expire {
         self.config.expire.unwrap_or(Expire::Key)
+    }
+
+    /// Returns true if the mount's framework creates the parents of its instances as ZooKeeper's containers.
+    pub fn has_container_parents(&self) -> bool {
+        self.config.container_parents
     }
 
     pub fn publishes(&self) -> bool {
@@ -437,6 +444,6 @@ impl PathRecords {
     /// Returns the record that clients see, which is the most recently modified serving record.
     pub fn visible(&self) -> Option<&Arc<Instance>> {
         let serving = self.0.iter().filter(|instance| is_visible(instance));
-        serving.max_by_key(|instance| (instance.mod_revision, instance.key()))
+        serving.max_by_key(|instance| (instance.recency(), instance.key()))
     }
 }

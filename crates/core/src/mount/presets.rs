@@ -1,10 +1,31 @@
 //! Replaces the name of a framework with its mounts, which are in `presets.toml`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use serde_json::json;
 
-use super::{Mount, config::MountConfig, template::Placeholder};
+use super::{Adapter, Mount, config::MountConfig, template::Placeholder};
+
+fn presets() -> BTreeMap<String, Vec<MountConfig>> {
+    toml::from_str(include_str!("presets.toml")).expect("the presets are valid")
+}
+
+/// Returns the presets that would make an instance of this path and value.
+pub fn fitting_presets(adapter: Adapter, path: &str, value: &[u8]) -> Vec<&'static str> {
+    static MOUNTS: LazyLock<Vec<Mount>> = LazyLock::new(|| {
+        let mut mounts = Vec::new();
+        for (name, configs) in presets() {
+            let configs = configs
+                .into_iter()
+                .map(|it| MountConfig::default().customize(it, &name));
+            mounts.extend(configs.map(|config| Mount::new(config).expect("the presets are valid")));
+        }
+        mounts
+    });
+    let candidates = MOUNTS.iter().filter(|it| it.adapter == adapter && it.resembles(path));
+    let fitting = candidates.filter(|mount| mount.parse_record(path, value).is_ok());
+    fitting.filter_map(|mount| mount.config.framework.as_deref()).collect()
+}
 
 impl MountConfig {
     /// Returns the mounts of this table's preset, or the table itself if it names none.
@@ -12,8 +33,7 @@ impl MountConfig {
         let Some(name) = &self.preset else {
             return Ok(vec![self]);
         };
-        let mut presets: BTreeMap<String, Vec<Self>> =
-            toml::from_str(include_str!("presets.toml")).expect("the presets are valid");
+        let mut presets = presets();
         let framework = name.to_ascii_lowercase().replace(['_', ' '], "-");
         let Some(mut mounts) = presets.remove(&framework) else {
             let names = Vec::from_iter(presets.into_keys()).join(", ");
@@ -52,6 +72,9 @@ impl MountConfig {
             down_if: preset.down_if,
             exact: self.exact.or(Some(true)),
             fallback_port: self.fallback_port.clone().or(preset.fallback_port),
+            secure_port: self.secure_port.clone().or(preset.secure_port),
+            container_parents: self.container_parents || preset.container_parents,
+            default_weight: self.default_weight.or(preset.default_weight),
             framework: Some(framework.into()),
             preset: None,
             root: None,

@@ -242,6 +242,9 @@ fn presets_expand_below_their_root() {
             "/microservices/web/1",
         ),
         ("'go-zero'", Adapter::Etcd, "web.rpc/1"),
+        ("'etcd-resolver'", Adapter::Etcd, "grpc/web/h:1"),
+        ("'go-kit'", Adapter::Etcd, "/kit/web/h:1"),
+        ("'go-kit', adapter = 'zookeeper'", Adapter::Zookeeper, "/kit/web/_c_1"),
     ] {
         let mounts = mounts(&format!("{{ preset = {toml} }}")).unwrap();
         assert!(mounts.find(adapter, path).is_ok(), "{toml}");

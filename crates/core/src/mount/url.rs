@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use roster_client::host_port;
 
-use crate::model::InstanceSpec;
+use crate::model::{InstanceSpec, limits::WEIGHT_DEFAULT};
 
 /// The annotation that holds the URL as the client wrote it.
 pub(super) const ANNOTATION: &str = "mount.url";
@@ -26,6 +26,10 @@ pub(super) fn render(spec: &InstanceSpec) -> Cow<'_, str> {
     if !spec.version.is_empty() {
         url.push_str("&version=");
         url.extend(utf8_percent_encode(&spec.version, ESCAPED));
+    }
+    // Dubbo has the same default.
+    if spec.weight != WEIGHT_DEFAULT {
+        url.extend(["&weight=", &spec.weight.to_string()]);
     }
     utf8_percent_encode(&url, ESCAPED).collect()
 }

@@ -91,6 +91,16 @@ impl Mount {
                 .all(|pointer| has_exact_port && pointer.starts_with('/')),
             "`fallback-port` must be a JSON pointer, and needs `exact` and a table with {port} as `value`",
         )?;
+        let is_in_defaults =
+            |pointer: &String| config.defaults.as_ref().is_some_and(|it| it.pointer(pointer).is_some());
+        require(
+            config.secure_port.iter().all(is_in_defaults),
+            "`secure-port` must be a JSON pointer to a member of `defaults`",
+        )?;
+        require(
+            adapter == Adapter::Zookeeper || !config.container_parents,
+            "`container-parents` is only allowed for zookeeper",
+        )?;
         require(
             config.default_weight.is_none() || self.has(Placeholder::Weight),
             "`default-weight` needs {weight}",

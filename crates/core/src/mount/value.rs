@@ -1,7 +1,7 @@
 //! Converts between records and mount values. A read renders a record as the value at its path. A write builds a record
 //! from the path and value supplied by the client.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::{Value as Json, json};
 
@@ -9,6 +9,7 @@ use super::{
     config::{Adapter, MountConfig},
     fields::Fields,
     kept::{AnnotationNames, KEPT_MAX_BYTES, annotate, checksum},
+    properties::Properties,
     shape::{Shape, Subject},
     template::{Placeholder, Template, Timestamps},
     url,
@@ -29,6 +30,7 @@ pub(super) struct ValueFormat {
     down_if: BTreeMap<String, Json>,
     fallback_port: Option<String>,
     default_weight: Option<u32>,
+    properties: Properties,
     /// True if values are kept byte for byte.
     pub(super) is_exact: bool,
     /// True if a value is kept even if it could be rendered, to show which mount it came from.
@@ -59,6 +61,7 @@ impl ValueFormat {
             down_if: config.down_if.clone(),
             fallback_port: config.fallback_port.clone(),
             default_weight: config.default_weight.map(|weight| weight.get().into()),
+            properties: Properties::new(config),
             is_exact: config
                 .exact
                 .unwrap_or(is_exact_by_default && !shape.has(Placeholder::Instance)),
@@ -100,18 +103,22 @@ impl ValueFormat {
 
     /// Renders the record's fields, together with the members that are kept for it.
     pub(super) fn render(&self, instance: &Instance, times: Timestamps) -> String {
-        let spec = &instance.spec;
+        let kept = self.annotations.kept_value(&instance.spec);
+        let spec = match kept {
+            Some(_) => Cow::Borrowed(&instance.spec),
+            None => self.properties.adapt(&instance.spec),
+        };
         let subject = Subject {
-            spec,
+            spec: &spec,
             instance: Some(instance),
             times,
         };
-        let kept = self.annotations.kept_value(spec);
         let mut document: Json = kept
             .and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default();
         if let Some(defaults) = self.defaults.as_ref().filter(|_| kept.is_none()) {
             defaults.render_into(&mut document, subject);
+            self.properties.write_secure_port(&spec, &mut document);
         }
         self.render_into(document, subject)
     }
@@ -191,6 +198,7 @@ impl ValueFormat {
     /// Adds to a record what its fields don't tell about `value`.
     pub(super) fn keep(&self, value: &[u8], unmapped: Unmapped, spec: &mut InstanceSpec) -> Result<(), String> {
         let names = &self.annotations;
+        self.properties.read(unmapped.members.as_ref(), spec);
         if unmapped.is_down || url::is_disabled(spec) {
             spec.status = Status::Down;
             annotate(spec, &names.down, "");

@@ -11,14 +11,17 @@ use super::{
 use crate::{
     health_check::{REASON_KEY, REASON_MAX_BYTES},
     model::{
-        InstanceKey, Namespace,
-        limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES},
+        HTTPS, InstanceKey, Namespace, VERSION_KEY, ZONE_KEY,
+        limits::{LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES},
     },
     wire::{
         instance::{key_from_proto, spec_from_proto},
         v1,
     },
 };
+
+/// The key in `Meta` with which Spring says that a service's port needs TLS.
+pub(in crate::agent) const SECURE_KEY: &str = "secure";
 
 /// The definition of a service, as supplied by its owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +89,17 @@ impl ServiceDefinition {
     pub(in crate::agent) fn to_record(&self, namespace: &Namespace, node: &Node) -> (v1::Instance, Annotation) {
         let mut record = self.to_plain_record(namespace, &node.name);
         record.key = Some(self.key_to_proto(namespace, &node.name));
+        [record.zone, record.version] = [ZONE_KEY, VERSION_KEY].map(|key| {
+            let label = self.metadata.get(key).filter(|it| is_recordable(it, LABEL_MAX_BYTES));
+            label.cloned().unwrap_or_default()
+        });
+        let is_secure = self
+            .metadata
+            .get(SECURE_KEY)
+            .is_some_and(|it| it.eq_ignore_ascii_case("true"));
+        if let Some(port) = record.ports.first_mut().filter(|_| is_secure) {
+            port.protocol = HTTPS.into();
+        }
         let mut annotation = Annotation {
             id: self.id.clone(),
             name: self.name.clone(),

@@ -131,7 +131,7 @@ impl<'a> Entry<'a> {
             (
                 &spec.address,
                 &spec.ports,
-                (spec.weight, &spec.version, entry.instance.marks.share),
+                (spec.weight, &spec.version, &spec.zone, entry.instance.marks.share),
                 entry.tags(),
                 entry.metadata(),
                 annotation,
@@ -193,10 +193,19 @@ impl<'a> Entry<'a> {
         Weights::of_record(self.instance.spec.weight, self.extras().and_then(|it| it.weights))
     }
 
+    /// Returns the weight during a warning, on Roster's scale. Consul's lowest one must not raise a weight below it.
+    pub(in crate::agent) fn warning_weight(self) -> u32 {
+        let weight = self.instance.spec.weight;
+        if weight < Weights::FACTOR {
+            return weight;
+        }
+        self.weights().warning.saturating_mul(Weights::FACTOR)
+    }
+
     /// Returns the weight for the current health, on Roster's scale but without its limit.
     fn effective_weight(self) -> u32 {
         match self.weights() {
-            weights if self.status() == CheckStatus::Warning => weights.warning.saturating_mul(Weights::FACTOR),
+            _ if self.status() == CheckStatus::Warning => self.warning_weight(),
             weights if weights.exceeds_record() => weights.passing.saturating_mul(Weights::FACTOR),
             _ => self.instance.spec.weight,
         }

@@ -21,7 +21,7 @@ pub(super) use self::{
         Weights, is_recordable,
     },
     check_definition::CheckDefinition,
-    definition::ServiceDefinition,
+    definition::{SECURE_KEY, ServiceDefinition},
     entry::{Entry, NodeRef, agreed_node, has_failed},
     identity::{CONSUL_SERVICE, Identity},
     names::{container_host, remote_host, service_name, unscoped_instance_id},

@@ -36,7 +36,7 @@ struct Key {
     path: Arc<str>,
     /// The record's rank among the records at the same path. Clients see the highest-ranked record, as in
     /// [`crate::mount::PathRecords::visible`]. The rank is `None` only in keys that are used as range bounds.
-    rank: Option<(Revision, InstanceKey)>,
+    rank: Option<([Revision; 2], InstanceKey)>,
 }
 
 impl Key {
@@ -98,7 +98,7 @@ impl PathIndex {
                 continue;
             };
             let key = Key {
-                rank: Some((record.mod_revision, record.key().clone())),
+                rank: Some((record.recency(), record.key().clone())),
                 ..Key::before(mount, &path)
             };
             let paths = match owner {

@@ -24,7 +24,7 @@ mod scheduling;
 mod token;
 mod weights;
 
-use std::{io, net::IpAddr, sync::Arc};
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
@@ -70,6 +70,8 @@ use crate::{
 
 /// The version that the agent reports to clients, which use it to choose between old and new URLs.
 const VERSION: &str = "1.17.0";
+/// A node names the last leader that it knew. Once the agent's view is this old, that leader has no quorum.
+const LEADER_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The Consul client on a connection. Services are tracked per client host, as if each host ran its own Consul agent.
 struct Caller {
@@ -184,6 +186,12 @@ impl Caller {
         }
         let params = Params::parse(head.uri.query().unwrap_or_default())?;
         let secret = token::presented(head, &params);
+        if let Some(list) = token::empty_list(&context.config, head, &params, secret) {
+            return Ok(json_response(JsonResponse {
+                index: Some((1, Duration::ZERO)),
+                ..list.into()
+            }));
+        }
         let is_for_keys = kv::has_route(head.uri.path());
         // The node would refuse a list as a whole, so the agent needs the grants for it.
         let is_left_to_node = is_for_keys
@@ -397,7 +405,9 @@ impl Caller {
     async fn leader_and_peers(&self) -> Result<(String, Vec<String>)> {
         let v1::ListMembersResponse { header, members, .. } = self.context.backend.members().await?;
         let leader = header.unwrap_or_default().leader;
-        let leader = members.iter().find(|member| member.name == leader);
+        let age = self.context.backend.snapshot().ok().and_then(|it| it.age());
+        let has_quorum = age.is_none_or(|age| age < LEADER_AGE_MAX);
+        let leader = members.iter().find(|member| member.name == leader && has_quorum);
         let leader = leader.map(|member| member.peer_address.clone()).unwrap_or_default();
         Ok((leader, members.into_iter().map(|member| member.peer_address).collect()))
     }

@@ -10,12 +10,12 @@ use super::weights::Scale;
 use crate::{
     agent::{
         consul_model::{
-            Annotation, CheckState, CheckStatus, Entry, Locality, NamedPort, NodeRef, ServiceDefinition, TaggedAddress,
-            Weights,
+            Annotation, CheckState, CheckStatus, Entry, Locality, NamedPort, NodeRef, SECURE_KEY, ServiceDefinition,
+            TaggedAddress, Weights,
         },
         local::LocalService,
     },
-    model::{Instance, Revision},
+    model::{HTTPS, Instance, Revision, VERSION_KEY, ZONE_KEY},
 };
 
 /// The index of an object whose changes aren't tracked.
@@ -156,8 +156,15 @@ pub(super) fn service(entry: Entry<'_>) -> Service<'_> {
         .annotation
         .is_some_and(|it| it.uses_node_address && it.node.address == instance.spec.host());
     let mut meta = entry.metadata();
-    if !instance.spec.version.is_empty() && meta.iter().all(|(key, _)| *key != "version") {
-        meta.push(("version", &instance.spec.version));
+    let is_secure = instance.spec.ports.first().is_some_and(|port| port.speaks(HTTPS));
+    for (key, value) in [
+        (VERSION_KEY, instance.spec.version.as_str()),
+        (ZONE_KEY, instance.spec.zone.as_str()),
+        (SECURE_KEY, if is_secure { "true" } else { "" }),
+    ] {
+        if !value.is_empty() && meta.iter().all(|(own, _)| *own != key) {
+            meta.push((key, value));
+        }
     }
     Service {
         id: entry.id(),

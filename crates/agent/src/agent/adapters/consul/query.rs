@@ -15,7 +15,7 @@ use crate::{
         import::Import,
         shared::context::Context,
     },
-    model::ServiceKey,
+    model::{ServiceKey, Status},
 };
 
 /// The form of a query's results.
@@ -41,14 +41,41 @@ pub(super) enum Scope {
     Nothing,
 }
 
-pub(super) type Variant = (Results, bool, Vec<String>, Vec<(String, String)>, [Option<String>; 2]);
+/// The effect of the parameter `passing`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Any,
+    /// Spring asks with `passing=false` and reads no checks, so it would call a drained instance.
+    InService,
+    Passing,
+}
+
+impl Health {
+    fn parse(results: Results, params: &Params) -> Result<Self> {
+        Ok(match params.flag("passing")? {
+            true => Self::Passing,
+            false if params.has("passing") && results == Results::HealthEntries => Self::InService,
+            false => Self::Any,
+        })
+    }
+
+    fn selects(self, entry: Entry<'_>) -> bool {
+        match self {
+            Self::Any => true,
+            Self::InService => entry.instance.status() != Status::Draining && entry.instance.spec.weight > 0,
+            Self::Passing => entry.status() == CheckStatus::Passing,
+        }
+    }
+}
+
+pub(super) type Variant = (Results, Health, Vec<String>, Vec<(String, String)>, [Option<String>; 2]);
 
 pub(super) struct Query {
     pub(super) results: Results,
     pub(super) scope: Scope,
     pub(super) filter: Filter,
     filter_text: Option<String>,
-    only_passing: bool,
+    health: Health,
     tags: Vec<String>,
     node_meta: Vec<(String, String)>,
     /// The node whose results come first. Roster doesn't measure the distances between the others.
@@ -95,7 +122,7 @@ impl Query {
             },
             filter: Filter::parse(params.first("filter"), shape)?,
             filter_text: params.first("filter").map(String::from),
-            only_passing: params.flag("passing")?,
+            health: Health::parse(results, params)?,
             tags: params.all("tag").map(String::from).collect(),
             node_meta: node_meta.map(|(key, value)| (key.into(), value.into())).collect(),
             near: params
@@ -127,7 +154,7 @@ impl Query {
     }
 
     fn shows_health(&self) -> bool {
-        self.only_passing || matches!(self.results, Results::AllChecks(_))
+        self.health != Health::Any || matches!(self.results, Results::AllChecks(_))
     }
 
     /// Returns a reader that gets an item whenever the result may have changed.
@@ -152,14 +179,14 @@ impl Query {
             scope: _,
             filter: _,
             filter_text,
-            only_passing,
+            health,
             tags,
             node_meta,
             near,
         } = self;
         (
             *results,
-            *only_passing,
+            *health,
             tags.clone(),
             node_meta.clone(),
             [filter_text.clone(), near.clone()],
@@ -228,7 +255,7 @@ impl Query {
     /// Returns true if an entry is a service that meets the conditions other than the filter.
     pub(super) fn selects(&self, entry: Entry<'_>) -> bool {
         !entry.is_node()
-            && (!self.only_passing || entry.status() == CheckStatus::Passing)
+            && self.health.selects(entry)
             && self.tags.iter().all(|tag| entry.has_tag(tag))
             && (self.node_meta.is_empty() || self.selects_node(entry.node()))
     }

@@ -2,6 +2,7 @@
 
 use http::{Method, request::Parts};
 use roster_api::input::text_file::trim_secret;
+use serde_json::{Value as Json, json};
 
 use super::params::Params;
 use crate::{
@@ -24,8 +25,21 @@ const SERVICES_PATH: &str = "/v1/catalog/services";
 /// Returns true if a request is served as that of an anonymous caller, even if such a caller may do nothing.
 pub(super) fn is_public(config: &Config, head: &Parts, secret: Option<&str>) -> bool {
     let path = head.uri.path();
-    let gets_empty_list = config.policy.anonymous.level() == Level::Known(None) && secret.is_none();
-    head.method == Method::GET && (PUBLIC_PATHS.contains(&path) || (path == SERVICES_PATH && gets_empty_list))
+    head.method == Method::GET
+        && (PUBLIC_PATHS.contains(&path) || (path == SERVICES_PATH && is_shut_out(config, secret)))
+}
+
+fn is_shut_out(config: &Config, secret: Option<&str>) -> bool {
+    config.policy.anonymous.level() == Level::Known(None) && secret.is_none()
+}
+
+/// Returns Consul's answer to the lists that Spring's actuator reads without a token, if such a caller may do nothing.
+pub(super) fn empty_list(config: &Config, head: &Parts, params: &Params, secret: Option<&str>) -> Option<Json> {
+    match head.uri.path() {
+        _ if head.method != Method::GET || params.has("index") || !is_shut_out(config, secret) => None,
+        "/v1/agent/services" => Some(json!({})),
+        path => (path == "/v1/catalog/nodes" || path.starts_with("/v1/health/checks/")).then(|| json!([])),
+    }
 }
 
 pub(super) fn is_from_roster(secret: &str) -> bool {

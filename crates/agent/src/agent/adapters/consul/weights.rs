@@ -30,12 +30,11 @@ impl<'a> Scale<'a> {
     }
 
     pub(super) fn weights(&self, entry: Entry<'_>) -> Weights {
-        let own = entry.weights();
         match *self {
-            Self::Unit(WEIGHT_DEFAULT) => own,
+            Self::Unit(WEIGHT_DEFAULT) => entry.weights(),
             Self::Unit(unit) => Weights {
                 passing: (entry.instance.spec.weight / unit).max(1),
-                warning: own.warning.saturating_mul(WEIGHT_DEFAULT / unit),
+                warning: entry.warning_weight() / unit,
             },
             // The load is that of the present health.
             Self::Split(ref split) => {

@@ -20,7 +20,7 @@ use crate::{
         policy::Policy,
     },
     model::{
-        Instance, InstanceKey, InstanceSpec, Namespace, Port, Status,
+        HTTPS, Instance, InstanceKey, InstanceSpec, Namespace, Port, Status, VERSION_KEY, ZONE_KEY,
         limits::{LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES},
     },
     wire::{
@@ -31,10 +31,7 @@ use crate::{
 };
 
 const ANNOTATION: &str = "eureka";
-/// The metadata key in which Spring keeps the zone.
-const ZONE: &str = "zone";
 const HTTP: &str = "http";
-const HTTPS: &str = "https";
 
 /// Converts an element of a Eureka server's list of instances, for `roster import`.
 pub fn instance_from_eureka(namespace: &Namespace, instance: &Json) -> Result<v1::Instance, String> {
@@ -70,7 +67,7 @@ pub(super) fn to_record(namespace: &Namespace, info: &InstanceInfo) -> Result<v1
     }
     let zone = info
         .metadata
-        .get(ZONE)
+        .get(ZONE_KEY)
         .or(info.data_center_metadata.get("availability-zone"));
     let to_port = |(name, number): (&str, u16)| v1::Port {
         name: name.into(),
@@ -83,6 +80,10 @@ pub(super) fn to_record(namespace: &Namespace, info: &InstanceInfo) -> Result<v1
         ports: recorded_ports(info).map(to_port).collect(),
         zone: zone
             .filter(|zone| is_recordable(zone, LABEL_MAX_BYTES))
+            .cloned()
+            .unwrap_or_default(),
+        version: (info.metadata.get(VERSION_KEY))
+            .filter(|version| is_recordable(version, LABEL_MAX_BYTES))
             .cloned()
             .unwrap_or_default(),
         status: status_to_proto(record_status(info.status)).into(),
@@ -152,7 +153,7 @@ fn from_other_protocol(record: &Instance) -> InstanceInfo {
         info.renewal_interval_s = ttl.renew_after().as_secs().max(1).try_into().unwrap_or(i32::MAX);
     }
     if !spec.zone.is_empty() {
-        info.metadata.insert(ZONE.into(), spec.zone.to_string());
+        info.metadata.insert(ZONE_KEY.into(), spec.zone.to_string());
     }
     apply_record(&mut info, spec);
     let home_page = enabled_ports(&info)
@@ -164,10 +165,9 @@ fn from_other_protocol(record: &Instance) -> InstanceInfo {
 
 /// Replaces the fields of `info` that the record contradicts.
 fn apply_record(info: &mut InstanceInfo, spec: &InstanceSpec) {
-    let speaks = |port: &Port, protocol: &str| port.name == protocol || port.protocol == protocol;
-    let secure = spec.ports.iter().find(|port| speaks(port, HTTPS));
-    let others = spec.ports.iter().filter(|port| !speaks(port, HTTPS));
-    let plain = others.min_by_key(|port| !speaks(port, HTTP));
+    let secure = spec.ports.iter().find(|port| port.speaks(HTTPS));
+    let others = spec.ports.iter().filter(|port| !port.speaks(HTTPS));
+    let plain = others.min_by_key(|port| !port.speaks(HTTP));
     let actual = || spec.ports.iter().map(|port| (port.name.as_str(), port.number));
     // Earlier releases only record the enabled ports.
     if !recorded_ports(info).eq(actual()) && !enabled_ports(info).eq(actual()) {

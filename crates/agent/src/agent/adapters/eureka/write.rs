@@ -156,7 +156,11 @@ impl Writer<'_> {
         Ok(v1::Instance {
             weight: kept.weight,
             region: kept.region,
-            version: kept.version,
+            version: if record.version.is_empty() {
+                kept.version
+            } else {
+                record.version.clone()
+            },
             tags: kept.tags,
             incarnation: kept.incarnation,
             ..record

@@ -46,6 +46,7 @@ impl Permissions<'_> {
             | Request::Sync { .. }
             | Request::SetWatches { .. }
             | Request::Acknowledge
+            | Request::WhoAmI
             | Request::Authenticate(_)
             | Request::Close
             | Request::TooLarge
@@ -71,7 +72,16 @@ impl Permissions<'_> {
         if matches!(query, Query::Data { .. }) && tree.stored.get(path).is_some_and(|node| !node.data.is_empty()) {
             return self.require(self.allows(Role::Read, path), Role::Read, path);
         }
+        // Curator asks for a child that doesn't exist, to find out whether its parent does.
+        if matches!(query, Query::Exists { .. }) && !tree.exists(path) && self.is_in_own_service(path) {
+            return Ok(());
+        }
         self.require_visible(path)
+    }
+
+    fn is_in_own_service(self, path: &str) -> bool {
+        let is_own = |it: Selector| matches!(it.scope, Scope::Services(_)) && self.access.allows_all(Role::Read, &it);
+        path::is_valid(path) && path != ROOT && self.selectors_below(path::split(path).0).any(is_own)
     }
 
     pub(super) fn require_visible(self, path: &str) -> Result<()> {

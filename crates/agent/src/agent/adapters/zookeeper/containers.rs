@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration}
 
 use tokio::time::sleep;
 
-use super::{commit::Committer, draft::Draft, path, stored::StoredNodes};
+use super::{commit::Committer, draft::Draft, path, stored::StoredNodes, tree::Tree};
 use crate::agent::shared::context::scan;
 
 /// A container is deleted if two successive passes find it unchanged, so that a busy lock keeps its parent.
@@ -15,7 +15,19 @@ pub(super) async fn run(committer: Committer<'_>) -> Infallible {
     loop {
         sleep(INTERVAL).await;
         let nodes = committer.store.nodes();
-        let emptied = scan(move || find_emptied(&nodes)).await.unwrap_or_default();
+        let mut emptied = scan(move || find_emptied(&nodes)).await.unwrap_or_default();
+        let Ok(snapshot) = committer.context.backend.snapshot() else {
+            continue;
+        };
+        let tree = Tree {
+            mounts: &committer.context.config.mounts,
+            snapshot: &snapshot,
+            stored: &committer.store.nodes(),
+            stores_nodes: true,
+            session: None,
+        };
+        // Instances are children too.
+        emptied.retain(|(path, _)| tree.unsorted_children(path).next().is_none());
         for (path, revision) in emptied.intersection(&previous) {
             let delete = |draft: &mut Draft<'_>| {
                 let is_unchanged = draft.stored(path).is_some_and(|node| node.stats_revision == *revision);

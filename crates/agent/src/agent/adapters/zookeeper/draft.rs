@@ -140,6 +140,15 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Stores a container that has had a child, unless the node is stored already.
+    pub(super) fn store_used_container(&mut self, path: &str) {
+        if self.stored(path).is_none() {
+            self.store_directory(path);
+            let stats = &mut self.edit(path).stats;
+            (stats.container, stats.created) = (true, 1);
+        }
+    }
+
     fn insert(&mut self, path: &str, data: Option<Bytes>, mode: Mode) {
         let parent = &mut self.edit(path::split(path).0).stats;
         (parent.created, parent.pzxid) = (parent.created.wrapping_add(1), PENDING);

@@ -1,6 +1,6 @@
 //! Serves the requests of one connection in order. The events for a change precede any response that reflects it.
 
-use std::{cmp::Ordering, io, mem, pin::pin, slice, sync::Arc, time::Duration};
+use std::{cmp::Ordering, io, mem, net::IpAddr, pin::pin, slice, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument as _;
@@ -18,7 +18,7 @@ use super::{
     session::Session,
     store::NodeStore,
     wire::{Action, Credentials, Operation, Request, code},
-    writes::Writes,
+    writes::{Writes, suggest_preset},
 };
 use crate::{
     agent::{
@@ -45,6 +45,7 @@ pub(super) struct Handler<'a> {
     /// The responses to the writes that were committed along with the current request.
     pub(super) later_responses: Vec<u8>,
     pub(super) session: &'a Session,
+    pub(super) peer: IpAddr,
     pub(super) access: Access,
     /// The caller's id in `digest` ACLs.
     pub(super) digest_id: String,
@@ -224,9 +225,18 @@ impl<'a> Handler<'a> {
                 Ok(Writer::default())
             }
             Request::Acknowledge => Ok(Writer::default()),
+            Request::WhoAmI => Ok(self.identities()),
             Request::Unimplemented => Err(ErrorCode::Unimplemented),
             Request::TooLarge => return Err(Error::TooLarge(format!("a multi may involve {NODES_MAX} nodes"))),
         })
+    }
+
+    /// Encodes the scheme and the name of each of the caller's identities.
+    fn identities(&self) -> Writer {
+        let user = self.digest_id.split_once(':').map(|(user, _)| user);
+        let writer = Writer::default().length(1 + usize::from(user.is_some()));
+        let writer = writer.bytes("ip").bytes(self.peer.to_string());
+        user.into_iter().fold(writer, |it, user| it.bytes("digest").bytes(user))
     }
 
     /// Follows the tree during a call, so that the connection doesn't fall behind, and then sees the call's effect.
@@ -261,6 +271,7 @@ impl<'a> Handler<'a> {
     }
 
     async fn write(&mut self, operation: &Operation) -> RequestResult<Writer> {
+        suggest_preset(&self.context.config.mounts, operation);
         let result = if let Some(code) = self.position.tree_and_watches().0.refuse_parent_write(operation) {
             Err(code)
         } else if let Some(result) = Box::pin(self.write_in_batch(operation)).await? {
@@ -349,8 +360,10 @@ impl<'a> Handler<'a> {
     fn take_events(&mut self) -> Vec<u8> {
         let events = mem::take(&mut self.position.watches.events).into_iter();
         let (mounts, access) = (&self.context.config.mounts, &self.access);
-        let events = events.filter(|(_, path)| Permissions { mounts, access }.shows(path));
-        events.flat_map(|(event, path)| encode_event(event, &path)).collect()
+        let events = events.filter(|(_, path, _)| Permissions { mounts, access }.shows(path));
+        events
+            .flat_map(|(event, path, zxid)| encode_event(event, &path, zxid))
+            .collect()
     }
 }
 
@@ -390,7 +403,8 @@ fn log_rejection(result: &RequestResult<Writer>) {
         let cause = match result {
             Ok(Err(ErrorCode::InvalidAcl)) => {
                 "Roster enforces no ACLs, so give all permissions to world:anyone; to let the grants of tokens replace the \
-                 creator's own ACL, start the agent with --zookeeper-acls-as-grants"
+                 creator's own ACL, which Dubbo sends if its address has a password, start the agent with \
+                 --zookeeper-acls-as-grants"
             }
             _ => {
                 "sequential nodes, containers, multi and deleting a parent of instances need --keys; TTL nodes, SASL, \

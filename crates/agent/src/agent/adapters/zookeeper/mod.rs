@@ -122,6 +122,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
     };
     let with_token;
     let mut handler = Handler {
+        peer: connection.peer,
         context: &context,
         nodes,
         batches: state.batches.as_ref(),

@@ -184,8 +184,8 @@ pub(super) fn encode_response(xid: i32, zxid: i64, result: Result<Writer, ErrorC
         .into_frame()
 }
 
-pub(super) fn encode_event(event: Event, path: &str) -> Vec<u8> {
-    let (notification_xid, no_zxid, state_connected) = (-1, -1, 3);
+pub(super) fn encode_event(event: Event, path: &str, zxid: i64) -> Vec<u8> {
+    let (notification_xid, state_connected) = (-1, 3);
     let body = Writer::default().int(event as i32).int(state_connected).bytes(path);
-    encode_response(notification_xid, no_zxid, Ok(body))
+    encode_response(notification_xid, zxid, Ok(body))
 }

@@ -17,6 +17,7 @@ use crate::{
     mount::Adapter,
 };
 
+const NO_ZXID: i64 = -1;
 const WATCHED_PATHS_MAX: usize = 500_000;
 /// A session that has missed more revisions has outlived its cluster: a restore skips ten times as many
 /// (docs/design/storage.md).
@@ -52,8 +53,10 @@ pub(super) struct Watches {
     /// Has the subtrees of all watched paths.
     pub(super) changes: Changes,
     kinds: BTreeMap<String, (Vec<WatchKind>, Reservation)>,
-    /// The events that have fired, but haven't been sent.
-    pub(super) events: Vec<(Event, String)>,
+    /// The events that have fired, but haven't been sent, with their zxids.
+    pub(super) events: Vec<(Event, String, i64)>,
+    /// The zxid of the change whose watches are firing.
+    zxid: i64,
 }
 
 impl Watches {
@@ -62,6 +65,7 @@ impl Watches {
             changes,
             kinds: BTreeMap::new(),
             events: Vec::new(),
+            zxid: NO_ZXID,
         }
     }
 
@@ -126,7 +130,7 @@ impl Watches {
             (WatchKind::Children, Some(stat)) if is_restored || stat.children_zxid > zxid => Event::ChildrenChanged,
             _ => return self.add(kind, &path),
         };
-        self.events.push((event, path));
+        self.events.push((event, path, NO_ZXID));
         Ok(())
     }
 
@@ -144,7 +148,7 @@ impl Watches {
         let is_covered = event != Event::ChildrenChanged
             && self_and_ancestors(path).any(|path| self.has(WatchKind::Recursive, path));
         if self.remove(once, path) || is_covered || self.has(WatchKind::Persistent, path) {
-            self.events.push((event, path.into()));
+            self.events.push((event, path.into(), self.zxid));
         }
         if matches!(event, Event::Created | Event::Deleted) {
             self.fire(Event::ChildrenChanged, path::split(path).0);
@@ -153,6 +157,7 @@ impl Watches {
 
     /// Fires the watches for the last revision of the stored nodes.
     pub(super) fn fire_for_stored(&mut self, tree: Tree<'_>) {
+        self.zxid = tree.stored.revision;
         for (event, path) in tree.stored.events.iter() {
             if self.is_watched(path) && (*event == Event::DataChanged || !tree.is_implied(path)) {
                 self.fire(*event, path);
@@ -162,6 +167,7 @@ impl Watches {
 
     /// Fires the watches for the changes from `older` to `tree`.
     pub(super) fn fire_for_instances(&mut self, tree: Tree<'_>, older: &Snapshot) {
+        self.zxid = tree.snapshot.revision.as_i64();
         let is_watched = |path: &str| self.is_watched(path);
         let find_changes = |is_wanted: &dyn Fn(&str) -> bool| {
             let mounts = tree.mounts.for_adapter(Adapter::Zookeeper);

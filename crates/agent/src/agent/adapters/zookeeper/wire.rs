@@ -171,6 +171,7 @@ pub enum Request {
     ListEphemerals {
         prefix: String,
     },
+    WhoAmI,
     Sync {
         path: String,
     },
@@ -257,6 +258,7 @@ impl Reader {
             code @ (101 | 105) => self.set_watches_request(code == 105)?,
             103 => Request::ListEphemerals { prefix: self.string()? },
             104 => Request::CountDescendants { path: self.string()? },
+            107 => Request::WhoAmI,
             -11 => Request::Close,
             _ => Request::Unimplemented,
         })

@@ -1,6 +1,6 @@
 //! Decides whether a write concerns an instance or stored nodes, and runs it.
 
-use std::{collections::BTreeSet, slice};
+use std::{collections::BTreeSet, slice, time::Duration};
 
 use super::{
     commit::{Committer, contended_path, explain_full},
@@ -20,7 +20,8 @@ use crate::{
         shared::context::Context,
     },
     model::InstanceSpec,
-    mount::Adapter,
+    mount::{Adapter, Mounts, fitting_presets},
+    throttle::Throttle,
 };
 
 #[derive(Clone, Copy)]
@@ -123,7 +124,7 @@ impl<'a> Writes<'a> {
     ) -> RequestResult<Written> {
         let latest = self.context.backend.sync().await?;
         if let Some(committer) = self.committer()
-            && store_parents(committer, node.path, latest.revision.as_i64()).await?
+            && store_parents(committer, node, latest.revision.as_i64()).await?
         {
             return Ok(Err(ErrorCode::NodeExists));
         }
@@ -184,15 +185,39 @@ impl<'a> Writes<'a> {
     }
 }
 
+/// Logs the presets for a node that looks like an instance, but that no mount takes.
+pub(super) fn suggest_preset(mounts: &Mounts, Operation { path, action }: &Operation) {
+    static LOG: Throttle = Throttle::new(Duration::from_secs(60));
+    let Action::Create { data, mode, .. } = action else {
+        return;
+    };
+    if !mode.is_ephemeral || mount_at(mounts, path).is_some() {
+        return;
+    }
+    let presets = fitting_presets(Adapter::Zookeeper, path, data.as_deref().unwrap_or_default());
+    if !presets.is_empty() && LOG.allow() {
+        tracing::info!(
+            target: "roster::agent::zookeeper",
+            ?path,
+            ?presets,
+            "a ZooKeeper node is no instance, but would be with one of these presets in the agent's mounts"
+        );
+    }
+}
+
 /// Stores the parents of an instance, which must outlive it as in ZooKeeper. Returns true if a stored node has its path
 /// at `revision` or later.
-async fn store_parents(committer: Committer<'_>, path: &str, revision: i64) -> Result<bool> {
+async fn store_parents(committer: Committer<'_>, node: MountedNode<'_>, revision: i64) -> Result<bool> {
+    let path = node.path;
     let (parent, nodes) = (path::split(path).0, committer.store.wait_for_revision(revision).await?);
     committer.fence.map(|fence| fence.check(&nodes)).transpose()?;
     if nodes.get(parent).is_some() {
         return Ok(nodes.get(path).is_some());
     }
     let store = |draft: &mut Draft<'_>| {
+        if node.mount.has_container_parents() {
+            draft.store_used_container(parent);
+        }
         draft.store_directory(parent);
         draft.stored(path).is_some()
     };

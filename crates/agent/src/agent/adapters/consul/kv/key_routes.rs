@@ -36,13 +36,18 @@ impl Call<'_> {
         validate_key(key, is_prefix)?;
         let asked = ranges(key, is_prefix);
         if !is_prefix {
-            return self.read_entries(&asked, false).await;
+            return self.read_entries(&asked, &[], false).await;
         }
         let readable = self.access.readable_parts(&asked);
         let mut reply = if self.params.has("keys") {
             self.list_names(key, &readable).await?
         } else {
-            self.read_entries(&readable, true).await?
+            let parent = key
+                .trim_end_matches('/')
+                .rfind('/')
+                .map(|end| ranges(&key[..=end], true));
+            let directory = self.access.readable_parts(&parent.unwrap_or_default());
+            self.read_entries(&readable, &directory, true).await?
         };
         if readable != asked {
             reply
@@ -52,8 +57,8 @@ impl Call<'_> {
         Ok(reply)
     }
 
-    async fn read_entries(&self, ranges: &[KeyRange], is_prefix: bool) -> Result<Reply> {
-        let Answer { mut listing, freshness } = self.query(ranges, false).await?;
+    async fn read_entries(&self, ranges: &[KeyRange], directory: &[KeyRange], is_prefix: bool) -> Result<Reply> {
+        let Answer { mut listing, freshness } = self.query(ranges, directory, false).await?;
         let kvs = mem::take(&mut listing.kvs);
         let reply = match kvs.as_slice() {
             [] => text(StatusCode::NOT_FOUND, ""),
@@ -74,7 +79,7 @@ impl Call<'_> {
     }
 
     async fn list_names(&self, prefix: &str, ranges: &[KeyRange]) -> Result<Reply> {
-        let Answer { listing, freshness } = self.query(ranges, true).await?;
+        let Answer { listing, freshness } = self.query(ranges, &[], true).await?;
         // Consul accepts both spellings.
         let separator = self.params.first("separator").or(self.params.first("seperator"));
         let mut names = Vec::new();

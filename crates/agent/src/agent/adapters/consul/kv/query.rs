@@ -23,6 +23,8 @@ use crate::{
 
 /// The interval at which a blocking query reads again while it has no watch.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many failed watches, any higher index counts as a change. Only a watch finds an earlier deletion.
+const WATCH_FAILURES_MAX: u32 = 3;
 /// The time for which a read that may be stale still tries to reach a quorum.
 const STALE_AFTER: Duration = Duration::from_secs(2);
 
@@ -52,13 +54,16 @@ impl Freshness {
 
 impl Call<'_> {
     /// Reads `ranges`. With the parameter `index`, first waits until they have changed.
-    pub(super) async fn query(&self, ranges: &[KeyRange], keys_only: bool) -> Result<Answer> {
+    ///
+    /// While they are empty, a change in `directory` also ends the wait, as in Consul. Spring asks for its prefixes in
+    /// turn, and keeps the old index of an empty one, so it only gets to the others if that query returns.
+    pub(super) async fn query(&self, ranges: &[KeyRange], directory: &[KeyRange], keys_only: bool) -> Result<Answer> {
         let Some((known, wait)) = self.params.blocking()? else {
             return self.read(ranges, keys_only).await;
         };
         let (known, deadline) = (i64::try_from(known).unwrap_or(i64::MAX), Instant::now() + wait);
         let lower_index_due_at = deadline.min(Instant::now() + POLL_INTERVAL);
-        let mut first_index = None;
+        let (mut first, mut failures, mut may_have_changed) = (None, 0, false);
         loop {
             let answer = self.read(ranges, keys_only).await?;
             let (index, revision) = (answer.freshness.index, answer.listing.revision);
@@ -66,7 +71,10 @@ impl Call<'_> {
             let is_lower = index < known && answer.freshness.age.is_none();
             // The catalog's indexes are one above the revision. A higher one comes from another cluster.
             let is_foreign = is_lower && known > revision + 1;
-            let is_new = first_index.is_some_and(|first| is_lower || index > known.min(first));
+            let count = answer.listing.kvs.len();
+            let is_new = first.is_some_and(|(first_index, first_count)| {
+                is_lower || (index > known.min(first_index) && (may_have_changed || count != first_count))
+            });
             if is_foreign
                 || is_new
                 || answer.listing.kvs.iter().any(|kv| kv.mod_revision > known)
@@ -78,16 +86,25 @@ impl Call<'_> {
                 }
                 return Ok(answer);
             }
-            first_index.get_or_insert(index);
+            first.get_or_insert((index, count));
             // If the key is older than `known`, a restore may have undone a write. A watch from there then fails as
             // compacted.
             let unchanged_at = if index == known { revision } else { known.min(revision) };
-            let count = answer.listing.kvs.len();
             drop(answer);
-            let change = self.store.wait_for_change(ranges, unchanged_at);
+            let change = async {
+                let is_empty = count == 0 && !ranges.is_empty();
+                tokio::select! {
+                    change = self.store.wait_for_change(ranges, unchanged_at) => change,
+                    Some(()) = self.store.wait_for_change(directory, unchanged_at), if is_empty => Some(()),
+                }
+            };
             match timeout_at(deadline, self.context.backend.unless_cut_off(change)).await {
-                Ok(Ok(Some(())) | Err(_)) => {}
-                Ok(Ok(None)) => sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await,
+                Ok(Ok(Some(())) | Err(_)) => may_have_changed = true,
+                Ok(Ok(None)) => {
+                    failures += 1;
+                    may_have_changed = failures >= WATCH_FAILURES_MAX;
+                    sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
+                }
                 Err(_) => {
                     let mut answer = self.read(ranges, keys_only).await?;
                     let kvs = &answer.listing.kvs;

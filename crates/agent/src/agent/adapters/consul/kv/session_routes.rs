@@ -88,7 +88,7 @@ impl Call<'_> {
     }
 
     async fn query_sessions(&self, range: KeyRange, node: Option<&str>) -> Result<Reply> {
-        let Answer { listing, freshness } = self.query(&[range], false).await?;
+        let Answer { listing, freshness } = self.query(&[range], &[], false).await?;
         let sessions = listing.kvs.iter().filter_map(Session::from_stored);
         let sessions = sessions.filter(|session| node.is_none_or(|node| session.node.eq_ignore_ascii_case(node)));
         let sessions = Vec::from_iter(sessions);

@@ -1,0 +1,1 @@
+"""What frameworks send with their default settings."""
