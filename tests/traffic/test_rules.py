@@ -55,18 +55,30 @@ def test_host_stays_drained_for_later_instances_of_all_namespaces(cli, cluster, 
     assert "set a rule: drain address 2001:db8::7 (new kernel)" in "".join(cli.lines("changes"))
 
 
+def test_address_with_a_port_covers_one_process_under_any_id(cli, shop):
+    for id, port in [("a", 20880), ("b", 20881)]:
+        shop.add(id, port, address="fd00::9")
+    cli.run("drain", "--address", "[FD00::9]:20880", "--wait")
+    shop.remove("a")
+    shop.add("restarted", 20880, address="fd00::9")
+    assert serving(shop) == ["b"]
+    assert "[fd00::9]:20880" in cli.notes("explain", f"{shop.name}/restarted")
+    cli.run("undrain", "--address", "[fd00::9]:20880")
+    assert serving(shop) == ["b", "restarted"]
+
+
 def test_split_never_empties_a_service(cli, shop):
     shop.add("a", 80, version="v1")
     assert "no instance has the version v2" in cli.error("split", shop.name, "v2=100")
     assert "add up to 100" in cli.error("split", shop.name, "v1=5")
-    cli.run("split", shop.name, "v2=100", "--force")
+    assert "is ignored" in cli.error("split", shop.name, "v2=100", "--force", "--wait")
     assert serving(shop) == ["a"] and "ignored" in cli.notes("split", shop.name)
     shop.add("b", 81, version="v2")
     before = shop.records()
     shop.add("c", 82, version="v2")
     assert serving(shop) == ["b", "c"] and before.items() <= shop.records().items()
     assert cli.lines("resolve", shop.name, "--version", "v2") == ["127.0.0.1:81", "127.0.0.1:82"]
-    cli.run("drain", shop.name, "--version", "v2")
+    assert "is ignored" in cli.notes("drain", shop.name, "--version", "v2")
     assert serving(shop) == ["a"]
     cli.run("undrain", shop.name, "--version", "v2")
     assert [it["calls"] for it in cli.json("split", shop.name)["versions"]] == [0, 100]
@@ -96,6 +108,8 @@ def test_consul_and_dns_get_the_ratios(harness, cli, cluster, shop):
         shop.add(str(number), 80, address=f"10.0.1.{number}", version=version, weight=weight)
     agent, name = Agent(harness, cluster.endpoints).start(), f"{shop.name}.service.consul"
     eventually(consul, [("v1", 20), ("v2", 1), ("v2", 1), ("v3", 20)])
+    entries = call(agent.address("consul"), "GET", f"health/service/{shop.name}")
+    assert all(it["Service"]["Weights"]["Warning"] == it["Service"]["Weights"]["Passing"] for it in entries)
     cli.run("split", shop.name, "v1=80", "v2=20")
     eventually(consul, [("v1", 256), ("v2", 32), ("v2", 32)])
     assert sorted(it[0].weight for it in query(agent, name, "SRV").answer) == [8192, 8192, 65535]

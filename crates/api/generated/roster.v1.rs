@@ -3329,7 +3329,7 @@ pub mod rule_target {
     /// The kind of the rule. Exactly one field must be set.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Kind {
-        /// Drains the instances that have this IP address or host name, or have a port with it.
+        /// Drains the instances that have this IP address or host name, or a port with it, or that serve at HOST:PORT.
         #[prost(string, tag = "4")]
         Address(::prost::alloc::string::String),
         /// Drains the instances in this zone.

@@ -102,6 +102,10 @@ function mayChange({ namespace = "", service = "" }) {
 
 function drains({ address, zone, version }, instance) {
   const hosts = [instance, ...instance.ports].map((it) => it.address.toLowerCase());
+  for (const port of instance.ports) {
+    const host = (port.address || instance.address).toLowerCase();
+    hosts.push(`${host.includes(":") ? `[${host}]` : host}:${port.number}`);
+  }
   return Boolean(instance.drain) && (hosts.includes(address) || zone === instance.zone || version === instance.version);
 }
 

@@ -125,8 +125,10 @@ fn split_version(instance: &Instance) -> &str {
 }
 
 /// Returns the target's instances, keyed by socket address. Skips instances that lack the target's port or whose host
-/// isn't an IP address. If several instances share an address, keeps the most recently modified one.
+/// isn't an IP address. If several instances share an address, keeps the most recently modified one. A rule also
+/// rewrites the records of dead processes, so one that a rule drains comes last.
 fn latest_by_address<'a>(target: &'a Target, state: &'a State) -> BTreeMap<SocketAddr, &'a Instance> {
+    let rank = |it: &Instance| (it.marks.rule.is_none(), it.recency());
     let mut latest: BTreeMap<_, &Instance> = BTreeMap::new();
     for instance in target.instances(state) {
         let Some(port) = target.port_of(instance) else { continue };
@@ -136,7 +138,7 @@ fn latest_by_address<'a>(target: &'a Target, state: &'a State) -> BTreeMap<Socke
         let entry = latest
             .entry(SocketAddr::new(ip.to_canonical(), port.number))
             .or_insert(instance);
-        if instance.mod_revision > entry.mod_revision {
+        if rank(instance) > rank(entry) {
             *entry = instance;
         }
     }

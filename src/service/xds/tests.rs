@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     model::{LeaseTime, LogIndex, Scope, Selector, ServiceKey},
-    registry::{Change, Registry},
+    registry::{Change, Format, Registry, State},
     watch::{Hub, HubLimits, Start},
     wire::{
         command::{Write, WriteRequest},
@@ -188,6 +188,32 @@ fn latest_record_wins_a_shared_address() {
     fixture.put("web/c 10.0.0.1 grpc up 2 a");
     fixture.put("web/b 10.0.0.1 grpc up 3 a");
     assert_eq!(fixture.localities(), ["priority 0 weight 3: 10.0.0.1 HEALTHY"]);
+}
+
+#[test]
+fn rule_leaves_a_shared_address_with_the_latest_record() {
+    let mut fixture = Fixture::new();
+    fixture.registry = Registry::from_state(State::default().starting_in(Format::of_this_version(Format::FIFTH)));
+    fixture.put("web/a 10.0.0.1 grpc down 1 a");
+    fixture.put("web/b 10.0.0.1 grpc up 2 a");
+    let target = Some(v1::RuleTarget {
+        kind: Some(v1::rule_target::Kind::Zone("a".into())),
+        ..Default::default()
+    });
+    let rule = v1::Rule {
+        target: target.clone(),
+        ..Default::default()
+    };
+    fixture.apply(WriteRequest::SetRule(v1::SetRuleRequest {
+        rule: Some(rule),
+        force: true,
+        ..Default::default()
+    }));
+    fixture.apply(WriteRequest::ClearRule(v1::ClearRuleRequest {
+        target,
+        ..Default::default()
+    }));
+    assert_eq!(fixture.localities(), ["priority 0 weight 2: 10.0.0.1 HEALTHY"]);
 }
 
 #[test]

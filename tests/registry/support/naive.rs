@@ -730,7 +730,8 @@ impl NaiveModel {
         let weight = remembered.or(before
             .as_ref()
             .and_then(|it| it.marks.owner_weight.and(Some(it.spec.weight))));
-        let owner_weight = match before.as_ref().and_then(|it| it.marks.owner_weight) {
+        let of_same_process = before.as_ref().filter(|it| it.spec.incarnation == spec.incarnation);
+        let owner_weight = match of_same_process.and_then(|it| it.marks.owner_weight) {
             Some(owners) if weight == Some(spec.weight) => Some(owners),
             _ => weight.and(Some(spec.weight)),
         };

@@ -24,7 +24,7 @@ struct DrainTarget {
     /// Id of the instance within the service
     #[arg(conflicts_with = "rule")]
     id: Option<String>,
-    /// All instances at this IP address or host name
+    /// All instances at this IP address or host name, or at HOST:PORT
     #[arg(long, group = "rule")]
     address: Option<String>,
     /// All instances in this zone

@@ -14,7 +14,10 @@ use super::{
     table::{Table, or_dash},
     wait_flag::WaitFlag,
 };
-use crate::wire::text::matches_from_filters;
+use crate::{
+    model::{canonical_host, split_port},
+    wire::text::matches_from_filters,
+};
 
 pub(super) async fn set(session: &mut Session, rule: v1::Rule, force: bool, wait: WaitFlag) -> Result<(), Failure> {
     let (name, target) = (describe(&rule), rule.target.clone().unwrap_or_default());
@@ -31,7 +34,32 @@ pub(super) async fn set(session: &mut Session, rule: v1::Rule, force: bool, wait
         format!("the {name} is already set")
     };
     session.output.print_response(&response, || [line])?;
+    report_ignored_splits(session, &target, wait.wait).await?;
     wait_for_watchers(session, &target, wait).await
+}
+
+/// Says which splits in the scope of a new rule have no effect. A script that waits for its split must not go on.
+async fn report_ignored_splits(session: &mut Session, target: &v1::RuleTarget, waits: bool) -> Result<(), Failure> {
+    let request = v1::ListRulesRequest {
+        namespace: target.namespace.clone(),
+        all_namespaces: target.all_namespaces,
+        service: target.service.clone(),
+        ..Default::default()
+    };
+    for rule in list(&session.client, request).await? {
+        let Some(split) = rule.target.filter(|_| rule.ignored) else {
+            continue;
+        };
+        let message = format!(
+            "the {} is ignored, and all versions get calls: no version with a share has a serving instance",
+            describe_target(&split)
+        );
+        if waits && target.kind == split.kind {
+            return Err(Failure::Other(message));
+        }
+        session.output.print_note(&message);
+    }
+    Ok(())
 }
 
 pub(super) async fn clear(session: &mut Session, target: v1::RuleTarget, wait: WaitFlag) -> Result<(), Failure> {
@@ -87,7 +115,10 @@ async fn wait_for_watchers(session: &mut Session, target: &v1::RuleTarget, wait:
 
 pub(super) async fn covered_instances(client: &Client, target: &v1::RuleTarget) -> Result<v1::ListResponse, Error> {
     let (field, value) = condition(target).unzip();
-    let values = Vec::from_iter(value.cloned());
+    let values = Vec::from_iter(value.map(|value| match field {
+        Some("address") => split_port(value).0.to_owned(),
+        _ => value.clone(),
+    }));
     let names = vec![target.service.clone()];
     let request = v1::ListRequest {
         selector: Some(v1::Selector {
@@ -150,7 +181,9 @@ pub(super) fn steers(rule: &v1::Rule, instance: &v1::Instance) -> bool {
                 .iter()
                 .map(|port| &port.address)
                 .chain([&instance.address]);
-            cause == Cause::Address && hosts.any(|host| crate::model::canonical_host(host) == **address)
+            let (host, number) = split_port(address);
+            let has_port = number.is_none_or(|number| instance.ports.iter().any(|it| it.number == i32::from(number)));
+            cause == Cause::Address && has_port && hosts.any(|own| canonical_host(own) == host)
         }
         Some(Kind::Zone(zone)) => cause == Cause::Zone && *zone == instance.zone,
         Some(Kind::Version(version)) => cause == Cause::Version && *version == instance.version,

@@ -20,6 +20,8 @@ pub(super) struct Rules {
     by_service: HashMap<ServiceKey, Vec<Arc<Rule>>, RandomState>,
     /// The rules that name no service.
     by_value: HashMap<Text, Vec<Arc<Rule>>, RandomState>,
+    /// The number of rules for all namespaces. They have a limit of their own, so that no team can block a host's drain.
+    cluster_wide: usize,
 }
 
 impl RuleTarget {
@@ -52,7 +54,7 @@ impl Rules {
     pub(super) fn get(&self, target: &RuleTarget) -> Option<&Arc<Rule>> {
         let candidates = match target.service_key() {
             Some(service) => self.of_service(&service),
-            None => self.with_value(&target.value),
+            None => self.with_value(target.value_without_port()),
         };
         candidates.iter().find(|rule| rule.spec.target == *target)
     }
@@ -65,7 +67,11 @@ impl Rules {
     /// Returns the limit that one more rule with this target would exceed.
     pub(super) fn exceeded_limit(&self, target: &RuleTarget) -> Option<usize> {
         let of_service = target.service_key().map_or(0, |it| self.of_service(&it).len());
-        let counts = [(self.by_revision.len(), RULES_MAX), (of_service, RULES_PER_SERVICE_MAX)];
+        let of_kind = match target.namespace {
+            Some(_) => self.by_revision.len() - self.cluster_wide,
+            None => self.cluster_wide,
+        };
+        let counts = [(of_kind, RULES_MAX), (of_service, RULES_PER_SERVICE_MAX)];
         counts
             .into_iter()
             .find(|(count, limit)| count >= limit)
@@ -78,9 +84,10 @@ impl Rules {
         self.remove(target);
         let group = match target.service_key() {
             Some(service) => self.by_service.entry(service).or_default(),
-            None => self.by_value.entry(target.value.clone()).or_default(),
+            None => self.by_value.entry(target.value_without_port().into()).or_default(),
         };
         group.push(Arc::clone(&rule));
+        self.cluster_wide += usize::from(target.namespace.is_none());
         self.by_revision.insert(rule.revision, rule);
     }
 
@@ -89,6 +96,7 @@ impl Rules {
             return;
         };
         self.by_revision.remove(&revision);
+        self.cluster_wide -= usize::from(target.namespace.is_none());
         let is_emptied = |group: &mut Vec<Arc<Rule>>| {
             group.retain(|rule| rule.revision != revision);
             group.is_empty()
@@ -97,8 +105,12 @@ impl Rules {
             if self.by_service.get_mut(&service).is_some_and(is_emptied) {
                 self.by_service.remove(&service);
             }
-        } else if self.by_value.get_mut(&target.value).is_some_and(is_emptied) {
-            self.by_value.remove(&target.value);
+        } else if self
+            .by_value
+            .get_mut(target.value_without_port())
+            .is_some_and(is_emptied)
+        {
+            self.by_value.remove(target.value_without_port());
         }
     }
 
@@ -127,5 +139,39 @@ impl Rules {
             share,
             ..marks
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Author, Namespace, RuleSpec};
+
+    #[test]
+    fn rules_of_teams_cannot_block_the_drain_of_a_host() {
+        let target = |namespace, number: usize| RuleTarget {
+            namespace,
+            service: None,
+            kind: RuleKind::Zone,
+            value: number.to_string().into(),
+        };
+        let mut rules = Rules::default();
+        for number in 0..RULES_MAX {
+            let spec = RuleSpec {
+                target: target(Some(Namespace::default()), number),
+                shares: BTreeMap::new(),
+                reason: Text::new(),
+            };
+            rules.insert(Arc::new(Rule {
+                spec,
+                author: Author::NONE.clone(),
+                revision: rules.last_revision().next(),
+                wall_ms: 0,
+                is_ignored: false,
+            }));
+        }
+        let of_team = target(Some(Namespace::default()), RULES_MAX);
+        assert_eq!(rules.exceeded_limit(&of_team), Some(RULES_MAX));
+        assert_eq!(rules.exceeded_limit(&target(None, RULES_MAX)), None);
     }
 }

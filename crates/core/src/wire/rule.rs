@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use roster_client::host_port;
+
 use super::{
     DecodeError,
     field::{Path, Validator},
@@ -13,6 +15,7 @@ use crate::{
     model::{
         Namespace, Revision, Rule, RuleKind, RuleSpec, RuleTarget, ServiceName, Text, canonical_host,
         limits::{LABEL_MAX_BYTES, SPLIT_VERSIONS_MAX},
+        split_port,
     },
     registry::Command,
 };
@@ -112,8 +115,11 @@ impl Validator {
         let scope = self.rule_scope(path, &target.namespace, target.all_namespaces, &target.service);
         let (kind, value) = match self.required(&path.field("kind"), target.kind)? {
             Kind::Address(address) => {
-                let address = self.address(&path.field("address"), address)?;
-                (RuleKind::Address, canonical_host(&address).into_owned())
+                let (host, port) = split_port(&address);
+                let host = self.address(&path.field("address"), host.into())?;
+                let host = canonical_host(&host);
+                let with_port = port.map(|port| host_port(&host, port.into()));
+                (RuleKind::Address, with_port.unwrap_or_else(|| host.into_owned()))
             }
             Kind::Zone(zone) => (
                 RuleKind::Zone,

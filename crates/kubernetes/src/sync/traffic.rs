@@ -95,5 +95,5 @@ pub(super) fn agrees(desired: &v1::Instance, actual: &v1::Instance) -> bool {
     let [version, tags, weight] = synced(desired);
     (!version || desired.version == actual.version)
         && (!tags || desired.tags == actual.tags)
-        && (!weight || desired.weight == actual.owner_weight.or(actual.weight))
+        && (!weight || [actual.weight, actual.owner_weight.or(actual.weight)].contains(&desired.weight))
 }

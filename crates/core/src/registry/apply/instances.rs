@@ -102,8 +102,8 @@ impl Applier<'_> {
         let lease = self.move_to_lease(&key, before.and_then(|before| before.lease_id()), target);
         let operator_weight = self.state.weights.get(&key).copied();
         // A record that is read and written back has the operator's weight, which must not become the owner's.
-        let is_echo = operator_weight == Some(spec.weight);
-        let kept_weight = before.and_then(|it| it.marks.owner_weight).filter(|_| is_echo);
+        let echoed = before.filter(|it| (it.spec.weight, it.spec.incarnation) == (spec.weight, spec.incarnation));
+        let kept_weight = echoed.and_then(|it| it.marks.owner_weight);
         let marks = Marks {
             drained: self.state.drains.contains(&key),
             owner_weight: operator_weight.map(|_| kept_weight.unwrap_or(spec.weight)),
