@@ -144,6 +144,7 @@ NODE, INSTANCE = "/red/node", f"/services/red-tree/{OLD}"
 ZOOKEEPER = [
     (PUBLIC, "ping"),
     (ALLOWED, "sync", "/"),
+    (ALLOWED, "whoAmI"),
     (ALLOWED, "exists", "/services", False),
     *[(FILTERED, name, path, False) for name in ("getChildren", "getChildren2") for path in ("/", "/services")],
     *[(DENIED, name, path, True) for name in ("exists", "getData", "getChildren") for path in (NODE, INSTANCE)],

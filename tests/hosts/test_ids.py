@@ -83,6 +83,7 @@ def test_copied_services_neither_disturb_the_original_nor_leave_with_it(lan, reg
     http(original, f"127.0.0.1:{REGISTER}", {"Name": "web", "Port": 80})
     eventually(lambda: registry.serving("db"), ["db.example"])
     registry.cli("update", "db/db:image", "--weight", "7")
+    [edited] = json.loads(registry.cli("list", "db", "-o", "json"))["instances"]
     clone.write("agent/services.json", (original.directory / "agent/services.json").read_text())
     second = clone.start_agent(*flags)
     eventually(lambda: "until its id is free" in second.output())
@@ -90,10 +91,11 @@ def test_copied_services_neither_disturb_the_original_nor_leave_with_it(lan, reg
     eventually(lambda: registry.serving("web"), clone.addresses)
     assert registry.serving("db") == ["db.example"]
 
-    # Only the clone's check fails. Its record keeps the operator's edit, so it has never expired.
+    # Only the clone's check fails. Its record keeps the operator's edit, and has never expired.
     kill_group(first)
     eventually(lambda: "check: connection refused" in registry.cli("list", "db"))
-    assert json.loads(registry.cli("list", "db", "-o", "json"))["instances"][0]["weight"] == 7
+    [record] = json.loads(registry.cli("list", "db", "-o", "json"))["instances"]
+    assert (record["weight"], record["createRevision"]) == (7, edited["createRevision"])
 
 
 def start_successor(kind, host):

@@ -23,7 +23,7 @@ FIRST_POD = "roster-0.roster-nodes.default.svc"
 OPEN_AGENTS = "agents: {enabled: true, tokenSecret: roster-agent}"
 KEPT_OPEN = "agents: {enabled: true, tokenSecret: roster-agent, insecure: true, anonymous: write}"
 TOKEN = '-H "Authorization: Bearer $(cat ops.token)"'
-AGENT = "roster-agent:8500/v1/catalog/nodes"
+AGENT = "roster-agent:8500/v1/health/service/web"
 
 
 def upgrade(terminal, flags="-f values.yaml", chart=CHART):

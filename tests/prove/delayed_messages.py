@@ -66,7 +66,8 @@ def deliver_write_after_retry(cluster, id: str, request_id: str, timeout: float)
     if timeout < 2:
         require(attempt.exception() is not None, "the delayed attempt succeeded instead of timing out")
     retry = second.node.registry.Register(request, timeout=5)
-    update = pb.UpdateRequest(key=instance_key("late", id), weight=0)
+    # Without an incarnation, the weight would outlast a late attempt that is applied.
+    update = pb.UpdateRequest(key=instance_key("late", id), weight=0, incarnation=1)
     second.node.registry.Update(update, timeout=5)
     cluster.proxy.heal()
     # The read shares a stream with the delayed write, so the leader has received the write once the read returns.
