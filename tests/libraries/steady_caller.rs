@@ -18,12 +18,13 @@ const EMPTY_MESSAGE: &[u8] = &[0; 5];
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
+    let configured = Client::from_env()?;
     let options = Options {
         // The test chooses the node that it harms.
         random_start: false,
-        ..Options::default()
+        ..configured.options().clone()
     };
-    let mut client = Client::new(Client::from_env()?.endpoints().clone(), options);
+    let mut client = Client::new(configured.endpoints().clone(), options);
     if let Some(name) = std::env::args().nth(1) {
         client = client.with_datacenter(name);
     }

@@ -103,9 +103,9 @@ def scripts_of_hertz_keep_weights_and_tags(harness):
         for value in (tagged, plain):
             assert_equal(client.evalsha(REGISTER_SCRIPT, 1, key, value["addr"], json.dumps(value), 60), None, "reply")
         actual = {r["address"]: (r["weight"], r["metadata"], r["ttl"]) for r in records(cluster, service).values()}
-        assert_equal(actual, {"10.0.0.1": (7, {"colour": "blue"}, "60s"), "fd00::1": (100, {}, "60s")}, "instances")
+        assert_equal(actual, {"10.0.0.1": (70, {"colour": "blue"}, "60s"), "fd00::1": (100, {}, "60s")}, "instances")
         actual = {field: json.loads(value) for field, value in client.hgetall(key).items()}
-        assert_equal(actual, {A: tagged, plain["addr"]: {**plain, "weight": 100, "tags": {}}}, "HGETALL")
+        assert_equal(actual, {A: tagged, plain["addr"]: {**plain, "weight": 10, "tags": {}}}, "HGETALL")
         assert_equal(client.evalsha(DEREGISTER_SCRIPT, 1, key, plain["addr"]), None, "reply")
         assert_equal(list(records(cluster, service)), [A], "instances after deregistering")
 

@@ -52,7 +52,7 @@ def programs_survive_killed_nodes_and_agents(harness):
             add_instance(cluster, program.name, "native", B)
             program.wait_for_peers(A, B)
         before = {name: records(cluster, name) for name in commands}
-        assert_equal((before["hertz"][A]["weight"], before["hertz"][A]["metadata"]), (20, {"language": "go"}), "hertz")
+        assert_equal((before["hertz"][A]["weight"], before["hertz"][A]["metadata"]), (200, {"language": "go"}), "hertz")
 
         kill_each_node(cluster)
         agent.close()

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from kazoo.exceptions import NoAuthError
 
-from access.teams import Teams
+from access.teams import CLOSED, Teams
 from clients.agent import Agent
 from clients.zookeeper.support import connect
 from prove.logs import REJECTED_CALL_LOGS
@@ -50,7 +50,7 @@ def test_client_learns_its_identity_and_the_zxid_of_an_event(harness):
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_consumer_probes_the_parent_of_its_service_on_a_closed_agent(harness):
     with Teams(harness) as teams:
-        agent = teams.agent("--anonymous", "none", config='mounts = [{ preset = "dubbo" }]')
+        agent = teams.agent(*CLOSED, config='mounts = [{ preset = "dubbo" }]')
         with connect(agent, auth_data=[("digest", f"app:{teams.red}")]) as client:
             assert client.exists("/services/red-shop/foo") is None
             with pytest.raises(NoAuthError):
