@@ -11,6 +11,7 @@ use roster_api::{transport::HANDSHAKE_FAILED, v1};
 use roster_cli::cli::{failure::Failure, session::Session, signals::Signals};
 use roster_client::{Client, ErrorKind, Options};
 use rustix::process::Signal;
+use tokio::runtime::Handle;
 use tonic::Code;
 
 use crate::{
@@ -81,24 +82,25 @@ impl AgentArgs {
             telemetry::flush();
             return result;
         }
-        if settings.needs_default_address() {
-            let address = wait_for_address(&session.client, Agent::saved_address(&config)).await;
-            config = validate(address.to_string())?.with_detected_address(address);
-        }
-        Agent::check_upgrade(&config, &session.client)
-            .await
-            .map_err(|error| to_failure(&error))?;
-        // An agent outwaits a cluster that is down, and a token that hasn't been installed yet.
-        let caller = session.client.with_timeout(START_CHECK_TIMEOUT).caller().await;
-        let grants = caller.ok().map(|caller| caller.grants);
-        file_limit::raise_limit();
-        let mut signals = Signals::interrupts()?;
         // Many agents are configured with the same endpoints, so start with a random node to spread the load.
         let options = Options {
             random_start: true,
             ..session.client.options().clone()
         };
-        let client = Client::new(session.client.endpoints().clone(), options);
+        // The checks share the agent's connections, and teach it the patience that slow nodes need.
+        let client = Client::new(session.client.endpoints().clone(), options).with_runtime(Handle::current());
+        if settings.needs_default_address() {
+            let address = wait_for_address(&client, Agent::saved_address(&config)).await;
+            config = validate(address.to_string())?.with_detected_address(address);
+        }
+        Agent::check_upgrade(&config, &client)
+            .await
+            .map_err(|error| to_failure(&error))?;
+        // An agent outwaits a cluster that is down, and a token that hasn't been installed yet.
+        let caller = client.with_timeout(START_CHECK_TIMEOUT).caller().await;
+        let grants = caller.ok().map(|caller| caller.grants);
+        file_limit::raise_limit();
+        let mut signals = Signals::interrupts()?;
         let agent = Agent::start(config, client, grants.as_deref())
             .await
             .map_err(|error| to_failure(&error))?;

@@ -175,6 +175,6 @@ def test_agent_starts_and_keeps_its_leases_while_nodes_are_slow(harness, slow):
         record = service.records()[id]
         service.wait_for_renewals(id, 3)
         assert service.records()[id] == record
-    # The checks at the start, the view and the renewals each have a connection of their own.
+    # The renewals have a connection of their own, and a failover may replace one that has been silent.
     assert max(now - earlier for now, earlier in zip(slow.connections(), connections, strict=True)) <= 3
     assert (slow.calls() - before)["Watch"] <= ATTEMPTS_MAX + 1
