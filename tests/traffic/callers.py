@@ -85,6 +85,9 @@ def closed_mesh(harness):
     """Yields a mesh whose callers may only read, and whose greeters may only write services."""
     cluster = lock_out_anonymous_callers(start_tls_cluster(harness)[0])
     with Mesh(harness, cluster, cluster.follower().client_address) as mesh, ExitStack() as cleanup:
-        mesh.ca_file, mesh.token_file = ca_file(cluster), token_file(cluster, "caller", "--read", "*")
+        mesh.ca_file, mesh.token_file = ca_file(cluster), cluster.root / "caller.token"
+        # gRPC only sends a token that looks like a JWT.
+        mesh.token_file.write_text(f"roster_caller.eyJleHAiOjQxMDI0NDQ4MDB9.{'5a' * 32}")
+        cluster.create_token("caller", "--read", "*", "--secret-file", mesh.token_file)
         mesh.greeter_options = ["--token-file", token_file(cluster, "greeter", "--write", "*")]
         yield mesh, Callers(mesh, cleanup)

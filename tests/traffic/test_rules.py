@@ -63,6 +63,7 @@ def test_address_with_a_port_covers_one_process_under_any_id(cli, shop):
     shop.add("restarted", 20880, address="fd00::9")
     assert serving(shop) == ["b"]
     assert "[fd00::9]:20880" in cli.notes("explain", f"{shop.name}/restarted")
+    assert "still drains" in cli.error("undrain", "--address", "fd00::9")
     cli.run("undrain", "--address", "[fd00::9]:20880")
     assert serving(shop) == ["b", "restarted"]
 
@@ -78,7 +79,8 @@ def test_split_never_empties_a_service(cli, shop):
     shop.add("c", 82, version="v2")
     assert serving(shop) == ["b", "c"] and before.items() <= shop.records().items()
     assert cli.lines("resolve", shop.name, "--version", "v2") == ["127.0.0.1:81", "127.0.0.1:82"]
-    assert "is ignored" in cli.notes("drain", shop.name, "--version", "v2")
+    assert "add --force" in cli.error("drain", shop.name, "--version", "v2")
+    assert "is ignored" in cli.notes("drain", shop.name, "--version", "v2", "--force")
     assert serving(shop) == ["a"]
     cli.run("undrain", shop.name, "--version", "v2")
     assert [it["calls"] for it in cli.json("split", shop.name)["versions"]] == [0, 100]
@@ -117,6 +119,12 @@ def test_consul_and_dns_get_the_ratios(harness, cli, cluster, shop):
     assert len(request(cluster["n1"], "GET", f"/v1/services/{shop.name}?version=v2").ok()["instances"]) == 2
 
 
+def test_drain_of_the_last_agents_host_needs_no_force(cli):
+    cli.run("register", "consul.nodes/a", "-n", "agents", "--address", "10.0.7.7", "--permanent")
+    cli.run("drain", "--address", "10.0.7.7")
+    assert cli.json("get", "consul.nodes/a", "-n", "agents")["instance"]["status"] == "DRAINING"
+
+
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_rule_needs_a_grant_for_all_that_it_can_cover(cli):
     team = cli.with_token("team", "--write", "team/*")
@@ -134,13 +142,13 @@ def test_rule_over_many_instances_expires_no_lease_and_is_in_backups(harness, tm
     for first in range(0, 100_000, 1000):
         batch_register(node, [new_instance(f"s{first}", str(number), zone="a") for number in range(1000)])
     holder = harness.new_process("register")
-    holder.spawn([cluster.binary, "register", "web/a", "--ttl", "2s", "--endpoints", cluster.endpoints])
+    holder.spawn([cluster.binary, "register", "web/a", "--ttl", "2s", "--hold", "--endpoints", cluster.endpoints])
     web = Service(cluster, "web")
     eventually(web.statuses, {"a": "UP"})
-    before = web.records()
+    before, leader = web.records(), cluster.leader()
     cli.run("drain", "--zone", "a", "--force", "--timeout", "60s")
     web.wait_for_renewals("a", 3)
-    assert web.records() == before
+    assert (web.records(), cluster.leader()) == (before, leader)
 
     cli.run("snapshot", "save", tmp_path / "backup")
     restored = harness.new_cluster("restored", size=1)

@@ -97,7 +97,7 @@ impl NaiveModel {
             return Some(ForceReason::CoversNothing);
         }
         let [lose, keep] = [covered, others].map(|records| {
-            let serving = records.into_iter().filter(|it| it.could_serve());
+            let serving = records.into_iter().filter(|it| it.is_serving());
             BTreeSet::from_iter(serving.map(|it| format!("{}/{}", it.key().namespace, it.key().service)))
         });
         let services = Vec::from_iter(&lose - &keep);

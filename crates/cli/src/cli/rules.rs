@@ -78,7 +78,28 @@ pub(super) async fn clear(session: &mut Session, target: v1::RuleTarget, wait: W
         format!("nothing to end: there is no {name}; `roster drains -A` lists the rules")
     };
     session.output.print_response(&response, || [line])?;
+    if condition(&target).is_some() && is_still_drained(&session.client, &target).await? {
+        let message = "another rule still drains some of these instances: see `roster drains -A`";
+        if !response.changed {
+            return Err(Failure::Other(message.into()));
+        }
+        session.output.print_note(message);
+    }
     wait_for_watchers(session, &target, wait).await
+}
+
+/// Returns true if a drain with another scope covers an instance of the target.
+async fn is_still_drained(client: &Client, target: &v1::RuleTarget) -> Result<bool, Error> {
+    use drain_override::Rule as Cause;
+    let is_drained = |it: &v1::Instance| {
+        let cause = it.drain.unwrap_or_default().rule();
+        matches!(cause, Cause::Address | Cause::Zone | Cause::Version)
+    };
+    Ok(covered_instances(client, target)
+        .await?
+        .instances
+        .iter()
+        .any(is_drained))
 }
 
 fn explain_force(error: Error) -> Failure {
@@ -133,7 +154,16 @@ pub(super) async fn covered_instances(client: &Client, target: &v1::RuleTarget) 
         }),
         ..Default::default()
     };
-    client.list_all(request).await
+    let mut covered = client.list_all(request).await?;
+    if let Some(Kind::Address(address)) = &target.kind {
+        covered.instances.retain(|instance| has_port_of(instance, address));
+    }
+    Ok(covered)
+}
+
+fn has_port_of(instance: &v1::Instance, address: &str) -> bool {
+    let number = split_port(address).1.map(i32::from);
+    number.is_none_or(|number| instance.ports.iter().any(|port| port.number == number))
 }
 
 /// Returns the field and the value of a drain.
@@ -181,9 +211,8 @@ pub(super) fn steers(rule: &v1::Rule, instance: &v1::Instance) -> bool {
                 .iter()
                 .map(|port| &port.address)
                 .chain([&instance.address]);
-            let (host, number) = split_port(address);
-            let has_port = number.is_none_or(|number| instance.ports.iter().any(|it| it.number == i32::from(number)));
-            cause == Cause::Address && has_port && hosts.any(|own| canonical_host(own) == host)
+            let host = split_port(address).0;
+            cause == Cause::Address && has_port_of(instance, address) && hosts.any(|own| canonical_host(own) == host)
         }
         Some(Kind::Zone(zone)) => cause == Cause::Zone && *zone == instance.zone,
         Some(Kind::Version(version)) => cause == Cause::Version && *version == instance.version,

@@ -51,6 +51,8 @@ pub struct Port {
     pub address: Text,
 }
 
+/// The service whose instances stand for Consul's nodes. Nothing can be called there, so only the built-in mount shows it.
+pub const NODES_SERVICE: &str = "consul.nodes";
 /// The name or the protocol of a port that needs TLS.
 pub const HTTPS: &str = "https";
 /// The key under which frameworks keep the zone in their metadata.

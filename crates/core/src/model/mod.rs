@@ -21,7 +21,7 @@ mod token;
 
 pub use author::Author;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};
-pub use instance::{HTTPS, Instance, InstanceSpec, Marks, Port, Status, VERSION_KEY, ZONE_KEY};
+pub use instance::{HTTPS, Instance, InstanceSpec, Marks, NODES_SERVICE, Port, Status, VERSION_KEY, ZONE_KEY};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{LeaseInfo, LeaseMode, LeaseTime, Ttl, TtlError};
 pub use member::{ADMIN_SOCKET_FILE, Member, MemberRole, Position};

@@ -37,12 +37,10 @@ use self::{
     value::ValueFormat,
 };
 use crate::{
-    model::{Instance, InstanceSpec, Namespace, Scope, Selector, Text, Ttl},
+    model::{Instance, InstanceSpec, NODES_SERVICE, Namespace, Scope, Selector, Text, Ttl},
     wire::text::{parse_duration, truncate},
 };
 
-/// The service whose instances stand for Consul's nodes. Only the built-in mount shows it, because nothing can be called there.
-pub const NODES_SERVICE: &str = "consul.nodes";
 pub const PATH_MAX_BYTES: usize = 1 << 10;
 /// The maximum length of a path with `{url}`, which lists all methods of an interface.
 const URL_PATH_MAX_BYTES: usize = 16 << 10;

@@ -11,7 +11,11 @@ use openraft::{
     EntryPayload, LogIdOptionExt as _, OptionalSend, RaftLogReader as _,
     storage::{ApplyResponder, EntryResponder, RaftLogStorage as _, RaftStateMachine},
 };
-use tokio::time::Instant;
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    task::block_in_place,
+    time::Instant,
+};
 
 use super::{
     apply_progress::ApplyProgress,
@@ -23,7 +27,7 @@ use super::{
 use crate::{
     blocking,
     model::{LogIndex, Term},
-    registry::{ApplyResult, Change, KeyChange, Registry, State},
+    registry::{ApplyResult, Change, Command, KeyChange, Registry, State},
     storage::SnapshotStore,
     watch::Hub,
 };
@@ -61,6 +65,15 @@ struct Batch {
     changes: Vec<Change>,
     key_changes: Vec<KeyChange>,
     responses: Vec<(ApplyResponder<TypeConfig>, ApplyResult)>,
+}
+
+/// Returns true if an entry may rewrite all records.
+fn changes_rule((entry, _): &EntryResponder<TypeConfig>) -> bool {
+    let EntryPayload::Normal(entry) = &entry.payload else {
+        return false;
+    };
+    let mut commands = entry.entry().requests.iter().map(|request| &request.command);
+    commands.any(|command| matches!(command, Command::SetRule { .. } | Command::ClearRule(_)))
 }
 
 impl StateMachine {
@@ -173,31 +186,43 @@ impl StateMachine {
         let mut entries = entries.ready_chunks(BATCH_MAX_ENTRIES);
         while let Some(ready) = entries.next().await {
             *self.progress.applying_since.lock() = Some(Instant::now());
-            let catching_up = ready.len() == BATCH_MAX_ENTRIES;
-            for entry in ready {
-                // On failure, still publish the entries that were already applied.
-                if let Err(error) = entry.and_then(|entry| self.apply_one(entry, &mut batch)) {
-                    // Readers must not see a state whose format this node doesn't support.
-                    if self.check_format(self.registry.state()).is_ok() {
-                        self.publish(&mut batch);
-                    }
-                    return Err(error);
-                }
-                let changes_max = if batch.responses.is_empty() && catching_up {
-                    CATCH_UP_MAX_CHANGES
-                } else {
-                    BATCH_MAX_CHANGES
-                };
-                if batch.changes.len() + batch.key_changes.len() >= changes_max {
-                    self.publish(&mut batch);
-                }
-            }
-            if !catching_up || !batch.responses.is_empty() {
-                self.publish(&mut batch);
-            }
+            // A worker that is busy for seconds would hold up the heartbeats that are queued behind it.
+            let is_long = ready.iter().flatten().any(changes_rule);
+            let result = if is_long && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+                block_in_place(|| self.apply_ready(ready, &mut batch))
+            } else {
+                self.apply_ready(ready, &mut batch)
+            };
             *self.progress.applying_since.lock() = None;
+            result?;
         }
         self.publish(&mut batch);
+        Ok(())
+    }
+
+    fn apply_ready(&mut self, ready: Vec<io::Result<EntryResponder<TypeConfig>>>, batch: &mut Batch) -> io::Result<()> {
+        let catching_up = ready.len() == BATCH_MAX_ENTRIES;
+        for entry in ready {
+            // On failure, still publish the entries that were already applied.
+            if let Err(error) = entry.and_then(|entry| self.apply_one(entry, batch)) {
+                // Readers must not see a state whose format this node doesn't support.
+                if self.check_format(self.registry.state()).is_ok() {
+                    self.publish(batch);
+                }
+                return Err(error);
+            }
+            let changes_max = if batch.responses.is_empty() && catching_up {
+                CATCH_UP_MAX_CHANGES
+            } else {
+                BATCH_MAX_CHANGES
+            };
+            if batch.changes.len() + batch.key_changes.len() >= changes_max {
+                self.publish(batch);
+            }
+        }
+        if !catching_up || !batch.responses.is_empty() {
+            self.publish(batch);
+        }
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 use crate::model::{InstanceId, ServiceName};
 
 /// The service whose instances are nodes: those from `/v1/catalog/register`, and agents.
-pub const NODES_SERVICE: &str = crate::mount::NODES_SERVICE;
+pub const NODES_SERVICE: &str = crate::model::NODES_SERVICE;
 /// The service id of an agent's own record in [`NODES_SERVICE`].
 pub const AGENT_NODE_ID: &str = "agent";
 const READABLE_MAX_BYTES: usize = 110;

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::Applier;
 use crate::{
     model::{
-        Instance, Revision, Rule, RuleKind, RuleSpec, RuleTarget, Scope, Selector, Text, limits::TIMELINE_NAMES_MAX,
+        Instance, NODES_SERVICE, Revision, Rule, RuleKind, RuleSpec, RuleTarget, Scope, Selector, Text,
+        limits::TIMELINE_NAMES_MAX,
     },
     registry::{Change, ForceReason, Format, InvalidFieldReason, Outcome, Rejection, State, TimelineKind},
 };
@@ -132,8 +133,12 @@ fn objection_to_drain(target: &RuleTarget, records: &[Arc<Instance>]) -> Option<
     let services =
         records.chunk_by(|a, b| (&a.key().service, &a.key().namespace) == (&b.key().service, &b.key().namespace));
     let emptied = Vec::from_iter(services.filter(|service| {
-        let mut candidates = service.iter().filter(|record| record.could_serve()).peekable();
-        candidates.peek().is_some() && candidates.all(|record| target.covers(&record.spec))
+        // A version without a share would take over, but it may be one that was rolled back.
+        let mut serving = service.iter().filter(|record| record.is_serving()).peekable();
+        let is_called = serving
+            .peek()
+            .is_some_and(|it| it.key().service.as_str() != NODES_SERVICE);
+        is_called && serving.all(|record| target.covers(&record.spec))
     }));
     let name = |service: &&[Arc<Instance>]| format!("{}/{}", service[0].key().namespace, service[0].key().service);
     (!emptied.is_empty()).then(|| ForceReason::Empties {
