@@ -86,6 +86,7 @@ LONGEST_FILES = (
     "kubernetes/test_lifecycle.py",
     "blackbox/test_runs.py",
     "libraries/test_rolling.py",
+    "traffic/test_release.py",
     "programs/test_lock_holders.py",
     "libraries/test_host_names.py",
     "resilience/test_slow_clusters.py",

@@ -79,7 +79,11 @@ impl Applier<'_> {
             return;
         }
         let serves = |record: &Option<Arc<Instance>>| record.as_ref().is_some_and(|it| it.serves_share());
-        let matters = |change: &&Change| serves(&change.before) != serves(&change.after);
+        let rules = &self.state.rules;
+        let matters = |change: &&Change| match (serves(&change.before), serves(&change.after)) {
+            (false, true) => rules.split(&change.key().service_key()).is_some_and(|it| it.is_ignored),
+            (before, after) => before != after,
+        };
         let services = self
             .changes
             .iter()
