@@ -285,7 +285,8 @@ def test_age_grows_only_during_the_empty_grace(driver, service):
     eventually(lambda: age_ms(driver, "d") < 3000)
 
 
-@pytest.mark.full
+# With the race detector, Go needs a good part of its default timeout to decode the pages.
+@pytest.mark.timed
 def test_list_with_several_pages_is_complete(driver, service):
     for batch in range(6):
         batch_register(service.server.node, [new_instance(service.name, f"{batch}-{i}") for i in range(1000)])
