@@ -129,7 +129,7 @@ def only_serving_instances_are_shown(harness):
     add_instance(cluster, "mixed", "a", A)
     add_instance(cluster, "mixed", "a-again", A)
     add_instance(cluster, "mixed", B, B, "ttl=1h")
-    for hidden in ({"status": "DOWN"}, {"status": "DRAINING"}, {"weight": 0}):
+    for hidden in ({"weight": 0}, {"status": "DOWN"}, {"status": "DRAINING"}):
         call(cluster, "PATCH", f"/v1/services/mixed/{B}", {"status": "UP", "weight": 1})
         wait_for_addresses(A, B)
         call(cluster, "PATCH", f"/v1/services/mixed/{B}", hidden)
