@@ -118,7 +118,7 @@ def test_shutdown_without_a_quorum_fits_dockers_grace_period(harness, module):
 
 
 def test_grpc_example_builds_in_a_module(cluster, module, tmp_path):
-    for name in ("google.golang.org/grpc", "google.golang.org/protobuf"):
+    for name in go_proxy.MODULES:
         go("mod", "edit", f"-replace={name}={name}@{go_proxy.VERSION}", cwd=module)
     call = 'fmt.Println(conn.Invoke(ctx, "/Payments/Pay", nil, nil))\n'
     snippet = "credentials := grpc.WithInsecure()\n" + examples(PAGE)["go-grpc"] + call

@@ -14,7 +14,7 @@ MODULES = (
     "golang.org/x/net",
     "golang.org/x/sys",
     "golang.org/x/text",
-    "google.golang.org/genproto",
+    "google.golang.org/genproto/googleapis/rpc",
     "google.golang.org/grpc",
     "google.golang.org/protobuf",
 )

@@ -124,6 +124,7 @@ def test_drain_of_the_last_agents_host_needs_no_force(cli):
     cli.run("register", "consul.nodes/a", "-n", "agents", "--address", "10.0.7.7", "--permanent")
     cli.run("drain", "--address", "10.0.7.7")
     assert cli.json("get", "consul.nodes/a", "-n", "agents")["instance"]["status"] == "DRAINING"
+    cli.run("undrain", "--address", "10.0.7.7")
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
