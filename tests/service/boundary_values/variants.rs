@@ -143,7 +143,14 @@ fn mutations(field: &FieldDescriptor) -> Vec<(String, Mutation)> {
     let mut mutations = vec![("not set".to_owned(), Mutation::Clear)];
     let mut set = |description: &str, value: Value| mutations.push((description.to_owned(), Mutation::Set(value)));
     let kind = field.kind();
-    if field.is_map() {
+    let of_values = kind.as_message().filter(|_| field.is_map());
+    let of_values = of_values.map(|entry| entry.map_entry_value_field().kind());
+    if let Some(kind) = of_values.filter(|kind| *kind != Kind::String) {
+        for (description, value) in boundary_values(&kind) {
+            let entry = (MapKey::String("k".into()), value);
+            set(&format!("with {description}"), Value::Map([entry].into()));
+        }
+    } else if field.is_map() {
         let entries = |entries: Vec<(String, String)>| {
             let pairs = entries
                 .into_iter()
