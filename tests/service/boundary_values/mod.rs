@@ -450,6 +450,7 @@ const DEPENDENT_FIELDS: &[(&str, &str)] = &[
     ("resume", "request"),
     ("resume.position_age.seconds", "resume.create"),
     ("resume.position_age.nanos", "resume.create"),
+    ("rule.target.split", "rule.shares"),
 ];
 
 /// Returns true if mutating `mutated_field` can explain an error about `reported_field`. The reported field must be the
