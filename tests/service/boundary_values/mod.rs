@@ -441,6 +441,7 @@ fn default_settings() -> v1::Settings {
 const DEPENDENT_FIELDS: &[(&str, &str)] = &[
     ("namespace", "all_namespaces"),
     ("all_namespaces", "namespace"),
+    ("all_namespaces", "service"),
     ("permanent", "hold"),
     ("lease_id", "hold"),
     ("create", "request"),
