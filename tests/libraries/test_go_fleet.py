@@ -44,12 +44,14 @@ def test_fleet_sees_a_change_and_keeps_its_leases(harness, tmp_path):
 
     eventually(lambda: bool(reports(fleet)), timeout_s=START_TIMEOUT_S)
     eventually(held, (CLIENTS, DISCOVERIES * CLIENTS))
-    before, settled = members.records(), len(reports(fleet))
+    before = members.records()
     assert len(before) == CLIENTS
 
     for number in range(DISCOVERIES):
         Service(cluster, f"backend-{number}").add("a", 1)
     eventually(lambda: reports(fleet)[-1]["lists"], {"1": DISCOVERIES * CLIENTS})
+    # While the changes go out, the age depends on the speed of the machine.
+    settled = len(reports(fleet))
     members.wait_for_renewals(str(CLIENTS - 1), RENEWALS)
 
     assert members.records() == before
