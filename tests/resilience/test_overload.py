@@ -145,6 +145,7 @@ def test_fleet_and_leader_outlast_slow_nodes(harness):
 
 @pytest.mark.full
 @pytest.mark.alone
+@pytest.mark.expected_logs({"request handling has stalled": "four delayed calls in a row block a thread for 2 s"})
 def test_lease_time_is_slow_only_while_renewals_cannot_reach_a_follower(harness):
     cluster = harness.new_cluster("cluster").start()
     leader, follower = cluster.leader(), cluster.follower()
