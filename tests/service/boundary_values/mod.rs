@@ -625,7 +625,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 50, "unexpected number of API methods");
+    assert_eq!(counts.len(), 53, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"
