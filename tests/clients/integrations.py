@@ -101,7 +101,9 @@ class Sandbox(ExitStack):
         """Starts a backend, and registers it as `web/NAME` until the check ends."""
         backend = Backend(name)
         self.callback(backend.stop)
-        options = f"--address 127.0.0.1 --port other=1 --port {port_name}={backend.server_port} --zone zone-{name}"
+        # A drain covers all instances with the same first port.
+        ports = f"--port other={ord(name)} --port {port_name}={backend.server_port}"
+        options = f"--address 127.0.0.1 {ports} --zone zone-{name}"
         self.roster(endpoints, f"register web/{name} {options} --permanent")
         self.callback(self.roster, endpoints, f"deregister web/{name}")
         return backend

@@ -178,7 +178,7 @@ def deregistering_needs_a_grant_and_a_confirmation(harness):
 def buttons_drain_and_undrain(harness):
     cluster = cluster_requiring_tokens(harness)
     server = cluster["n1"]
-    register(server.node, new_instance("web", "c", "prod"), permanent=True)
+    register(server.node, new_instance("web", "c", "prod", address="10.0.0.3"), permanent=True)
 
     def is_drained():
         return list_all(server.node, select_services("web", namespace="prod"))[1]["prod", "web", "c"].HasField("drain")

@@ -52,8 +52,11 @@ def test_etcd_key_reads_back(cluster, key, value, service, status):
     assert client.count("/roster/") == (status == "UP")
     client.delete(key)
     assert client.events(prefix, created, key) == [(0, key, value), (1, key, "")]
+
+
+def test_preset_with_a_prefix_refuses_another_format(cluster):
     with pytest.raises(grpc.RpcError, match="invalid"):
-        client.put(key, "another format")
+        EtcdClient(cluster.leader().client_address).put("/microservices/job/a", "another format")
 
 
 def provider(interface, more=""):

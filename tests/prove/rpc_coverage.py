@@ -239,8 +239,8 @@ def _test_explain_instance(node):
 
 def _drained_instance(node, service):
     """Registers and drains an instance. Returns its key and the revision of the drain."""
-    key = instance_key(service, node.name)
-    register(node, new_instance(service, node.name))
+    key = instance_key(f"{service}-{node.name}", "a")
+    register(node, new_instance(key.service, key.id))
     response = check_header(node.registry.Drain(pb.DrainRequest(key=key)))
     require(response.changed, "the first Drain changed nothing")
     return key, response.header.revision
@@ -249,7 +249,7 @@ def _drained_instance(node, service):
 @rpc_test("Registry/Drain")
 def _test_drain(node):
     key, _ = _drained_instance(node, "rpc-drain")
-    record = register(node, new_instance("rpc-drain", node.name)).instance
+    record = register(node, new_instance(key.service, key.id)).instance
     assert_equal((record.status, record.drain.owner_status), (pb.Instance.DRAINING, pb.Instance.UP), "statuses")
     require(not node.registry.Drain(pb.DrainRequest(key=key)).changed, "the second Drain changed something")
 

@@ -11,8 +11,8 @@ use prost::Message as _;
 use roster_core::{
     model::{
         ClusterId, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
-        LogIndex, Marks, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision,
-        RuleKind, Scope, Selector, ServiceName, Status, StoredKey, Ttl,
+        LogIndex, Marks, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, Process, RequestId,
+        Revision, RuleKind, Scope, Selector, ServiceName, Status, StoredKey, Ttl,
     },
     registry::{
         CachedOutcome, Command, CommandReply, DedupEntry, ExpiryGuard, Format, InvalidFieldReason, Outcome,
@@ -222,7 +222,11 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
                 restored_at: until.map(|time| LeaseTime(time / 2)),
             }
         }),
-        (key(), any::<u64>().prop_map(LeaseTime)).prop_map(|(key, expires_at)| SnapshotItem::Drain { key, expires_at }),
+        (register(), any::<u64>().prop_map(LeaseTime)).prop_map(|((_, spec), expires_at)| SnapshotItem::Drain {
+            process: Process::of(&spec),
+            key: spec.key,
+            expires_at
+        }),
         record().prop_map(SnapshotItem::Instance),
         stored_key().prop_map(SnapshotItem::Key),
         (key(), any::<u64>(), any::<u64>()).prop_map(|(key, incarnation, until)| SnapshotItem::Tombstone {

@@ -65,7 +65,8 @@ def assert_keys_tokens_and_drains_work(cluster, expected):
     assert cluster.cli("kv", "get", "config/leased") == "on"
     assert node.cluster.GetSettings(pb.GetSettingsRequest()).settings.max_leases == 5000
     web = node.with_token(expected["web_token"])
-    drained = register(web, new_instance("web", "permanent", "first"), permanent=True).instance
+    # At another address, only the remembered drain of this id applies.
+    drained = register(web, new_instance("web", "permanent", "first", address="10.0.0.9"), permanent=True).instance
     assert drained.status == pb.Instance.DRAINING
     expect_error(lambda: register(web, new_instance("db", "a", "first")), "PERMISSION_DENIED", "NOT_ALLOWED")
     for token in (None, expected["revoked_token"]):

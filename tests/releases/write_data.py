@@ -51,8 +51,8 @@ def write_commands(node: NodeClient, namespace: str) -> None:
     shared = grant_lease(node, TTL_S).lease.lease_id
     chosen = grant_lease(node, TTL_S, 2**62 + shared).lease.lease_id
     register(node, instance("chosen"), lease=chosen)
-    batch_register(node, [instance("shared"), instance("moved")], lease=shared)
-    batch_register(node, [instance("permanent"), instance("fenced", incarnation=7)])
+    batch_register(node, [instance("shared", address="10.0.0.2"), instance("moved")], lease=shared)
+    batch_register(node, [instance("permanent", address="10.0.0.3"), instance("fenced", incarnation=7)])
     register(node, instance("moved", incarnation=2), ttl=2 * TTL_S)
     node.registry.Deregister(pb.DeregisterRequest(key=instance("fenced").key, incarnation=7))
     node.registry.Deregister(pb.DeregisterRequest(key=instance("shared").key, lease_id=chosen))

@@ -150,7 +150,8 @@ def test_rule_over_many_instances_expires_no_lease_and_is_in_backups(harness, tm
     eventually(web.statuses, {"a": "UP"})
     before, leader = web.records(), cluster.leader()
     # Three development builds on two cores may take longer than the command waits, which it reports with 4.
-    assert run_cli(cluster.binary, cluster.endpoints, "drain", "--zone", "a", "--force").returncode in (0, 4)
+    drain = ("drain", "--zone", "a", "--force", "--timeout", "60s")
+    assert run_cli(cluster.binary, cluster.endpoints, *drain, timeout_s=180).returncode in (0, 4)
     eventually(lambda: set(Service(cluster, "s99000").statuses().values()), {"DRAINING"})
     web.wait_for_renewals("a", 3)
     assert (web.records(), cluster.leader()) == (before, leader)

@@ -140,6 +140,9 @@ pub struct RangeRequest {
     /// An addition for Roster's HTTP API: if true, `count` may leave out the keys beyond the limit.
     #[prost(bool, tag = "1000")]
     pub skip_count: bool,
+    /// An addition for Roster's clients: leaves out the instances of a mount that shares its paths with stored keys.
+    #[prost(bool, tag = "1001")]
+    pub skip_shared_mounts: bool,
 }
 /// Nested message and enum types in `RangeRequest`.
 pub mod range_request {

@@ -381,7 +381,7 @@ impl ::prost::Name for RevokeTokenResponse {
     }
 }
 /// A request to change what callers without a token may do.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetAnonymousAccessRequest {
     /// The role granted to callers without a token. It applies to all services and keys.
     #[prost(enumeration = "grant::Role", tag = "1")]
@@ -389,6 +389,9 @@ pub struct SetAnonymousAccessRequest {
     /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
+    /// With the role NONE, what callers without a token may read nevertheless. Each grant must have the role READ.
+    #[prost(message, repeated, tag = "3")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
 }
 impl ::prost::Name for SetAnonymousAccessRequest {
     const NAME: &'static str = "SetAnonymousAccessRequest";
@@ -475,6 +478,9 @@ pub struct GetAuthStatusResponse {
     /// The names of the members that didn't respond. Their calls are missing from the lists.
     #[prost(string, repeated, tag = "5")]
     pub unreachable_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What callers without a token may read, although their role is NONE.
+    #[prost(message, repeated, tag = "6")]
+    pub anonymous_grants: ::prost::alloc::vec::Vec<Grant>,
 }
 impl ::prost::Name for GetAuthStatusResponse {
     const NAME: &'static str = "GetAuthStatusResponse";
@@ -1714,7 +1720,7 @@ impl ::prost::Name for OwnLease {
         "/roster.v1.OwnLease".into()
     }
 }
-/// A request to take an instance out of service.
+/// A request to take an instance out of service, with all instances of its service that have its host and first port.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainRequest {
     /// The key of the instance. Required.
@@ -1735,7 +1741,7 @@ impl ::prost::Name for DrainRequest {
     }
 }
 /// The response to a DrainRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DrainResponse {
     /// The response header. Pass its revision to CountWatchers.
     #[prost(message, optional, tag = "1")]
@@ -1743,6 +1749,9 @@ pub struct DrainResponse {
     /// False if the instance was already drained.
     #[prost(bool, tag = "2")]
     pub changed: bool,
+    /// The other records of a Dubbo provider, which have been drained too. The caller needs write access to them.
+    #[prost(message, repeated, tag = "3")]
+    pub others: ::prost::alloc::vec::Vec<InstanceKey>,
 }
 impl ::prost::Name for DrainResponse {
     const NAME: &'static str = "DrainResponse";
@@ -1775,7 +1784,7 @@ impl ::prost::Name for UndrainRequest {
     }
 }
 /// The response to an UndrainRequest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UndrainResponse {
     /// The response header. Pass its revision to CountWatchers.
     #[prost(message, optional, tag = "1")]
@@ -1783,6 +1792,9 @@ pub struct UndrainResponse {
     /// True if a drain was removed, or false if there was no drain to remove.
     #[prost(bool, tag = "2")]
     pub changed: bool,
+    /// The other records of a Dubbo provider, as in DrainResponse.
+    #[prost(message, repeated, tag = "3")]
+    pub others: ::prost::alloc::vec::Vec<InstanceKey>,
 }
 impl ::prost::Name for UndrainResponse {
     const NAME: &'static str = "UndrainResponse";

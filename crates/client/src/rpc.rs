@@ -294,6 +294,16 @@ impl Client {
         write_rpc!(self, AuthClient::set_anonymous_access, request)
     }
 
+    /// Lets callers without a token read only what these grants cover.
+    pub async fn set_anonymous_grants(&self, grants: Vec<v1::Grant>) -> Result<v1::SetAnonymousAccessResponse, Error> {
+        let request = v1::SetAnonymousAccessRequest {
+            role: v1::grant::Role::None.into(),
+            grants,
+            ..Default::default()
+        };
+        write_rpc!(self, AuthClient::set_anonymous_access, request)
+    }
+
     /// Returns usage statistics for anonymous callers and for each token, including when it was last used.
     pub async fn auth_status(&self) -> Result<v1::GetAuthStatusResponse, Error> {
         let request = v1::GetAuthStatusRequest {};

@@ -89,6 +89,7 @@ impl Reader {
         let request = RangeRequest {
             key: KeyRange::with_prefix(prefix).start,
             count_only: true,
+            skip_shared_mounts: true,
             serializable: call.query.flag(params::STALE)?,
             ..Default::default()
         };
@@ -157,7 +158,7 @@ impl Reader {
         if self.revision == 0 {
             return Ok(RangeResponse::default());
         }
-        (request.revision, request.serializable) = (self.revision, true);
+        (request.revision, request.serializable, request.skip_shared_mounts) = (self.revision, true, true);
         call_etcd(&self.api, RANGE, &request).await
     }
 }

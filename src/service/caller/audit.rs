@@ -18,7 +18,7 @@ impl Caller {
 impl Inner {
     /// Returns true if an agent asks what its callers without a token may do, as each agent does once a second.
     pub(super) fn is_question_of_agent(&self) -> bool {
-        matches!(self.identity, Identity::Anonymous(_))
+        matches!(self.identity, Identity::Anonymous(_) | Identity::Guest(_))
             && self.on_behalf_of.is_some()
             && !self.has_credential
             && self.method.path() == "/roster.v1.Auth/GetCaller"
@@ -61,7 +61,7 @@ impl Inner {
     fn token_name(&self) -> &str {
         match &self.identity {
             Identity::Token(token) => token.name.as_str(),
-            Identity::Trusted | Identity::Anonymous(_) => "(none)",
+            Identity::Trusted | Identity::Anonymous(_) | Identity::Guest(_) => "(none)",
             Identity::UnknownToken | Identity::UnknownCertificate => "(unknown)",
         }
     }

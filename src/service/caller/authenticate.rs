@@ -76,6 +76,9 @@ impl Caller {
                 let token = rules.token_named(name).filter(is_current).cloned();
                 token.map_or(Identity::UnknownCertificate, Identity::Token)
             }
+            (Origin::Client(_), None) if !rules.anonymous_grants().is_empty() => {
+                Identity::Guest(Arc::clone(rules.anonymous_grants()))
+            }
             (Origin::Client(_), None) => Identity::Anonymous(node.anonymous_role(rules)),
             (Origin::Client(_), Some(Credential { hash, .. })) => {
                 let token = rules.token(&hash).filter(is_current).cloned();
@@ -135,9 +138,11 @@ impl Caller {
             Identity::Trusted => false,
             Identity::UnknownToken | Identity::UnknownCertificate => true,
             // The call is about to be rejected, but its secret may be that of a new token without Roster's prefix.
-            Identity::Anonymous(None) if has_secret() => true,
+            Identity::Anonymous(None) | Identity::Guest(_) if has_secret() => true,
             Identity::Anonymous(Some(Role::Read)) if !method.kind.is_read() && has_secret() => true,
-            Identity::Anonymous(_) | Identity::Token(_) => method.kind.is_write() && !self.has_recent_rules(),
+            Identity::Anonymous(_) | Identity::Guest(_) | Identity::Token(_) => {
+                method.kind.is_write() && !self.has_recent_rules()
+            }
         };
         if !must_catch_up {
             return Ok(self);
@@ -163,7 +168,7 @@ impl Caller {
                 let name = truncate(self.0.connection.certificate_name().unwrap_or_default());
                 &format!("the client certificate stands for the token {name:?}, which is unknown, revoked or expired")
             }
-            Identity::Trusted | Identity::Anonymous(_) | Identity::Token(_) => {
+            Identity::Trusted | Identity::Anonymous(_) | Identity::Guest(_) | Identity::Token(_) => {
                 return self.authorize_any(Role::Read).map(drop);
             }
         };
@@ -175,7 +180,8 @@ impl Caller {
         let (node, hash) = (&self.0.node, SecretHash::of(password.as_bytes()));
         let is_accepted = |rules: &AccessRules| match rules.token(&hash) {
             Some(token) => !node.is_token_expired(token),
-            None => node.anonymous_role(rules).is_some() && !password.starts_with(Token::SECRET_PREFIX),
+            None if password.starts_with(Token::SECRET_PREFIX) => false,
+            None => node.anonymous_role(rules).is_some() || !rules.anonymous_grants().is_empty(),
         };
         if !is_accepted(node.state().access()) {
             let (state, _) = node.read(ReadOptions::default(), Instant::now() + CALL_TIMEOUT).await?;
@@ -192,6 +198,10 @@ impl Caller {
         match &self.0.identity {
             Identity::Trusted => true,
             Identity::Anonymous(_) => self.0.node.anonymous_role(rules) >= self.0.record.lock().highest_role,
+            Identity::Guest(grants) => {
+                let is_kept = |grant| rules.anonymous_grants().contains(grant);
+                self.0.node.anonymous_role(rules).is_some() || grants.iter().all(is_kept)
+            }
             Identity::Token(token) => rules
                 .token(&token.secret_hash)
                 .filter(|it| !self.0.node.is_token_expired(it))
@@ -254,7 +264,7 @@ impl Caller {
     fn user(&self) -> Option<User> {
         match (&self.0.identity, self.0.connection.origin) {
             (Identity::Token(token), _) => Some(User::Token(token.name.clone())),
-            (Identity::Anonymous(_), Origin::Client(address)) => Some(User::Anonymous(address)),
+            (Identity::Anonymous(_) | Identity::Guest(_), Origin::Client(address)) => Some(User::Anonymous(address)),
             _ => None,
         }
     }

@@ -65,14 +65,14 @@ impl Caller {
         grants.any(|grant| *grant == Grant::Admin || covers(grant))
     }
 
-    fn has_service_grant(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
+    pub(super) fn has_service_grant(&self, role: Role, covers: impl Fn(&ServicePattern) -> bool) -> bool {
         self.has_grant(
             role,
             |grant| matches!(grant, Grant::Services(_, pattern) if covers(pattern)),
         )
     }
 
-    fn has_key_grant(&self, role: Role, covers: impl Fn(&Pattern) -> bool) -> bool {
+    pub(super) fn has_key_grant(&self, role: Role, covers: impl Fn(&Pattern) -> bool) -> bool {
         self.has_grant(
             role,
             |grant| matches!(grant, Grant::Keys(_, pattern) if covers(pattern)),
@@ -192,7 +192,7 @@ fn covers_keys(grants: &[Grant], role: Role, state: &State, id: LeaseId) -> bool
 
 impl Caller {
     /// Returns the node if `is_allowed`, and otherwise an error that lists the caller's grants.
-    fn allow_or_deny<S: Display>(
+    pub(super) fn allow_or_deny<S: Display>(
         &self,
         is_allowed: bool,
         role: Role,
@@ -299,38 +299,6 @@ impl Caller {
                 })
             }
         }
-    }
-
-    /// Authorizes a call on an etcd key range. The caller needs access both to the stored keys in the range and to the
-    /// services that mounts expose in the range.
-    pub(in crate::service) fn authorize_range(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
-        let mounts = self.0.node.mounts();
-        if self.has_unrestricted_role(role) {
-            return self.authorize_any(role);
-        }
-        if !range.is_inside_mount(mounts) {
-            self.authorize_stored_keys(role, range)?;
-        }
-        if range.overlaps_mount(mounts) {
-            self.authorize_selector(role, &range.selector(mounts))?;
-        }
-        self.authorize_any(role)
-    }
-
-    /// Like [`Self::authorize_stored_keys`], for a response that depends on the grant instead of failing without it.
-    pub(in crate::service) fn can_access_stored_keys(&self, role: Role, range: &KeyRange) -> bool {
-        self.has_key_grant(role, |pattern| pattern.covers_range(range))
-    }
-
-    pub(in crate::service) fn authorize_stored_keys(&self, role: Role, range: &KeyRange) -> Result<&Node, Denied> {
-        self.allow_or_deny(self.can_access_stored_keys(role, range), role, || {
-            let [start, end] = [&range.start, &range.end].map(|key| truncate(&String::from_utf8_lossy(key)).to_owned());
-            if range.is_single_key() {
-                format!("the key {start:?}")
-            } else {
-                format!("the keys from {start:?} to {end:?}")
-            }
-        })
     }
 
     /// Authorizes a call that acts on leases, and returns the ids of the leases that don't exist.
@@ -489,6 +457,10 @@ impl Caller {
                 admin(format!("revoke token {name}, and deregister its services"))
             }
             Command::ChangeAccess(AccessChange::ExpireToken(name)) => admin(format!("expire token {name}")),
+            Command::ChangeAccess(AccessChange::SetAnonymousGrants(grants)) => {
+                let grants: Vec<_> = grants.iter().map(Grant::to_string).collect();
+                admin(format!("set anonymous access: {}", grants.join(", ")))
+            }
             Command::ChangeAccess(AccessChange::SetAnonymous(role)) => {
                 let role = role.map_or_else(|| "none".into(), |role| role.to_string());
                 admin(format!("set anonymous access: {role}"))

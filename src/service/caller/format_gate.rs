@@ -29,7 +29,10 @@ impl Caller {
 
     fn needs_fifth_format(&self, command: &Command) -> bool {
         match command {
-            Command::EraseKeyVersions(_) | Command::SetRule { .. } | Command::ClearRule(_) => true,
+            Command::EraseKeyVersions(_)
+            | Command::SetRule { .. }
+            | Command::ClearRule(_)
+            | Command::ChangeAccess(AccessChange::SetAnonymousGrants(_)) => true,
             // An older format can't record the choice, so this node would go on refusing anonymous callers.
             Command::ChangeAccess(AccessChange::SetAnonymous(Some(Role::Admin))) => self.0.node.is_guarded(),
             _ => false,

@@ -16,6 +16,7 @@ mod authenticate;
 mod author;
 mod authorize;
 mod format_gate;
+mod ranges;
 
 use std::sync::Arc;
 
@@ -65,6 +66,8 @@ enum Identity {
     Trusted,
     /// A caller without a token, and its role when the call arrived.
     Anonymous(Option<Role>),
+    /// A caller without a token, on a cluster that gives those grants instead of a role.
+    Guest(Arc<[Grant]>),
     Token(Arc<Token>),
     UnknownToken,
     /// A caller without a token, whose certificate has a name that no token has.
@@ -127,7 +130,11 @@ impl Caller {
     pub(super) fn token(&self) -> Option<&Token> {
         match &self.0.identity {
             Identity::Token(token) => Some(token),
-            Identity::Trusted | Identity::Anonymous(_) | Identity::UnknownToken | Identity::UnknownCertificate => None,
+            Identity::Trusted
+            | Identity::Anonymous(_)
+            | Identity::Guest(_)
+            | Identity::UnknownToken
+            | Identity::UnknownCertificate => None,
         }
     }
 
@@ -135,6 +142,7 @@ impl Caller {
         match &self.0.identity {
             Identity::Trusted => Grant::for_everything(Role::Admin),
             Identity::Anonymous(Some(role)) => Grant::for_everything(*role),
+            Identity::Guest(grants) => grants,
             Identity::Token(token) => &token.grants,
             Identity::Anonymous(None) | Identity::UnknownToken | Identity::UnknownCertificate => &[],
         }

@@ -11,6 +11,7 @@ use crate::{
     mount::etcd::revision_of,
     node::{Node, NodeError},
     registry::KeyChange,
+    service::caller::Caller,
     service::{limits::Limits, shared::watches::UNTHROTTLED_MESSAGE_MAX_BYTES},
     watch::{KeyCursor, KeyHistory},
     wire::etcd::{Event, WatchCreateRequest, event::EventType, watch_create_request::FilterType},
@@ -53,9 +54,9 @@ impl BatchError {
 /// A filter that selects the events to send to a watch.
 pub(super) struct EventFilter {
     pub(super) range: KeyRange,
-    /// False if the range is inside a mount.
+    /// False if the range is inside a mount, or if the caller may only read its instances.
     pub(super) may_have_stored_keys: bool,
-    /// True if the range overlaps a mount. If false, the range can contain only stored keys.
+    /// True if the range overlaps a mount that the caller may read. If false, the watch only gets stored keys.
     pub(super) overlaps_mount: bool,
     pub(super) with_previous: bool,
     /// The revision of the last compaction before the watch.
@@ -65,11 +66,12 @@ pub(super) struct EventFilter {
 }
 
 impl EventFilter {
-    pub(super) fn new(node: &Node, request: &WatchCreateRequest, compacted: Revision) -> Self {
+    pub(super) fn new(caller: &Caller, request: &WatchCreateRequest, compacted: Revision) -> Self {
         let range = KeyRange::new(&request.key, &request.range_end);
+        let parts = caller.readable_parts(&range, true);
         Self {
-            may_have_stored_keys: !range.is_inside_mount(node.mounts()),
-            overlaps_mount: range.overlaps_mount(node.mounts()),
+            may_have_stored_keys: parts.stored,
+            overlaps_mount: parts.mounted,
             range,
             with_previous: request.prev_kv,
             compacted,
@@ -239,7 +241,8 @@ impl EventFilter {
         let key = change.key();
         // Skip stored keys that are hidden by a mount. Such keys can exist if they were written before the mount was
         // configured.
-        self.wants(change.after.is_some())
+        self.may_have_stored_keys
+            && self.wants(change.after.is_some())
             && self.range.contains(key)
             && !(self.overlaps_mount && node.mounts().is_mounted_key(key))
     }

@@ -10,6 +10,7 @@ use super::{
     additions::validate_steps,
     error,
     nested::{operations, transactions},
+    shared_mounts::reads_shared_mounts,
 };
 use crate::{
     model::{
@@ -45,7 +46,8 @@ const WIDE_RANGES_MAX: usize = 8;
 impl Kv for EtcdApi {
     async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let range = KeyRange::new(&request.get_ref().key, &request.get_ref().range_end);
-        let call = self.authorize(&request, |caller| caller.authorize_range(Role::Read, &range))?;
+        let with_shared = reads_shared_mounts(request.get_ref());
+        let call = self.authorize(&request, |caller| caller.authorize_range_read(&range, with_shared))?;
         let (deadline, request) = (deadline(request.metadata()), request.into_inner());
         let options = ReadOptions {
             consistency: if request.serializable {
@@ -88,6 +90,9 @@ impl Kv for EtcdApi {
         let call = self.authorize_any(&request, Role::Read)?;
         let (deadline, request) = (deadline(request.metadata()), request.into_inner());
         let ranges = validate(&request)?;
+        if call.is_on_shared_instance(&request, &ranges, deadline).await? {
+            return call.run_mounted_txn(request, deadline).await.map(Response::new);
+        }
         for (role, range) in &ranges {
             call.caller.authorize_range(*role, range)?;
         }

@@ -164,6 +164,9 @@ impl ChunkReader {
             node, filter, after, ..
         } = self;
         let (range, mut events) = (&filter.range, EncodedEvents::default());
+        if !filter.overlaps_mount {
+            return self.encode_stored(0, events);
+        }
         let history = node.hub().changes_after(*after, &range.selector(node.mounts()));
         let (changes, state) = history.map_err(|until| Compacted { until })?;
         let count = changes.partition_point(|change| change.revision == after.next());

@@ -17,6 +17,7 @@ mod nested;
 mod quiet_range;
 mod range;
 pub(super) mod require_leader;
+mod shared_mounts;
 mod stored_txn;
 mod unsupported;
 mod watch;

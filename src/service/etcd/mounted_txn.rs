@@ -3,8 +3,11 @@
 //! A transaction writes at most one key or range. The node reads the current state, evaluates the comparisons, and
 //! sends a write that is conditional on the revisions of the records that it read. On a conflict, the node retries the
 //! transaction.
+//!
+//! etcd's resolver updates several endpoints in one transaction without comparisons. In a preset, those writes run one
+//! after the other.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
@@ -14,12 +17,13 @@ use super::{
     AuthorizedCall,
     additions::has_addition,
     error,
-    mounted_write::AttemptError,
+    mounted_write::{AttemptError, parse_record},
     nested::{flatten, nest, transactions},
     range::RESPONSE_MAX_BYTES,
 };
 use crate::{
     model::{KeyRange, Revision},
+    mount::{Adapter, Mounts},
     registry::State,
     wire::etcd::{
         Compare, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse,
@@ -36,6 +40,30 @@ fn unsupported<T>(reason: &str) -> Result<T, Status> {
     Err(Status::unimplemented(format!(
         "this transaction is not supported in a mount: {reason}; use one transaction per key, or keys outside the mounts"
     )))
+}
+
+/// Returns true for several puts and deletes of distinct keys in presets. Fails if one of the values doesn't fit.
+fn is_update_of_endpoints(request: &TxnRequest, mounts: &Mounts) -> Result<bool, Status> {
+    let (mut keys, mut puts) = (BTreeSet::new(), Vec::new());
+    for operation in &request.success {
+        let (key, value) = match &operation.request {
+            Some(Operation::RequestPut(put)) if !put.ignore_value && !put.ignore_lease => (&put.key, Some(&put.value)),
+            Some(Operation::RequestDeleteRange(delete)) if delete.range_end.is_empty() => (&delete.key, None),
+            _ => return Ok(false),
+        };
+        let key = str::from_utf8(key).unwrap_or_default();
+        match mounts.find(Adapter::Etcd, key) {
+            Ok(mount) if mount.is_preset() && keys.insert(key) => puts.extend(value.map(|value| (mount, key, value))),
+            _ => return Ok(false),
+        }
+    }
+    if keys.len() < 2 || !request.compare.is_empty() || !request.failure.is_empty() || has_addition(request) {
+        return Ok(false);
+    }
+    for (mount, key, value) in puts {
+        parse_record(mount, key, value).map_err(Status::invalid_argument)?;
+    }
+    Ok(true)
 }
 
 /// Checks that a transaction can be executed as a single conditional write.
@@ -81,11 +109,26 @@ fn validate(request: &TxnRequest) -> Result<(), Status> {
 }
 
 impl AuthorizedCall {
-    pub(super) async fn run_mounted_txn(
-        &self,
-        mut request: TxnRequest,
-        deadline: Instant,
-    ) -> Result<TxnResponse, Status> {
+    pub(super) async fn run_mounted_txn(&self, request: TxnRequest, deadline: Instant) -> Result<TxnResponse, Status> {
+        if !is_update_of_endpoints(&request, self.node.mounts())? {
+            return self.run_on_one_key(request, deadline).await;
+        }
+        let mut total = TxnResponse::default();
+        for operation in request.success {
+            let part = TxnRequest {
+                success: vec![operation],
+                ..Default::default()
+            };
+            let result = self.run_on_one_key(part, deadline).await;
+            // After the first write, a definite error would tell the client that nothing was written.
+            let part = result.map_err(|status| if total.succeeded { error::timed_out() } else { status })?;
+            total.responses.extend(part.responses);
+            (total.header, total.succeeded) = (part.header, true);
+        }
+        Ok(total)
+    }
+
+    async fn run_on_one_key(&self, mut request: TxnRequest, deadline: Instant) -> Result<TxnResponse, Status> {
         if transactions(&request).skip(1).any(|nested| !nested.compare.is_empty()) {
             return unsupported("it has nested comparisons; move them to the outer transaction");
         }

@@ -161,7 +161,7 @@ impl AuthorizedCall {
     }
 }
 
-fn parse_record(mount: &Mount, key: &str, value: &[u8]) -> Result<InstanceSpec, String> {
+pub(super) fn parse_record(mount: &Mount, key: &str, value: &[u8]) -> Result<InstanceSpec, String> {
     static LOG: Throttle = Throttle::new(Duration::from_secs(10));
     mount.parse_record(key, value).or_else(|reason| {
         let Some(spec) = mount.parse_irregular(key, value) else {

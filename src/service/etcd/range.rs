@@ -9,7 +9,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{AuthorizedCall, INLINE_KEYS_MAX, additions::attributes_to_etcd, count_to_i64, error, has_few_instances};
+use super::{
+    AuthorizedCall, INLINE_KEYS_MAX, additions::attributes_to_etcd, count_to_i64, error, has_few_instances,
+    shared_mounts::reads_shared_mounts,
+};
 use crate::{
     model::{Instance, KeyRange, Revision, StoredKey},
     mount::{
@@ -50,7 +53,9 @@ impl AuthorizedCall {
             .requested_revision(&request, current)?
             .filter(|revision| *revision < current);
         let range = KeyRange::new(&request.key, &request.range_end);
-        let (overlaps_mount, may_have_stored_keys) = (range.overlaps_mount(mounts), !range.is_inside_mount(mounts));
+        let with_shared = reads_shared_mounts(&request);
+        let parts = self.caller.readable_parts(&range, with_shared);
+        let (overlaps_mount, may_have_stored_keys) = (parts.mounted, parts.stored);
         // The revision also advances with changes that don't affect stored keys. If no stored key has changed since the
         // requested revision, a range outside the mounts can be read from the current state.
         let past =
@@ -66,7 +71,7 @@ impl AuthorizedCall {
         let call = self.clone();
         let read = move || {
             let (hub, mounts) = (call.node.hub(), call.node.mounts());
-            let mounted = match past {
+            let mut mounted = match past {
                 _ if !overlaps_mount => BTreeMap::new(),
                 None => range.entries(mounts, &state, &[]),
                 Some(revision) => {
@@ -75,6 +80,7 @@ impl AuthorizedCall {
                     range.entries(mounts, &state, &later)
                 }
             };
+            mounted.retain(|_, (mount, _)| with_shared || !mount.is_shared());
             let mut omitted = 0;
             let needed = if overlaps_mount {
                 usize::MAX

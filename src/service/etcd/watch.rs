@@ -229,7 +229,11 @@ impl WatchSession {
             // already seen on another node.
             node.refresh_age(Instant::now() + CATCH_UP_TIMEOUT).await;
         }
-        let filter = Arc::new(EventFilter::new(&node, &request, self.call.compact_revision()));
+        let filter = Arc::new(EventFilter::new(
+            &self.call.caller,
+            &request,
+            self.call.compact_revision(),
+        ));
         let opened = self.open(request.watch_id, &filter.range);
         let mut response = WatchResponse {
             created: true,
@@ -308,7 +312,7 @@ impl WatchSession {
         if range.start.len().max(range.end.len()) > KEY_MAX_BYTES + 1 {
             return Err(format!("key too long: at most {KEY_MAX_BYTES} bytes"));
         }
-        let allowed = self.call.caller.authorize_range(Role::Read, range);
+        let allowed = self.call.caller.authorize_range_read(range, true);
         let node = allowed.map_err(|denied| Status::from(denied).message().to_owned())?;
         let share = self.call.caller.reserve_watch().map_err(|error| error.message)?;
         let selector = range.selector(node.mounts());

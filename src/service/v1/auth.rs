@@ -200,6 +200,7 @@ pub(in crate::service) fn local_auth_status(node: &Node) -> v1::GetAuthStatusRes
     v1::GetAuthStatusResponse {
         header: Some(stale_header(node)),
         anonymous: role_to_proto(state.access().anonymous()).into(),
+        anonymous_grants: state.access().anonymous_grants().iter().map(grant_to_proto).collect(),
         anonymous_callers: most_recent(anonymous.collect()),
         tokens: tokens.collect(),
         unreachable_members: Vec::new(),

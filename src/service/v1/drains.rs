@@ -1,28 +1,85 @@
-//! Implements ListDrains and CountWatchers. Drain and Undrain are ordinary writes.
+//! Implements Drain, Undrain, ListDrains and CountWatchers.
 
 use futures_util::future::join_all;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::members;
 use crate::{
-    model::{Member, Revision, Role},
-    node::Node,
-    registry::{DrainScope, DrainSummary},
+    model::{Member, RequestId, Revision, Role},
+    node::{Node, NodeError},
+    registry::{Command, DrainScope, DrainSummary, Outcome},
     service::{
-        call::{RpcResult, stale_header},
+        call::{RpcResult, deadline, stale_header},
         caller::Caller,
         limits::Limits,
-        shared::paging::serve_page,
-        status::read_error,
+        shared::{
+            paging::serve_page,
+            writes::{execute, unexpected_outcome, validate_write},
+        },
+        status::{read_error, with_outcome, write_error},
     },
     wire::{
-        instance::key_to_proto, internal::cluster_request::Request as ClusterCall, lease::count_to_proto, request,
-        time::duration_to_proto, v1,
+        WriteOutcome, command::WriteRequest, instance::key_to_proto, internal::cluster_request::Request as ClusterCall,
+        lease::count_to_proto, request, time::duration_to_proto, v1,
     },
 };
 
 /// The method name that identifies ListDrains when a page request is forwarded to another node.
 pub(super) const LIST_DRAINS_METHOD: &str = "ListDrains";
+
+/// Drains or undrains an instance, after the other records of its Dubbo provider. Those are in other services, so the
+/// node that knows the caller's grants must name them. Returns the header, whether anything has changed, and their keys.
+pub(super) async fn change_drain<T: Sync>(
+    request: &Request<T>,
+    key: Option<v1::InstanceKey>,
+    request_id: String,
+    to_write: fn(Option<v1::InstanceKey>, String) -> WriteRequest,
+) -> Result<(Option<v1::Header>, bool, Vec<v1::InstanceKey>), Status> {
+    let (caller, deadline) = (Caller::of(request), deadline(request.metadata()));
+    let write = validate_write(to_write(key, request_id.clone()))?;
+    let (Command::Drain(key) | Command::Undrain(key)) = write.request.command.clone() else {
+        return Err(unexpected_outcome());
+    };
+    let node = caller.authorize_instance(Role::Write, &key)?;
+    let read = node.read(request::ReadOptions::default(), deadline).await;
+    let not_applied = |error: NodeError| with_outcome(error.into(), WriteOutcome::NotApplied);
+    let (state, _) = read.map_err(not_applied)?;
+    let others = caller
+        .limits()
+        .queues
+        .scan(move || state.other_keys_of_provider(&key))
+        .await;
+    let others = others.map_err(|_| not_applied(NodeError::ShuttingDown))?;
+    for other in &others {
+        caller.authorize_instance(Role::Write, other)?;
+    }
+    let mut writes = Vec::new();
+    for other in &others {
+        // A late retry must not undo a later call.
+        let id = (!request_id.is_empty()).then(|| RequestId::from_text(&format!("{other} {request_id}")));
+        let id = id.map(|id| id.derive_instance_id(0)).unwrap_or_default();
+        writes.push(validate_write(to_write(Some(key_to_proto(other)), id))?);
+    }
+    let mut changed = false;
+    let failure = |status, changed| {
+        if changed {
+            write_error(NodeError::OutcomeUnknown)
+        } else {
+            status
+        }
+    };
+    for write in writes {
+        match execute(&caller, write, deadline).await {
+            Ok((_, outcome)) => changed |= outcome == Outcome::DrainChanged { changed: true },
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => return Err(failure(status, changed)),
+        }
+    }
+    let result = execute(&caller, write, deadline).await;
+    let (header, outcome) = result.map_err(|status| failure(status, changed))?;
+    changed |= outcome == Outcome::DrainChanged { changed: true };
+    Ok((Some(header), changed, others.iter().map(key_to_proto).collect()))
+}
 
 pub(super) async fn list_drains(
     caller: &Caller,

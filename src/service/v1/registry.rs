@@ -6,7 +6,7 @@ use roster_api::LAST_CHANGE_KEY;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    drains::{LIST_DRAINS_METHOD, count_watchers, list_drains},
+    drains::{LIST_DRAINS_METHOD, change_drain, count_watchers, list_drains},
     explain::explain_instance,
     watch::serve_watch,
     watch_many::serve_watch_many,
@@ -277,21 +277,25 @@ impl Registry for RegistryService {
     }
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
-        let (header, outcome) = write(request.map(WriteRequest::Drain)).await?;
-        let Outcome::DrainChanged { changed } = outcome else {
-            return Err(unexpected_outcome());
-        };
-        let header = Some(header);
-        Ok(Response::new(v1::DrainResponse { header, changed }))
+        let v1::DrainRequest { key, request_id } = request.get_ref().clone();
+        let write = |key, request_id| WriteRequest::Drain(v1::DrainRequest { key, request_id });
+        let (header, changed, others) = change_drain(&request, key, request_id, write).await?;
+        Ok(Response::new(v1::DrainResponse {
+            header,
+            changed,
+            others,
+        }))
     }
 
     async fn undrain(&self, request: Request<v1::UndrainRequest>) -> RpcResult<v1::UndrainResponse> {
-        let (header, outcome) = write(request.map(WriteRequest::Undrain)).await?;
-        let Outcome::DrainChanged { changed } = outcome else {
-            return Err(unexpected_outcome());
-        };
-        let header = Some(header);
-        Ok(Response::new(v1::UndrainResponse { header, changed }))
+        let v1::UndrainRequest { key, request_id } = request.get_ref().clone();
+        let write = |key, request_id| WriteRequest::Undrain(v1::UndrainRequest { key, request_id });
+        let (header, changed, others) = change_drain(&request, key, request_id, write).await?;
+        Ok(Response::new(v1::UndrainResponse {
+            header,
+            changed,
+            others,
+        }))
     }
 
     async fn list_drains(&self, request: Request<v1::ListDrainsRequest>) -> RpcResult<v1::ListDrainsResponse> {

@@ -1,6 +1,7 @@
 """TLS, the zone, the version and the weight mean the same in every protocol."""
 
 import json
+import queue
 from urllib.parse import quote_plus, unquote
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from clients.agent import Agent, start_cluster
 from clients.mounted import add_instance, records
 from clients.zookeeper.support import connect
+from history.cli_support import Cli
 
 from ..consul_support import Api, eventually
 from ..eureka import client as eureka
@@ -109,3 +111,13 @@ def test_port_without_a_name_reaches_each_go_framework(protocols):
     assert kratos["endpoints"] == ["grpc://10.0.0.1:80", "http://10.0.0.1:80"]
     assert json.loads(protocols.etcd.get("grpc/plain/a").value) == {"Op": 0, "Addr": "10.0.0.1:80"}
     assert protocols.etcd.values("/kit/plain/") == {"/kit/plain/10.0.0.1:80": "10.0.0.1:80"}
+
+
+def test_name_from_eureka_keeps_its_capitals(protocols):
+    changes = queue.SimpleQueue()
+    protocols.zookeeper.get_children("/services/viaEureka", watch=changes.put)
+    protocols.eureka.register(eureka.instance("VIAEUREKA", vipAddress="viaEureka"))
+    assert changes.get(timeout=30).path == "/services/viaEureka"
+    for name in "viaEureka", "viaeureka":
+        assert len(protocols.read_zookeeper(name)) == len(protocols.read_consul(name)) == 1
+        assert len(Cli(protocols.cluster).lines("resolve", name)) == 1

@@ -16,7 +16,7 @@ use std::{
 use roster_core::{
     model::{
         Author, Incarnation, Instance, InstanceKey, InstanceSpec, KeyAttributes, LeaseId, LeaseInfo, LeaseMode,
-        LeaseTime, Marks, Namespace, Revision, StoredKey, Ttl,
+        LeaseTime, Marks, Namespace, Revision, StoredKey, Text, Ttl,
         limits::{METADATA_ENTRIES_MAX, TAGS_MAX},
     },
     registry::{
@@ -66,7 +66,9 @@ pub struct NaiveModel {
     /// expires.
     tombstones: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
     /// The removed instances that are still remembered as drained, and the time at which each entry expires.
-    remembered_drains: BTreeMap<InstanceKey, LeaseTime>,
+    remembered_drains: BTreeMap<InstanceKey, (LeaseTime, Option<Text>)>,
+    /// The keys that the last drain or undrain has changed.
+    pub(super) drain_changes: Vec<InstanceKey>,
     /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
     dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
     wall_ms: u64,
@@ -162,6 +164,7 @@ impl NaiveModel {
             leases: BTreeMap::new(),
             tombstones: BTreeMap::new(),
             remembered_drains: BTreeMap::new(),
+            drain_changes: Vec::new(),
             dedup_table: Vec::new(),
             wall_ms: 0,
             changes: Vec::new(),
@@ -209,7 +212,7 @@ impl NaiveModel {
         let limit = if self.format >= 5 { usize::MAX } else { limit };
         let excess = self.dedup_table.len().saturating_sub(limit);
         self.dedup_table.drain(..excess);
-        self.remembered_drains.retain(|_, until| until.0 >= clock);
+        self.remembered_drains.retain(|_, (until, _)| until.0 >= clock);
         self.rules.remembered_weights.retain(|_, (_, until)| until.0 >= clock);
         self.lock_delays.retain(|_, until| until.0 >= clock);
         self.restore_renewed_instances();
@@ -320,39 +323,57 @@ impl NaiveModel {
         }
     }
 
-    fn set_drained(&mut self, key: &InstanceKey, drained: bool) -> Result<Outcome, Rejection> {
-        let changed = match self.records.get(key) {
-            Some(record) if record.marks.has_own_drain() == drained => false,
-            Some(_) => {
-                self.update_marks(std::slice::from_ref(key), |marks| {
-                    (marks.drained, marks.rule) = (drained, None);
-                });
-                true
-            }
-            None if self.remembered_drains.remove(key).is_none() => {
-                return Err(Rejection::InstanceNotFound(key.clone()));
-            }
-            None if drained => {
-                self.remember_drain(key);
-                false
-            }
-            None => {
-                self.revision = self.revision.next();
-                true
-            }
+    /// All records have the same port.
+    fn host_of(&self, key: &InstanceKey) -> Option<Text> {
+        match self.records.get(key) {
+            Some(record) => Some(record.spec.address.clone()).filter(|_| self.format >= 5),
+            None => self.remembered_drains.get(key)?.1.clone(),
+        }
+    }
+
+    fn has_drain(&self, key: &InstanceKey) -> bool {
+        self.remembered_drains.contains_key(key) || self.records.get(key).is_some_and(|it| it.marks.has_own_drain())
+    }
+
+    fn keys_at(&self, key: &InstanceKey, host: Option<&Text>) -> BTreeSet<InstanceKey> {
+        let is_twin = |other: &InstanceKey| {
+            host.is_some() && other.service_key() == key.service_key() && self.host_of(other).as_ref() == host
         };
+        let all = self.records.keys().chain(self.remembered_drains.keys());
+        all.filter(|other| *other == key || is_twin(other)).cloned().collect()
+    }
+
+    fn set_drained(&mut self, key: &InstanceKey, drained: bool) -> Result<Outcome, Rejection> {
+        let covered = self.keys_at(key, self.host_of(key).as_ref());
+        if !covered.contains(key) {
+            return Err(Rejection::InstanceNotFound(key.clone()));
+        }
+        self.drain_changes = Vec::from_iter(covered.iter().filter(|it| self.has_drain(it) != drained).cloned());
+        for key in &covered {
+            if let Some((_, host)) = self.remembered_drains.remove(key).filter(|_| drained) {
+                self.remember_drain(key, host);
+            }
+        }
+        let (changed, revision) = (!self.drain_changes.is_empty(), self.revision.next());
+        let mut registered = self.drain_changes.clone();
+        registered.retain(|key| self.records.contains_key(key));
+        if changed {
+            self.update_marks(&registered, |marks| (marks.drained, marks.rule) = (drained, None));
+            self.revision = revision;
+        }
         Ok(Outcome::DrainChanged { changed })
     }
 
-    fn remember_drain(&mut self, key: &InstanceKey) {
+    fn remember_drain(&mut self, key: &InstanceKey, host: Option<Text>) {
         self.remembered_drains
-            .insert(key.clone(), LeaseTime(self.clock.0 + HOUR_NS));
+            .insert(key.clone(), (LeaseTime(self.clock.0 + HOUR_NS), host));
     }
 
     fn remove_record(&mut self, key: &InstanceKey) -> Arc<Instance> {
+        let host = self.host_of(key);
         let record = self.records.remove(key).unwrap();
         if record.marks.has_own_drain() {
-            self.remember_drain(key);
+            self.remember_drain(key, host);
         }
         if record.marks.owner_weight.is_some() {
             let weight = (record.spec.weight, LeaseTime(self.clock.0 + HOUR_NS));
@@ -748,8 +769,9 @@ impl NaiveModel {
             Some(before) if before.marks.owner_weight != owner_weight => RegisterEffect::Changed,
             Some(before) => return (Arc::clone(before), RegisterEffect::Unchanged),
         };
-        let drained =
-            self.remembered_drains.remove(&spec.key).is_some() || before.is_some_and(|it| it.marks.has_own_drain());
+        let covered = self.keys_at(&spec.key, Some(&spec.address));
+        let drained = covered.iter().any(|key| self.has_drain(key));
+        self.remembered_drains.remove(&spec.key);
         let marks = Marks {
             drained,
             owner_weight,

@@ -127,8 +127,17 @@ impl NaiveModel {
     pub(super) fn record_command(&mut self, command: &Command, author: &Author, before: Revision) {
         let entry = match command {
             _ if self.revision == before => return,
-            Command::Drain(key) => self.instance_entry(key, TimelineKind::Drained, author, ""),
-            Command::Undrain(key) => self.instance_entry(key, TimelineKind::Undrained, author, ""),
+            Command::Drain(_) | Command::Undrain(_) => {
+                let kind = match command {
+                    Command::Drain(_) => TimelineKind::Drained,
+                    _ => TimelineKind::Undrained,
+                };
+                for key in self.drain_changes.clone() {
+                    let entry = self.instance_entry(&key, kind, author, "");
+                    self.add_entry(entry);
+                }
+                return;
+            }
             Command::ChangeSettings(_) => self.new_entry(
                 TimelineSubject::Cluster("".into()),
                 TimelineKind::SettingsChanged,

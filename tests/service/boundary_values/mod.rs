@@ -422,10 +422,7 @@ fn valid_admin_request(method: &MethodDescriptor) -> DynamicMessage {
                 names: vec!["team".into()],
             },
         ),
-        "SetAnonymousAccess" => {
-            let (role, request_id) = (v1::grant::Role::Admin.into(), String::new());
-            to_dynamic(&input, &v1::SetAnonymousAccessRequest { role, request_id })
-        }
+        "SetAnonymousAccess" => with_field(input, "role", Value::EnumNumber(v1::grant::Role::Admin.into())),
         other => panic!("no valid request is defined for {other}"),
     }
 }

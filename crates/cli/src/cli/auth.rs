@@ -24,7 +24,7 @@ use super::{
 use crate::{
     agent::consul_token_name,
     model::{Grant, Pattern, Role, SecretHash, ServicePattern, TokenName},
-    wire::access::new_token,
+    wire::access::{grant_to_proto, new_token},
 };
 
 /// The minimum length of an adopted secret. A shorter one could be guessed from its hash, which is fast and unsalted.
@@ -36,7 +36,7 @@ pub enum AuthCommand {
     /// Creates, lists and revokes tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Sets the role of callers without a token
+    /// Sets what callers without a token may do
     ///
     /// Before you restrict anonymous access, create an admin token, and check with `roster auth status` that no caller
     /// depends on that access. A service that loses its access can't renew its lease. The admin socket never needs a
@@ -44,10 +44,18 @@ pub enum AuthCommand {
     #[command(after_help = "\
 Examples:
   roster auth anonymous read    # writes, renewals and administration need a token
+  roster auth anonymous --read 'prod/*'    # only that, and no keys
   roster auth anonymous none")]
     Anonymous {
         /// Role for all services and keys
-        role: AnonymousRole,
+        #[arg(required_unless_present_any = ["read", "read_keys"], conflicts_with_all = ["read", "read_keys"])]
+        role: Option<AnonymousRole>,
+        /// Services that they may list and watch, as for a token. Agents admit no such caller
+        #[arg(long, value_name = "PATTERN", value_parser = ServicePattern::parse)]
+        read: Vec<ServicePattern>,
+        /// Stored keys that they may read and watch
+        #[arg(long, value_name = "PATTERN", value_parser = Pattern::parse)]
+        read_keys: Vec<Pattern>,
     },
     /// Shows anonymous callers, and when each token was last used
     ///
@@ -141,14 +149,17 @@ impl AuthCommand {
             Self::Token(TokenCommand::Create(args)) => args.run(session).await,
             Self::Token(TokenCommand::List) => list(session).await,
             Self::Token(TokenCommand::Revoke { name, deregister }) => revoke(session, &name, deregister).await,
-            Self::Anonymous { role } => {
-                let role = match role {
+            Self::Anonymous { role, read, read_keys } => {
+                let services = read.into_iter().map(|pattern| Grant::Services(Role::Read, pattern));
+                let grants = services.chain(read_keys.into_iter().map(|pattern| Grant::Keys(Role::Read, pattern)));
+                let grants = Vec::from_iter(grants.map(|grant| grant_to_proto(&grant)));
+                let role = match role.unwrap_or(AnonymousRole::None) {
                     AnonymousRole::Admin => v1::grant::Role::Admin,
                     AnonymousRole::Write => v1::grant::Role::Write,
                     AnonymousRole::Read => v1::grant::Role::Read,
                     AnonymousRole::None => v1::grant::Role::None,
                 };
-                set_anonymous_access(session, role).await
+                set_anonymous_access(session, role, &grants).await
             }
             Self::Status => {
                 let response = session.client.auth_status().await?;
@@ -241,14 +252,21 @@ fn not_found(name: &TokenName) -> Failure {
     ))
 }
 
-async fn set_anonymous_access(session: &mut Session, role: v1::grant::Role) -> Result<(), Failure> {
+async fn set_anonymous_access(
+    session: &mut Session,
+    role: v1::grant::Role,
+    grants: &[v1::Grant],
+) -> Result<(), Failure> {
     // Read the open streams first, because the change may close them. They only serve the warning, so a failure must
     // not prevent the change.
     let before = match role {
         v1::grant::Role::Admin | v1::grant::Role::Write => None,
         _ => Some(session.client.with_timeout(WARNING_TIMEOUT).auth_status().await),
     };
-    let response = session.client.set_anonymous_access(role).await?;
+    let response = match grants {
+        [] => session.client.set_anonymous_access(role).await?,
+        _ => session.client.set_anonymous_grants(grants.into()).await?,
+    };
     let note = before.and_then(|before| match before {
         Ok(status) => open_streams_warning(&status, role).or_else(|| {
             let names = status.unreachable_members.join(", ");
@@ -259,7 +277,9 @@ async fn set_anonymous_access(session: &mut Session, role: v1::grant::Role) -> R
     if let Some(note) = note {
         session.output.print_note(&note);
     }
-    session.output.print_response(&response, || [describe_anonymous(role)])
+    session
+        .output
+        .print_response(&response, || [describe_anonymous(role, grants)])
 }
 
 /// Returns a warning if `role` takes away access that the open streams of anonymous callers may need.
@@ -396,7 +416,7 @@ fn describe_expiry(token: &v1::Token, now: SystemTime) -> String {
 }
 
 fn status_lines(status: &v1::GetAuthStatusResponse) -> Vec<String> {
-    let mut lines = vec![describe_anonymous(status.anonymous())];
+    let mut lines = vec![describe_anonymous(status.anonymous(), &status.anonymous_grants)];
     if status.anonymous_callers.is_empty() {
         lines.push("no anonymous callers have been seen".into());
     }
@@ -422,8 +442,9 @@ fn status_lines(status: &v1::GetAuthStatusResponse) -> Vec<String> {
     lines
 }
 
-fn describe_anonymous(role: v1::grant::Role) -> String {
+fn describe_anonymous(role: v1::grant::Role, grants: &[v1::Grant]) -> String {
     let permission = match role {
+        _ if !grants.is_empty() => &describe_grants(grants),
         v1::grant::Role::Admin => "do everything",
         v1::grant::Role::Write => "read and write all services and keys",
         v1::grant::Role::Read => "read all services and keys",

@@ -2,8 +2,10 @@
 
 use clap::Args;
 use roster_api::v1::{self, rule_target::Kind};
+use roster_client::Client;
 
 use super::{
+    coverage,
     edit::TargetArgs,
     failure::Failure,
     instance::format_key,
@@ -72,8 +74,9 @@ impl DrainTarget {
 /// Takes an instance, a host, a zone or a version out of service, whatever status the owners report
 ///
 /// The instances stay DRAINING, even across restarts, until you run `roster undrain`. If a single instance is removed,
-/// its drain is remembered for an hour, and applies if the instance is registered again. --address, --zone and --version
-/// set a rule, which never expires, and also covers the instances that register later.
+/// its drain is remembered for an hour. It covers the service at the instance's host and port under any id, and all
+/// records of a Dubbo provider. --address, --zone and --version set a rule, which never expires, and also covers the
+/// instances that register later.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -112,13 +115,36 @@ impl DrainArgs {
         let response = session.client.drain(request).await?;
         let (name, revision) = (format_key(&key), response.header.as_ref().map_or(0, |it| it.revision));
         let line = if response.changed {
-            format!("drained {name} (revision {revision})")
+            format!("drained {name}{} (revision {revision})", and_others(&response.others))
         } else {
             format!("{name} is already drained")
         };
         session.output.print_response(&response, || [line])?;
-        self.wait.wait_for_watchers(session, vec![key], revision).await
+        let keys = [vec![key], response.others].concat();
+        let instances = registered(&session.client, &keys).await;
+        coverage::require_hidden(&instances)?;
+        self.wait.wait_for_watchers(session, keys, revision).await?;
+        coverage::wait_for_callers(session, &instances, self.wait).await;
+        Ok(())
     }
+}
+
+fn and_others(others: &[v1::InstanceKey]) -> String {
+    match others {
+        [] => String::new(),
+        [other] => format!(" and {}", format_key(other)),
+        _ => format!(" and {} other records of its process", others.len()),
+    }
+}
+
+async fn registered(client: &Client, keys: &[v1::InstanceKey]) -> Vec<v1::Instance> {
+    let mut instances = Vec::new();
+    for key in keys {
+        let key = Some(key.clone());
+        let response = client.get(v1::GetRequest { key, read: None }).await;
+        instances.extend(response.ok().and_then(|it| it.instance));
+    }
+    instances
 }
 
 /// Ends a drain, restoring the status that the instances' owners reported
@@ -146,14 +172,11 @@ impl UndrainArgs {
         };
         let response = session.client.undrain(request).await?;
         let (name, revision) = (format_key(&key), response.header.as_ref().map_or(0, |it| it.revision));
-        let request = v1::GetRequest {
-            key: Some(key.clone()),
-            read: None,
-        };
-        let record = session.client.get(request).await.ok().and_then(|it| it.instance);
-        let has_rule = record.and_then(|it| it.drain?.rule).is_some();
+        let keys = [&[key.clone()][..], &response.others].concat();
+        let instances = registered(&session.client, &keys).await;
+        let has_rule = instances.iter().any(|it| it.drain.is_some_and(|it| it.rule.is_some()));
         let line = match (response.changed, has_rule) {
-            (true, _) => format!("undrained {name} (revision {revision})"),
+            (true, _) => format!("undrained {name}{} (revision {revision})", and_others(&response.others)),
             (false, true) => format!("nothing to undrain: {name} has no drain of its own"),
             (false, false) => format!("nothing to undrain: {name} is not drained"),
         };
@@ -164,7 +187,9 @@ impl UndrainArgs {
                 .output
                 .print_note(&format!("a rule still drains it: see `roster drains {service}`"));
         }
-        self.wait.wait_for_watchers(session, vec![key], revision).await
+        self.wait.wait_for_watchers(session, keys, revision).await?;
+        coverage::wait_for_callers(session, &instances, self.wait).await;
+        Ok(())
     }
 }
 

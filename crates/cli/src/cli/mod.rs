@@ -12,6 +12,7 @@ mod check;
 mod cluster;
 mod cluster_summary;
 pub mod command;
+mod coverage;
 mod datacenters;
 mod drain;
 mod edit;

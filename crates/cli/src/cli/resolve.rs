@@ -12,7 +12,7 @@ use super::{
     select::{OriginArgs, SourceArgs, serving_selector},
     session::Session,
 };
-use crate::model::{Load, SplitWeights, limits::WEIGHT_MAX};
+use crate::model::{Load, SplitWeights, annotations::SPELLING, limits::WEIGHT_MAX};
 
 /// Prints the addresses of a service, one host:port per line
 ///
@@ -42,16 +42,16 @@ pub struct ResolveArgs {
 
 impl ResolveArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let selector = v1::Selector {
-            matches: self.origin.matches(),
-            ..serving_selector(session, &self.service)
-        };
-        let request = v1::ListRequest {
-            selector: Some(self.source.apply(selector)),
-            read: Some(self.source.read().options()?),
-            ..Default::default()
-        };
-        let mut response = session.client.list_all(request).await?;
+        let mut response = self.list(session, &self.service).await?;
+        let lower_case = self.service.to_ascii_lowercase();
+        if lower_case != self.service
+            && let Ok(from_eureka) = self.list(session, &lower_case).await
+        {
+            let has_name = |it: &v1::Instance| it.annotations.get(SPELLING) == Some(&self.service);
+            response
+                .instances
+                .extend(from_eureka.instances.into_iter().filter(has_name));
+        }
         let address_of = |instance: &v1::Instance| self.address_of(instance);
         response.instances.retain(|instance| address_of(instance).is_some());
         if response.instances.is_empty() {
@@ -76,6 +76,19 @@ impl ResolveArgs {
             addresses.filter(|address| seen.insert(address.clone())).collect()
         };
         session.output.print_instances(&response, render)
+    }
+
+    async fn list(&self, session: &Session, service: &str) -> Result<v1::ListResponse, Failure> {
+        let selector = v1::Selector {
+            matches: self.origin.matches(),
+            ..serving_selector(session, service)
+        };
+        let request = v1::ListRequest {
+            selector: Some(self.source.apply(selector)),
+            read: Some(self.source.read().options()?),
+            ..Default::default()
+        };
+        Ok(session.client.list_all(request).await?)
     }
 
     /// Returns the address of the requested port, or `None` if the instance has no such port.

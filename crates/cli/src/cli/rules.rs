@@ -7,6 +7,7 @@ use roster_client::{Client, Error};
 use tonic::Code;
 
 use super::{
+    coverage,
     failure::Failure,
     history::{author_name, author_or_dash, time_or_dash},
     instance::format_service,
@@ -35,7 +36,13 @@ pub(super) async fn set(session: &mut Session, rule: v1::Rule, force: bool, wait
     };
     session.output.print_response(&response, || [line])?;
     report_ignored_splits(session, &target, wait.wait).await?;
-    wait_for_watchers(session, &target, wait).await
+    let covered = covered_instances(&session.client, &target).await.map_err(|error| {
+        Failure::Unavailable(format!(
+            "the rule is in effect, but its instances could not be listed: {error}"
+        ))
+    })?;
+    coverage::require_hidden(&covered.instances)?;
+    wait_for_watchers(session, &covered, wait).await
 }
 
 /// Says which splits in the scope of a new rule have no effect. A script that waits for its split must not go on.
@@ -78,28 +85,21 @@ pub(super) async fn clear(session: &mut Session, target: v1::RuleTarget, wait: W
         format!("nothing to end: there is no {name}; `roster drains -A` lists the rules")
     };
     session.output.print_response(&response, || [line])?;
-    if condition(&target).is_some() && is_still_drained(&session.client, &target).await? {
+    let covered = covered_instances(&session.client, &target).await?;
+    if condition(&target).is_some() && covered.instances.iter().any(is_drained_by_rule) {
         let message = "another rule still drains some of these instances: see `roster drains -A`";
         if !response.changed {
             return Err(Failure::Other(message.into()));
         }
         session.output.print_note(message);
     }
-    wait_for_watchers(session, &target, wait).await
+    wait_for_watchers(session, &covered, wait).await
 }
 
-/// Returns true if a drain with another scope covers an instance of the target.
-async fn is_still_drained(client: &Client, target: &v1::RuleTarget) -> Result<bool, Error> {
+fn is_drained_by_rule(instance: &v1::Instance) -> bool {
     use drain_override::Rule as Cause;
-    let is_drained = |it: &v1::Instance| {
-        let cause = it.drain.unwrap_or_default().rule();
-        matches!(cause, Cause::Address | Cause::Zone | Cause::Version)
-    };
-    Ok(covered_instances(client, target)
-        .await?
-        .instances
-        .iter()
-        .any(is_drained))
+    let cause = instance.drain.unwrap_or_default().rule();
+    matches!(cause, Cause::Address | Cause::Zone | Cause::Version)
 }
 
 fn explain_force(error: Error) -> Failure {
@@ -111,27 +111,18 @@ fn explain_force(error: Error) -> Failure {
 }
 
 /// Counts the watchers of one instance of each service, version and zone.
-async fn wait_for_watchers(session: &mut Session, target: &v1::RuleTarget, wait: WaitFlag) -> Result<(), Failure> {
-    if !wait.wait {
-        return Ok(());
-    }
-    let covered = covered_instances(&session.client, target).await?;
+async fn wait_for_watchers(session: &mut Session, covered: &v1::ListResponse, wait: WaitFlag) -> Result<(), Failure> {
     let mut samples = BTreeMap::new();
-    for instance in covered.instances {
-        let key = instance.key.unwrap_or_default();
-        samples.insert(
-            (
-                key.namespace.clone(),
-                key.service.clone(),
-                instance.version,
-                instance.zone,
-            ),
-            key,
-        );
+    for instance in &covered.instances {
+        if let Some(key) = &instance.key {
+            samples.insert((&key.namespace, &key.service, &instance.version, &instance.zone), key);
+        }
     }
-    let revision = covered.header.map_or(0, |it| it.revision);
-    wait.wait_for_watchers(session, samples.into_values().collect(), revision)
-        .await
+    let revision = covered.header.as_ref().map_or(0, |it| it.revision);
+    let keys = samples.into_values().cloned().collect();
+    wait.wait_for_watchers(session, keys, revision).await?;
+    coverage::wait_for_callers(session, &covered.instances, wait).await;
+    Ok(())
 }
 
 pub(super) async fn covered_instances(client: &Client, target: &v1::RuleTarget) -> Result<v1::ListResponse, Error> {

@@ -15,7 +15,7 @@ const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// The delay before the first progress message, and the minimum interval between messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Copy, Debug)]
 pub(super) struct WaitFlag {
     /// Wait until all nodes have sent the change to all watchers of the instances. After --timeout, exit with 1 if a
     /// watcher hasn't seen it, or with 3 if a node is unreachable or hasn't applied it; the change stays in effect

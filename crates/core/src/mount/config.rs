@@ -55,12 +55,13 @@ pub enum ScoreKind {
     Heartbeat,
 }
 
-/// The granularity of expiry for a Redis hash: the whole key, or individual fields.
+/// The granularity of expiry for a Redis hash: the whole key, individual fields, or the fields of one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Expire {
     Key,
     Field,
+    Host,
 }
 
 /// The message that Redis subscribers receive when a field of a hash is added, changed or removed.

@@ -26,12 +26,12 @@ impl KeyRange {
             .any(|mount| mount.reserves(self.prefix()))
     }
 
-    /// Returns true if any key in the range could represent an instance in a mount.
+    /// Returns true if any key in the range could represent an instance in a mount that isn't shared.
     pub fn overlaps_mount(&self, mounts: &Mounts) -> bool {
         if self.is_single_key() {
             return mounts.is_mounted_key(&self.start);
         }
-        self.mounts(mounts).next().is_some()
+        self.mounts(mounts).any(|(mount, _)| !mount.is_shared())
     }
 
     /// Returns true if no update to the record at `key` can move the record out of this range. `key` must be in the
@@ -70,7 +70,8 @@ impl KeyRange {
     pub fn mounts<'a>(&self, mounts: &'a Mounts) -> impl Iterator<Item = (&'a Mount, Selector)> {
         let is_within_bounds = |mount: &&Mount| {
             let prefix = mount.literal_prefix().as_bytes();
-            self.start.starts_with(prefix) || self.contains(prefix)
+            let is_elsewhere = mount.is_shared() && self.is_inside_mount(mounts);
+            !is_elsewhere && (self.start.starts_with(prefix) || self.contains(prefix))
         };
         let candidates = mounts.for_adapter(Adapter::Etcd).filter(is_within_bounds);
         candidates.filter_map(|mount| Some((mount, mount.selector_for_prefix(self.prefix())?)))

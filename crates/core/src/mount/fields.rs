@@ -13,6 +13,7 @@ use super::{
 use crate::{
     model::{
         InstanceSpec, Namespace,
+        annotations::DUBBO_URL,
         limits::{METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES, WEIGHT_MAX},
     },
     wire::{
@@ -161,7 +162,7 @@ impl Fields {
         );
         let mut endpoint = (record.ports.first()).map_or(host.clone(), |port| format!("{host}:{}", port.number));
         // One port may offer several versions and groups of an interface.
-        if let Some(url) = record.annotations.get(url::ANNOTATION) {
+        if let Some(url) = record.annotations.get(DUBBO_URL) {
             endpoint = format!("{endpoint}-{}", checksum(url));
         }
         Ok(v1::InstanceKey {
@@ -206,7 +207,7 @@ fn add_url(record: &mut v1::Instance, encoded: String) -> Result<(), String> {
     record.version = record.metadata.get("version").cloned().unwrap_or_default();
     let weight = record.metadata.get("weight").and_then(|it| parse_digits::<u32>(it));
     record.weight = weight.filter(|weight| *weight > 0).map(|weight| weight.min(WEIGHT_MAX));
-    record.annotations.insert(url::ANNOTATION.into(), encoded);
+    record.annotations.insert(DUBBO_URL.into(), encoded);
     Ok(())
 }
 

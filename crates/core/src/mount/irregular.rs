@@ -39,8 +39,8 @@ pub(super) fn note_deeper_mounts(mounts: &mut [Mount]) {
 }
 
 impl Mount {
-    fn is_etcd_preset(&self) -> bool {
-        self.adapter == Adapter::Etcd && self.config.framework.is_some()
+    pub(super) fn is_etcd_preset(&self) -> bool {
+        self.adapter == Adapter::Etcd && self.is_preset()
     }
 
     /// Returns true if a stand-in may have a path that starts with `text`, and has more segments than the template.

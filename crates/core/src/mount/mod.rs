@@ -14,6 +14,7 @@ mod presets;
 mod properties;
 pub mod requests;
 mod shape;
+mod shared;
 mod template;
 #[cfg(test)]
 mod tests;
@@ -37,7 +38,10 @@ use self::{
     value::ValueFormat,
 };
 use crate::{
-    model::{Instance, InstanceSpec, NODES_SERVICE, Namespace, Scope, Selector, Text, Ttl},
+    model::{
+        Instance, InstanceKey, InstanceSpec, NODES_SERVICE, Namespace, Scope, Selector, Text, Ttl,
+        annotations::{DUBBO_URL, SPELLING},
+    },
     wire::text::{parse_duration, truncate},
 };
 
@@ -93,6 +97,10 @@ impl Mount {
     /// Returns the configuration as JSON. Mounts with the same text show the same keys and values.
     pub fn config_text(&self) -> String {
         serde_json::json!(self.config).to_string()
+    }
+
+    pub fn is_preset(&self) -> bool {
+        self.config.framework.is_some()
     }
 
     pub fn expire(&self) -> Expire {
@@ -225,6 +233,9 @@ impl Mount {
     /// Returns true if this mount reserves every key that starts with `text`, including keys that don't match the
     /// mount's path template.
     fn reserves(&self, text: &str) -> bool {
+        if self.is_shared() {
+            return false;
+        }
         if let Some(prefix) = self.reserved_prefix() {
             return text.starts_with(prefix);
         }
@@ -299,7 +310,7 @@ impl Mount {
         let is_excluded = (spec.key.service.as_str() == NODES_SERVICE
             && self.config.path != MountConfig::BUILT_IN_PATH)
             || (self.config.only_own && self.value.annotations.kept_value(spec).is_none())
-            || (self.hides_interfaces && spec.annotations.get(url::ANNOTATION).is_some());
+            || (self.hides_interfaces && spec.annotations.get(DUBBO_URL).is_some());
         if !is_in_namespace || is_excluded || (spec.ports.is_empty() && self.has(Placeholder::Port)) {
             return None;
         }
@@ -344,6 +355,18 @@ impl Mount {
             has_fields || stand_in_value(&instance.spec).is_some()
         });
         self.entries(candidates).remove(path).unwrap_or_default()
+    }
+
+    /// Returns the path under which ZooKeeper's callers look for a record whose service Eureka has put in lower case.
+    pub fn spelled_path_of(&self, spec: &InstanceSpec) -> Option<String> {
+        let spelling = spec
+            .annotations
+            .get(SPELLING)
+            .filter(|_| self.adapter == Adapter::Zookeeper)?;
+        let mut spec = Some(spec.clone()).filter(|it| spelling.eq_ignore_ascii_case(it.key.service.as_str()))?;
+        let path = self.path_of(&spec);
+        spec.key = InstanceKey::new(spec.key.namespace.clone(), spelling.parse().ok()?, spec.key.id.clone());
+        self.path_of(&spec).filter(|spelled| Some(spelled) != path.as_ref())
     }
 
     pub fn value_of(&self, instance: &Instance) -> String {

@@ -70,10 +70,11 @@ impl Mounts {
         self.0.iter().filter(|mount| mount.adapter().is_redis())
     }
 
-    /// Returns true if an etcd key belongs to a mount. Any key outside the mounts is a stored key.
+    /// Returns true if an etcd key belongs to a mount, and so can't be a stored key.
     pub fn is_mounted_key(&self, key: &[u8]) -> bool {
         let text = key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         self.for_adapter(Adapter::Etcd)
+            .filter(|mount| !mount.is_shared())
             .any(|mount| text.starts_with(mount.literal_prefix()) && (mount.reserves(text) || mount.matches_key(text)))
     }
 

@@ -70,6 +70,7 @@ impl MountConfig {
             value: preset.value,
             defaults: preset.defaults,
             down_if: preset.down_if,
+            expire: self.expire.or(preset.expire),
             exact: self.exact.or(Some(true)),
             fallback_port: self.fallback_port.clone().or(preset.fallback_port),
             secure_port: self.secure_port.clone().or(preset.secure_port),

@@ -5,17 +5,15 @@ use std::borrow::Cow;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use roster_client::host_port;
 
-use crate::model::{InstanceSpec, limits::WEIGHT_DEFAULT};
+use crate::model::{InstanceSpec, annotations::DUBBO_URL, limits::WEIGHT_DEFAULT};
 
-/// The annotation that holds the URL as the client wrote it.
-pub(super) const ANNOTATION: &str = "mount.url";
 /// The names of the ports that Dubbo's consumers can call.
 const SCHEMES: [&str; 2] = ["dubbo", "tri"];
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 /// Returns the encoded URL of a record, which is empty if the record isn't a provider.
 pub(super) fn render(spec: &InstanceSpec) -> Cow<'_, str> {
-    if let Some(written) = spec.annotations.get(ANNOTATION) {
+    if let Some(written) = spec.annotations.get(DUBBO_URL) {
         return written.as_str().into();
     }
     let Some(port) = spec.ports.iter().find(|port| SCHEMES.contains(&port.name.as_str())) else {
@@ -36,11 +34,7 @@ pub(super) fn render(spec: &InstanceSpec) -> Cow<'_, str> {
 
 /// Returns true for a provider that Dubbo's consumers don't call. As there, `disabled` takes precedence.
 pub(super) fn is_disabled(spec: &InstanceSpec) -> bool {
-    let url = spec
-        .annotations
-        .get(ANNOTATION)
-        .map(|it| decode(it))
-        .unwrap_or_default();
+    let url = spec.annotations.get(DUBBO_URL).map(|it| decode(it)).unwrap_or_default();
     let flag = |wanted| {
         let (_, value) = parameters(&url).find(|(name, value)| *name == wanted && !value.is_empty())?;
         Some(value.eq_ignore_ascii_case("true"))

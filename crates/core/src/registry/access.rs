@@ -7,11 +7,13 @@ use std::sync::Arc;
 use imbl::OrdMap;
 
 use super::{InvalidFieldReason, Rejection};
-use crate::model::{LeaseId, LeaseOwner, Revision, Role, SecretHash, Token, TokenName, limits::TOKENS_MAX};
+use crate::model::{Grant, LeaseId, LeaseOwner, Revision, Role, SecretHash, Token, TokenName, limits::TOKENS_MAX};
 
 #[derive(Clone, Debug)]
 pub struct AccessRules {
     pub(super) anonymous: Option<Role>,
+    /// What callers without a token may read. Empty unless they have no role.
+    pub(super) anonymous_grants: Arc<[Grant]>,
     /// True if an operator has made anonymous callers admins, as opposed to nobody having closed the cluster.
     pub(super) is_opened: bool,
     pub(super) by_name: OrdMap<TokenName, Arc<Token>>,
@@ -31,6 +33,7 @@ impl Default for AccessRules {
     fn default() -> Self {
         Self {
             anonymous: Some(Role::Admin),
+            anonymous_grants: Arc::default(),
             is_opened: false,
             by_name: OrdMap::new(),
             by_secret: OrdMap::new(),
@@ -43,6 +46,10 @@ impl AccessRules {
     /// Returns the role of callers without a token.
     pub fn anonymous(&self) -> Option<Role> {
         self.anonymous
+    }
+
+    pub fn anonymous_grants(&self) -> &Arc<[Grant]> {
+        &self.anonymous_grants
     }
 
     /// Returns true if callers without a token are only admins because nobody has decided otherwise.
@@ -116,6 +123,8 @@ pub enum AccessChange {
     CreateToken(Token),
     RevokeToken(TokenName),
     SetAnonymous(Option<Role>),
+    /// Gives callers without a token these grants in place of a role. Needs format 5.
+    SetAnonymousGrants(Arc<[Grant]>),
     /// Revokes a token if it exists, and records a [`TokenCutoff`] in any case.
     CutOffToken(TokenName),
     /// Revokes a token if it has expired by the entry's wall-clock time. A successor with the same name is thus safe.
@@ -127,6 +136,8 @@ pub enum AccessChange {
 pub enum AccessItem {
     /// The role of callers without a token. Omitted from the snapshot if the cluster is open by default.
     Anonymous(Option<Role>),
+    /// Omitted if there are none.
+    AnonymousGrants(Arc<[Grant]>),
     Token(Arc<Token>),
     Cutoff(TokenName, TokenCutoff),
     LeaseOwner(LeaseId, LeaseOwner),
@@ -136,7 +147,7 @@ pub enum AccessItem {
 mod tests {
     use super::*;
     use crate::{
-        model::{Grant, LeaseTime, Ttl},
+        model::{LeaseTime, Ttl},
         registry::{Command, Entry, InvalidSnapshot, Outcome, Registry, SnapshotItem, State},
     };
 

@@ -3,16 +3,21 @@
 //! A drain belongs to an instance key, not to a record. If the record is removed, the drain is *remembered* for
 //! [`DRAIN_RETENTION`], and a new record with that key is drained as soon as it is registered. An operator's weight
 //! is retained in the same way.
+//!
+//! From format 5 on, a drain also covers the other records of its service that have the same host and port. Each of them
+//! gets a drain of its own, and they all end together.
 
-use std::{iter, ops::Bound::Unbounded, time::Duration};
+use std::{collections::BTreeSet, iter, ops::Bound::Unbounded, time::Duration};
 
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    State,
+    Format, State,
     sort_key::{SortKey, lower_bound},
 };
-use crate::model::{InstanceKey, LeaseTime, Namespace, ServiceKey, ServiceName};
+use crate::model::{
+    InstanceKey, InstanceSpec, LeaseTime, Namespace, Process, Scope, Selector, ServiceKey, ServiceName, Text,
+};
 
 /// The time for which a drain is retained after its instance is removed, measured on the lease clock. It is long enough
 /// to reboot a host, and short enough that the instance's id, which is often an address, is rarely reused by another
@@ -32,15 +37,39 @@ pub struct DrainSummary {
     pub remaining: Option<Duration>,
 }
 
+/// What an operator has set for an instance: a weight, or a drain of a process.
+pub(super) trait Override: Clone {
+    fn process(&self) -> Option<&Process>;
+}
+
+impl Override for u32 {
+    fn process(&self) -> Option<&Process> {
+        None
+    }
+}
+
+impl Override for Option<Process> {
+    fn process(&self) -> Option<&Process> {
+        self.as_ref()
+    }
+}
+
+type Endpoint = (ServiceKey, Text, u16);
+
+fn endpoint(key: &InstanceKey, process: &Process) -> Endpoint {
+    (key.service_key(), process.host.clone(), process.port)
+}
+
 /// The drains, or with `T`, another of an operator's overrides for single instances.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Drains<T = ()> {
+pub(super) struct Drains<T = Option<Process>> {
     /// All drains. A drain has an expiry time only if its instance has been removed.
     by_key: OrdMap<InstanceKey, (T, Option<LeaseTime>)>,
     by_expiry: OrdSet<(LeaseTime, InstanceKey)>,
+    by_endpoint: OrdMap<Endpoint, OrdSet<InstanceKey>>,
 }
 
-impl<T: Copy> Drains<T> {
+impl<T: Override> Drains<T> {
     pub(super) fn contains(&self, key: &InstanceKey) -> bool {
         self.by_key.contains_key(key)
     }
@@ -51,6 +80,10 @@ impl<T: Copy> Drains<T> {
 
     pub(super) fn insert(&mut self, key: &InstanceKey, value: T, expires_at: Option<LeaseTime>) {
         self.remove(key);
+        if let Some(process) = value.process() {
+            let keys = self.by_endpoint.entry(endpoint(key, process)).or_default();
+            keys.insert(key.clone());
+        }
         self.by_key.insert(key.clone(), (value, expires_at));
         self.by_expiry.extend(expires_at.map(|time| (time, key.clone())));
     }
@@ -72,10 +105,10 @@ impl<T: Copy> Drains<T> {
     }
 
     /// Returns the drains that are retained for removed instances, with their expiry times, in key order.
-    pub(super) fn remembered(&self) -> impl Iterator<Item = (&InstanceKey, T, LeaseTime)> {
+    pub(super) fn remembered(&self) -> impl Iterator<Item = (&InstanceKey, &T, LeaseTime)> {
         self.by_key
             .iter()
-            .filter_map(|(key, (value, expires_at))| Some((key, *value, (*expires_at)?)))
+            .filter_map(|(key, (value, expires_at))| Some((key, value, (*expires_at)?)))
     }
 
     pub(super) fn remembered_count(&self) -> usize {
@@ -107,17 +140,25 @@ impl<T: Copy> Drains<T> {
 
     fn forget_oldest(&mut self) {
         if let Some((_, key)) = self.by_expiry.remove_min() {
-            self.by_key.remove(&key);
+            self.remove(&key);
         }
     }
 
     /// Removes the drain for `key`. Returns true if the drain existed.
     pub(super) fn remove(&mut self, key: &InstanceKey) -> bool {
-        let removed = self.by_key.remove(key);
-        if let Some((_, Some(expires_at))) = removed {
+        let Some((value, expires_at)) = self.by_key.remove(key) else {
+            return false;
+        };
+        if let Some(expires_at) = expires_at {
             self.by_expiry.remove(&(expires_at, key.clone()));
         }
-        removed.is_some()
+        if let Some(endpoint) = value.process().map(|process| endpoint(key, process))
+            && let Some(keys) = self.by_endpoint.remove(&endpoint).map(|keys| keys.without(key))
+            && !keys.is_empty()
+        {
+            self.by_endpoint.insert(endpoint, keys);
+        }
+        true
     }
 }
 
@@ -170,10 +211,65 @@ impl State {
         drains
             .take_while(move |(key, _)| namespace.is_none_or(|namespace| *namespace == key.namespace))
             .take_while(move |(key, _)| service.is_none_or(|service| *service == key.service))
-            .map(|(key, ((), expires_at))| DrainSummary {
+            .map(|(key, (_, expires_at))| DrainSummary {
                 key: key.clone(),
                 remaining: expires_at.map(|time| time.since(self.clock)),
             })
+    }
+
+    /// Returns true if a record is drained as soon as it is written.
+    pub(super) fn has_drain_for(&self, spec: &InstanceSpec) -> bool {
+        let Drains {
+            by_key, by_endpoint, ..
+        } = &self.drains;
+        let is_at_drain = |process| by_endpoint.contains_key(&endpoint(&spec.key, &process));
+        by_key.contains_key(&spec.key)
+            || (self.format.number >= Format::FIFTH
+                && !by_endpoint.is_empty()
+                && Process::of(spec).is_some_and(is_at_drain))
+    }
+
+    /// Returns the process of a record, or that of its remembered drain.
+    fn process_of(&self, key: &InstanceKey) -> Option<Process> {
+        match self.instance(key) {
+            Some(record) => Process::of(&record.spec),
+            None => self.drains.get(key)?.clone(),
+        }
+    }
+
+    /// Returns `key`, and the records and the drains of its service that have the same host and port.
+    pub(super) fn keys_at_endpoint_of(&self, key: &InstanceKey) -> BTreeSet<InstanceKey> {
+        let mut keys = BTreeSet::from([key.clone()]);
+        if let Some(process) = self.process_of(key).filter(|_| self.format.number >= Format::FIFTH) {
+            let records = self.service_instances(&key.namespace, &key.service);
+            keys.extend(records.filter(|it| process.serves(&it.spec)).map(|it| it.key().clone()));
+            let drained = self.drains.by_endpoint.get(&endpoint(key, &process));
+            keys.extend(drained.into_iter().flatten().cloned());
+        }
+        keys
+    }
+
+    /// Returns the records and remembered drains of the Dubbo provider that has registered `key`, except for those that
+    /// a drain of `key` covers by itself.
+    pub fn other_keys_of_provider(&self, key: &InstanceKey) -> Vec<InstanceKey> {
+        let Some(own) = self.process_of(key) else {
+            return Vec::new();
+        };
+        let selector = Selector::new(Some(key.namespace.clone()), Scope::All);
+        let records = self.select(&selector, None).filter(|it| own.is_on_host_of(&it.spec));
+        let records = records.filter_map(|it| Some((it.key(), Process::of(&it.spec)?)));
+        let removed = self
+            .drains
+            .remembered()
+            .filter(|(it, ..)| it.namespace == key.namespace);
+        let removed = removed.filter_map(|(key, process, _)| Some((key, process.clone()?)));
+        let mut found = Vec::from_iter(records.chain(removed));
+        found.retain(|(_, it)| (&it.host, &it.application) == (&own.host, &own.application));
+        // Only the record of the application knows the ports of all protocols.
+        let linked = found.iter().filter(|(_, it)| it.ports().any(|port| port == own.port));
+        let ports = BTreeSet::from_iter(linked.flat_map(|(_, it)| it.ports()));
+        found.retain(|(other, it)| (&other.service, it.port) != (&key.service, own.port) && ports.contains(&it.port));
+        found.into_iter().map(|(key, _)| key.clone()).collect()
     }
 }
 
@@ -181,9 +277,9 @@ impl State {
 mod tests {
     use super::*;
     use crate::{
-        model::{LeaseMode, Status},
+        model::{LeaseMode, Port, Status, annotations::DUBBO_URL},
         registry::{
-            Command, Entry, RegisterEffect, Registry, Update,
+            Command, Entry, InvalidSnapshot, RegisterEffect, Registry, Update,
             fixture::{RegistryHarness, dedicated_lease, key, spec, update},
         },
     };
@@ -208,6 +304,93 @@ mod tests {
 
         harness.run(Command::Undrain(key("api/a"))).unwrap();
         assert_eq!(harness.instance("api/a").unwrap().status(), Status::Down);
+    }
+
+    fn at_port(name: &str, number: u16) -> InstanceSpec {
+        let spec = spec(name);
+        let ports = [Port {
+            number,
+            ..spec.ports[0].clone()
+        }]
+        .into();
+        InstanceSpec { ports, ..spec }
+    }
+
+    fn drained(harness: &RegistryHarness) -> Vec<String> {
+        let records = harness.registry.state().instances().filter(|it| it.marks.drained);
+        records
+            .map(|it| format!("{}/{}", it.key().service, it.key().id))
+            .collect()
+    }
+
+    fn in_fifth_format() -> RegistryHarness {
+        let mut harness = RegistryHarness::default();
+        let format = Format {
+            number: Format::FIFTH,
+            ..Format::default()
+        };
+        harness.run(Command::SetFormat(format)).unwrap();
+        harness
+    }
+
+    #[test]
+    fn drain_covers_its_service_at_the_host_and_port_under_any_id() {
+        let mut harness = in_fifth_format();
+        for spec in [
+            at_port("api/a", 1),
+            at_port("api/twin", 1),
+            at_port("api/b", 2),
+            at_port("web/a", 1),
+        ] {
+            harness.register(spec, dedicated_lease(5)).unwrap();
+        }
+        harness.run(Command::Drain(key("api/a"))).unwrap();
+        assert_eq!(drained(&harness), ["api/a", "api/twin"]);
+        for name in ["api/a", "api/twin"] {
+            let lease_id = harness.lease_of(name);
+            harness.run(Command::RevokeLease { lease_id }).unwrap();
+        }
+        let items = harness.registry.state().items().map(Ok::<_, InvalidSnapshot>);
+        harness.registry = Registry::from_state(State::from_items(items).unwrap());
+        for spec in [at_port("api/successor", 1), at_port("api/c", 3)] {
+            harness.register(spec, dedicated_lease(5)).unwrap();
+        }
+        assert_eq!(drained(&harness), ["api/successor"]);
+        harness.run(Command::Undrain(key("api/a"))).unwrap();
+        assert_eq!(harness.registry.state().drains(&DrainScope::All, None).count(), 0);
+        assert!(drained(&harness).is_empty());
+    }
+
+    #[test]
+    fn provider_has_the_interfaces_on_all_ports_of_its_application() {
+        let mut harness = in_fifth_format();
+        let interface = |name, port, application: &str| InstanceSpec {
+            metadata: [("application", application)].into_iter().collect(),
+            annotations: [(DUBBO_URL, "")].into_iter().collect(),
+            ..at_port(name, port)
+        };
+        let endpoints = ("dubbo.endpoints", r#"[{"port": 1}, {"port": 2}]"#);
+        let application = InstanceSpec {
+            metadata: [endpoints].into_iter().collect(),
+            ..at_port("shop/1", 1)
+        };
+        let others = [
+            interface("Cart/3", 3, "shop"),
+            interface("Bank/1", 1, "bank"),
+            at_port("web/1", 1),
+        ];
+        let own = [
+            application,
+            interface("Cart/1", 1, "shop"),
+            interface("Cart/2", 2, "shop"),
+        ];
+        for spec in own.into_iter().chain(others) {
+            harness.register(spec, LeaseMode::Permanent).unwrap();
+        }
+        let others_of = |name| harness.registry.state().other_keys_of_provider(&key(name));
+        assert_eq!(others_of("shop/1"), ["Cart/1", "Cart/2"].map(key));
+        assert_eq!(others_of("Cart/2"), ["Cart/1", "shop/1"].map(key));
+        assert_eq!([others_of("Cart/3"), others_of("web/1")], [[], []]);
     }
 
     #[test]
@@ -235,14 +418,14 @@ mod tests {
 
     #[test]
     fn eviction_only_affects_the_largest_prefix_group() {
-        let (mut drains, mut kept) = (Drains::default(), vec![key("pay-0/registered")]);
-        drains.insert(&kept[0], (), None);
+        let (mut drains, mut kept) = (<Drains>::default(), vec![key("pay-0/registered")]);
+        drains.insert(&kept[0], None, None);
         for number in 0..3 * REMEMBERED_DRAINS_MAX as u64 {
-            drains.remember(&key(&format!("pay-{number}/1")), (), LeaseTime(number));
+            drains.remember(&key(&format!("pay-{number}/1")), None, LeaseTime(number));
             if number % 100 == 0 {
                 for service in ["pay", "payroll"] {
                     kept.push(key(&format!("{service}/{number}")));
-                    drains.remember(kept.last().unwrap(), (), LeaseTime(number));
+                    drains.remember(kept.last().unwrap(), None, LeaseTime(number));
                 }
             }
             drains.evict_excess();
@@ -255,9 +438,11 @@ mod tests {
     #[test]
     fn limit_is_enforced_once_per_entry() {
         let mut state = State::default();
-        state.drains.remember(&key("other/1"), (), LeaseTime(0));
+        state.drains.remember(&key("other/1"), None, LeaseTime(0));
         for number in 1..2 * REMEMBERED_DRAINS_MAX {
-            state.drains.remember(&key(&format!("pay/{number}")), (), LeaseTime(1));
+            state
+                .drains
+                .remember(&key(&format!("pay/{number}")), None, LeaseTime(1));
         }
         assert_eq!(state.drains.remembered_count(), 2 * REMEMBERED_DRAINS_MAX);
         let mut registry = Registry::from_state(state);

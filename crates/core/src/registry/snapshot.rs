@@ -20,7 +20,9 @@ use super::{
     leases::{Lease, LeaseInstances, Leases},
     tombstones::Tombstone,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, Rule, StoredKey, Text, Ttl};
+use crate::model::{
+    Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Process, Revision, Rule, StoredKey, Text, Ttl,
+};
 
 /// A snapshot whose items contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -110,6 +112,7 @@ pub enum SnapshotItem {
     /// A drain that is retained after its instance was removed.
     Drain {
         key: InstanceKey,
+        process: Option<Process>,
         expires_at: LeaseTime,
     },
     Key(Arc<StoredKey>),
@@ -155,11 +158,12 @@ impl State {
             kept_until: self.leases.kept_until(lease_id),
             restored_at: self.leases.restored_at.get(&lease_id).copied(),
         };
-        let drain = |(key, (), expires_at): (&InstanceKey, (), LeaseTime)| SnapshotItem::Drain {
+        let drain = |(key, process, expires_at): (&InstanceKey, &Option<Process>, LeaseTime)| SnapshotItem::Drain {
             key: key.clone(),
+            process: process.clone(),
             expires_at,
         };
-        let weight = |(key, weight, expires_at): (&InstanceKey, u32, LeaseTime)| SnapshotItem::Weight {
+        let weight = |(key, &weight, expires_at): (&InstanceKey, &u32, LeaseTime)| SnapshotItem::Weight {
             key: key.clone(),
             weight,
             expires_at,

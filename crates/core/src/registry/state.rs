@@ -10,7 +10,7 @@ use super::{
     summary::InstanceCounts, tombstones::Tombstones,
 };
 use crate::model::{
-    ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Revision, Role, Token,
+    ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Process, Revision, Role, Token,
 };
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
@@ -119,7 +119,7 @@ impl State {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
         if instance.marks.has_own_drain() {
-            self.drains.insert(instance.key(), (), None);
+            self.drains.insert(instance.key(), Process::of(&instance.spec), None);
         }
         if instance.marks.owner_weight.is_some() {
             self.weights.insert(instance.key(), instance.spec.weight, None);
@@ -138,7 +138,9 @@ impl State {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
         if before.marks.has_own_drain() {
-            self.drains.remember(key, (), self.clock);
+            // The snapshots of earlier formats have no room for the process.
+            let process = Process::of(&before.spec).filter(|_| self.format.number >= Format::FIFTH);
+            self.drains.remember(key, process, self.clock);
         }
         if before.marks.owner_weight.is_some() {
             self.weights.remember(key, before.spec.weight, self.clock);
@@ -333,6 +335,7 @@ impl State {
 
     pub(super) fn access_items(&self) -> impl Iterator<Item = AccessItem> {
         let anonymous = Some(self.access.anonymous).filter(|_| !self.access.is_open_by_default());
+        let grants = &self.access.anonymous_grants;
         let tokens = self.access.tokens().cloned().map(AccessItem::Token);
         let cutoffs = self.access.cutoffs.iter();
         let cutoffs = cutoffs.map(|(name, cutoff)| AccessItem::Cutoff(name.clone(), *cutoff));
@@ -341,6 +344,7 @@ impl State {
         anonymous
             .map(AccessItem::Anonymous)
             .into_iter()
+            .chain((!grants.is_empty()).then(|| AccessItem::AnonymousGrants(Arc::clone(grants))))
             .chain(tokens)
             .chain(cutoffs)
             .chain(owners)
@@ -354,6 +358,11 @@ impl State {
                 let is_first = rules.is_disabled() && !rules.is_opened && rules.cutoffs.is_empty() && owners.is_empty();
                 (rules.anonymous, rules.is_opened) = (role, role == Some(Role::Admin));
                 is_first && (!rules.is_opened || self.format.number >= Format::FIFTH)
+            }
+            AccessItem::AnonymousGrants(grants) => {
+                let is_second = rules.by_name.is_empty() && rules.cutoffs.is_empty() && owners.is_empty();
+                let had_none = std::mem::replace(&mut rules.anonymous_grants, grants).is_empty();
+                is_second && had_none && rules.anonymous.is_none() && self.format.number >= Format::FIFTH
             }
             AccessItem::Token(token) => {
                 let is_in_order = rules.by_name.get_max().is_none_or(|(last, _)| *last < token.name);

@@ -14,7 +14,7 @@ use crate::{
         Grant, Pattern, Revision, Role, SecretHash, ServicePattern, Token, TokenName,
         limits::{GRANTS_MAX, KEY_MAX_BYTES, TOKEN_LIFETIME_RANGE_MS, TOKEN_LOOKUPS_MAX, TOKENS_MAX},
     },
-    registry::{AccessItem, TokenCutoff},
+    registry::{AccessChange, AccessItem, TokenCutoff},
 };
 
 pub fn role_to_proto(role: Option<Role>) -> v1::grant::Role {
@@ -92,6 +92,11 @@ fn create_token_request(token: &Token) -> v1::CreateTokenRequest {
 pub(super) fn item_to_proto(item: &AccessItem) -> Item {
     match item {
         AccessItem::Anonymous(role) => Item::AnonymousAccess(role_to_proto(*role).into()),
+        AccessItem::AnonymousGrants(grants) => Item::AnonymousGrants(v1::SetAnonymousAccessRequest {
+            role: v1::grant::Role::None.into(),
+            grants: grants.iter().map(grant_to_proto).collect(),
+            request_id: String::new(),
+        }),
         AccessItem::Token(token) => Item::Token(TokenItem {
             token: Some(create_token_request(token)),
             created_at_ms: token.created_at_ms,
@@ -111,6 +116,11 @@ pub(super) fn item_to_proto(item: &AccessItem) -> Item {
 pub(super) fn anonymous_item_from_proto(role: i32) -> Result<AccessItem, DecodeError> {
     let role = Validator::run(|validator| validator.role(&Path::Root.field("anonymous_access"), role))?;
     Ok(AccessItem::Anonymous(role))
+}
+
+pub(super) fn anonymous_grants_from_proto(item: v1::SetAnonymousAccessRequest) -> Result<AccessItem, DecodeError> {
+    let grants = Validator::run_without_api_limits(|validator| validator.anonymous_grants(item.grants))?;
+    Ok(AccessItem::AnonymousGrants(grants))
 }
 
 pub(super) fn token_item_from_proto(TokenItem { token, created_at_ms }: TokenItem) -> Result<AccessItem, DecodeError> {
@@ -159,6 +169,26 @@ impl Validator {
             created_at_ms: 0,
             valid_for_ms,
         })
+    }
+
+    pub(super) fn anonymous_access(&mut self, request: v1::SetAnonymousAccessRequest) -> Option<AccessChange> {
+        match self.role(&Path::Root.field("role"), request.role)? {
+            role if request.grants.is_empty() => Some(AccessChange::SetAnonymous(role)),
+            None => self
+                .anonymous_grants(request.grants)
+                .map(AccessChange::SetAnonymousGrants),
+            Some(_) => self.reject(&Path::Root.field("grants"), "must be empty unless the role is NONE"),
+        }
+    }
+
+    /// Callers without a token can't be told apart, so none of them could own the lease that a write may need.
+    fn anonymous_grants(&mut self, grants: Vec<v1::Grant>) -> Option<Arc<[Grant]>> {
+        let read_grant = |validator: &mut Self, path: &Path<'_>, grant| match validator.grant(path, grant)? {
+            grant @ (Grant::Services(Role::Read, _) | Grant::Keys(Role::Read, _)) => Some(grant),
+            _ => validator.reject(path, "must have the role READ, for services or keys"),
+        };
+        let grants: Vec<_> = self.list(&Path::Root.field("grants"), grants, GRANTS_MAX, read_grant)?;
+        Some(grants.into())
     }
 
     fn secret_hash(&mut self, path: &Path<'_>, bytes: Vec<u8>) -> Option<SecretHash> {

@@ -270,10 +270,7 @@ impl Validator {
             WriteRequest::ExpireToken(name) => Some(Command::ChangeAccess(AccessChange::ExpireToken(
                 self.token_name(&name)?,
             ))),
-            WriteRequest::SetAnonymousAccess(v1::SetAnonymousAccessRequest { role, request_id: _ }) => {
-                let role = self.role(&Path::Root.field("role"), role)?;
-                Some(Command::ChangeAccess(AccessChange::SetAnonymous(role)))
-            }
+            WriteRequest::SetAnonymousAccess(request) => self.anonymous_access(request).map(Command::ChangeAccess),
             WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
                 lease_id,
                 request_id: _,

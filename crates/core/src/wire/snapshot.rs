@@ -31,8 +31,8 @@ use super::{
     v1,
 };
 use crate::{
-    model::{Incarnation, LeaseId, LeaseOwner, LeaseTime, Revision, limits::TOTAL_KEY_BYTES_MAX_DEFAULT},
-    registry::{AccessItem, Settings, SnapshotItem, State},
+    model::{Incarnation, LeaseId, LeaseOwner, LeaseTime, Process, Revision, limits::TOTAL_KEY_BYTES_MAX_DEFAULT},
+    registry::{AccessItem, InvalidSnapshot, Settings, SnapshotItem, State},
 };
 
 /// The maximum length of an item. The largest one is a stored key.
@@ -90,9 +90,14 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             incarnation: incarnation.0,
             until_ns: expires_at.0,
         }),
-        SnapshotItem::Drain { key, expires_at } => Item::Drain(internal::DrainItem {
+        SnapshotItem::Drain {
+            key,
+            process,
+            expires_at,
+        } => Item::Drain(internal::DrainItem {
             key: Some(key_to_proto(key)),
             until_ns: expires_at.0,
+            process: process.as_ref().map(process_to_proto),
         }),
         SnapshotItem::CompactRevision(revision) => Item::CompactRevision(revision.0),
         SnapshotItem::LockDelay { key, until } => Item::LockDelay(internal::LockDelayItem {
@@ -124,6 +129,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
     let item = match item.item {
         None => return Err(missing_field("item")),
         Some(Item::Format(format)) => SnapshotItem::Format(format_from_proto(format)),
+        Some(Item::AnonymousGrants(request)) => SnapshotItem::Access(access::anonymous_grants_from_proto(request)?),
         Some(Item::AnonymousAccess(role)) => SnapshotItem::Access(access::anonymous_item_from_proto(role)?),
         Some(Item::Token(item)) => SnapshotItem::Access(access::token_item_from_proto(item)?),
         Some(Item::TokenCutoff(item)) => SnapshotItem::Access(access::cutoff_item_from_proto(&item)?),
@@ -159,8 +165,9 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             incarnation: Incarnation(incarnation),
             expires_at: LeaseTime(until_ns),
         },
-        Some(Item::Drain(internal::DrainItem { key, until_ns })) => SnapshotItem::Drain {
+        Some(Item::Drain(internal::DrainItem { key, until_ns, process })) => SnapshotItem::Drain {
             key: decode_key("drain.key", key)?,
+            process: process.map(process_from_proto).transpose()?,
             expires_at: LeaseTime(until_ns),
         },
         Some(Item::CompactRevision(revision)) => SnapshotItem::CompactRevision(Revision(revision)),
@@ -182,6 +189,25 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)
+}
+
+fn process_to_proto(process: &Process) -> internal::ProcessItem {
+    internal::ProcessItem {
+        host: process.host.to_string(),
+        port: process.port.into(),
+        application: process.application.to_string(),
+        other_ports: process.other_ports.iter().copied().map(u32::from).collect(),
+    }
+}
+
+fn process_from_proto(item: internal::ProcessItem) -> Result<Process, InvalidSnapshot> {
+    let port = |number| u16::try_from(number).map_err(|_| InvalidSnapshot(format!("a drain has the port {number}")));
+    Ok(Process {
+        host: item.host.into(),
+        port: port(item.port)?,
+        application: item.application.into(),
+        other_ports: item.other_ports.into_iter().map(port).collect::<Result<_, _>>()?,
+    })
 }
 
 fn state_to_proto(

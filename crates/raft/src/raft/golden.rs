@@ -448,6 +448,7 @@ fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
         (131, fourth_format::writes()),
         (134, vec![]),
         (135, fifth_format::writes()),
+        (136, vec![fifth_format::anonymous_grants()]),
     ]
 }
 

@@ -10,7 +10,7 @@ use tonic::{Request, Response};
 
 use crate::{
     agent::anonymous::{Anonymous, Level},
-    model::Role,
+    model::{Grant, Role},
     wire::{
         ApiError, Reason,
         access::grant_from_proto,
@@ -47,8 +47,13 @@ impl Answer {
         if !caller.token.is_empty() {
             return Self::Recent(None);
         }
-        let grants = caller.grants.iter().filter_map(grant_from_proto);
-        Self::new(caller.header, grants.map(|grant| grant.role()).max())
+        // Grants for some services or keys give no role, which would cover all.
+        let grants = Vec::from_iter(caller.grants.iter().filter_map(grant_from_proto));
+        let has_role = |role: &Role| Grant::for_everything(*role).iter().all(|grant| grants.contains(grant));
+        Self::new(
+            caller.header,
+            [Role::Admin, Role::Write, Role::Read].into_iter().find(has_role),
+        )
     }
 
     fn of_status(status: v1::GetAuthStatusResponse) -> Self {

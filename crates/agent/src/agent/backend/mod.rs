@@ -32,7 +32,6 @@ pub(super) use super::copy::{
     datacenters::{Candidates, Place, Source, Topology},
     feed::{Feed, Reader, Received, Topic},
     messages::messages_of,
-    path_index::STORED_NODE_ANNOTATION,
     shared_read::SharedRead,
     snapshot::{PathChange, ServiceInstances, Snapshot},
     topics::{Feeds, Transition},

@@ -5,12 +5,9 @@ use std::{iter, ptr, sync::Arc};
 use imbl::OrdMap;
 
 use crate::{
-    model::{Instance, InstanceKey, LeaseId, Revision},
+    model::{Instance, InstanceKey, LeaseId, Revision, annotations::STORED_NODE},
     mount::{Adapter, Mount, Mounts},
 };
-
-/// Holds the path of the stored ZooKeeper node that a record follows. Clients see that node there, and not the record.
-pub(in crate::agent) const STORED_NODE_ANNOTATION: &str = "zookeeper.node";
 
 /// An index of the visible records by path. It can cover ZooKeeper mounts, and Redis hashes that publish messages.
 /// Lookups in other mounts find nothing, and `PathIndex::default()` covers no mounts.
@@ -83,7 +80,7 @@ impl PathIndex {
         let Some(mounts) = self.mounts.as_ref() else {
             return;
         };
-        let stored_at = record.spec.annotations.get(STORED_NODE_ANNOTATION);
+        let stored_at = record.spec.annotations.get(STORED_NODE);
         let mounts = self.adapters.iter().flat_map(|adapter| mounts.for_adapter(*adapter));
         for mount in mounts.filter(|mount| mount.adapter() == Adapter::Zookeeper || mount.publishes()) {
             let is_node = mount.adapter() == Adapter::Zookeeper;
@@ -97,18 +94,20 @@ impl PathIndex {
             let Some(path) = path.filter(|path| stored_at.is_none_or(|stored_at| stored_at != path)) else {
                 continue;
             };
-            let key = Key {
-                rank: Some((record.recency(), record.key().clone())),
-                ..Key::before(mount, &path)
-            };
             let paths = match owner {
                 Some(owner) => self.drained.entry(owner).or_default(),
                 None => &mut self.shown,
             };
-            if exists {
-                paths.records.insert(key, Arc::clone(record));
-            } else {
-                paths.records.remove(&key);
+            for path in iter::once(path).chain(mount.spelled_path_of(&record.spec)) {
+                let key = Key {
+                    rank: Some((record.recency(), record.key().clone())),
+                    ..Key::before(mount, &path)
+                };
+                if exists {
+                    paths.records.insert(key, Arc::clone(record));
+                } else {
+                    paths.records.remove(&key);
+                }
             }
             if let Some(owner) = owner.filter(|_| paths.records.is_empty()) {
                 self.drained.remove(&owner);

@@ -266,9 +266,8 @@ impl Snapshot {
 
     /// Returns an upper bound on the revision at which the selected instances last changed. The bound never decreases.
     pub(in crate::agent) fn changed_at(&self, selector: &Selector) -> Revision {
-        single_service(selector).map_or(self.changed_at, |key| {
-            let service = self.services.get(&key);
-            service.map_or(self.emptied_at, |service| service.changed_at)
+        single_service(selector).map_or(self.changed_at, |(namespace, name)| {
+            self.service_changed_at(&namespace, name.as_str())
         })
     }
 

@@ -141,7 +141,8 @@ impl Transition {
                 .newer
                 .paths
                 .mounts(Adapter::Zookeeper)
-                .filter_map(|mount| mount.path_of(&record.spec))
+                .flat_map(|mount| [mount.path_of(&record.spec), mount.spelled_path_of(&record.spec)])
+                .flatten()
             {
                 topics.extend(Topic::of_path(&path));
             }

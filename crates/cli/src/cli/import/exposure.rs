@@ -20,7 +20,7 @@ pub(super) async fn require_closed(client: &Client) -> Result<(), Failure> {
 
 async fn is_open(client: &Client) -> Result<bool, Failure> {
     match client.auth_status().await {
-        Ok(status) => return Ok(status.anonymous() != v1::grant::Role::None),
+        Ok(status) => return Ok(status.anonymous() != v1::grant::Role::None || !status.anonymous_grants.is_empty()),
         Err(error) if error.code() == Code::PermissionDenied => {}
         Err(error) if error.code() == Code::Unauthenticated && client.options().token.is_none() => {}
         Err(error) => return Err(error.into()),

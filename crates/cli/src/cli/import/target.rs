@@ -63,6 +63,13 @@ pub(super) struct Write<'a> {
     pub(super) slot: Slot,
 }
 
+fn with_shared_mounts(request: RangeRequest) -> RangeRequest {
+    RangeRequest {
+        skip_shared_mounts: false,
+        ..request
+    }
+}
+
 impl Target {
     pub(super) async fn open(client: &Client) -> Result<Self, Failure> {
         let response = client.settings().await?;
@@ -177,7 +184,7 @@ impl Target {
     /// Nodes reject a transaction that mixes mounted and stored keys. Halving a
     /// rejected transaction therefore finds the mounted keys.
     pub(super) async fn read(&self, changes: &[&Change]) -> Result<Vec<Slot>, Error> {
-        let request = |change: &Change| range_request(&&change.key[..]);
+        let request = |change: &Change| with_shared_mounts(range_request(&&change.key[..]));
         let mut slots = Vec::new();
         let mut parts = vec![changes];
         while let Some(part) = parts.pop().filter(|part| !part.is_empty()) {
@@ -205,6 +212,13 @@ impl Target {
                 (Err(error), _) => return Err(error),
             }
         }
+        // A transaction only sees the stored keys under a shared mount.
+        for (change, slot) in changes.iter().zip(&mut slots) {
+            if slot.kv.is_none() && self.mounts.shared_mount(&change.key).is_some() {
+                slot.kv = self.keys().range(request(change)).await?.kvs.pop();
+                slot.is_mounted = slot.kv.is_some() || change.content.is_none() || change.is_instance_in(&self.mounts);
+            }
+        }
         Ok(slots)
     }
 
@@ -215,7 +229,7 @@ impl Target {
             skip_count: true,
             ..range_request(keys)
         };
-        Pages::latest(self.keys(), request)
+        Pages::latest(self.keys(), with_shared_mounts(request))
     }
 
     /// Writes stored keys, or one mounted key, above their revisions at the source. Returns their new `mod_revision`,
@@ -229,6 +243,10 @@ impl Target {
         if let [write] = writes
             && write.slot.is_mounted
         {
+            // With a comparison, a new key under a shared mount would be stored.
+            if write.slot.kv.is_none() && self.mounts.shared_mount(&write.change.key).is_some() {
+                txn.compare.clear();
+            }
             return self.write_mounted(write.change, txn).await;
         }
         txn.min_revision = writes
@@ -245,7 +263,9 @@ impl Target {
         self.raise_to(change.revision).await?;
         // Read the key back, because a put that doesn't change the record keeps its revision.
         txn.success
-            .push(operation(Request::RequestRange(key_only_request(&change.key))));
+            .push(operation(Request::RequestRange(with_shared_mounts(key_only_request(
+                &change.key,
+            )))));
         let mut response = match self.txn(txn.clone()).await {
             // A mount that takes the instance's id from the value allows no comparison.
             Err(error) if error.code() == Code::FailedPrecondition => {

@@ -43,21 +43,16 @@ impl Applier<'_> {
                 let token = rules.by_name.get(name);
                 token.is_some_and(|token| token.is_expired_at(self.wall_ms)) && rules.remove(name)
             }
-            AccessChange::SetAnonymous(role) => {
-                let is_admin =
-                    |token: &Arc<Token>| token.grants.contains(&Grant::Admin) && !token.is_expired_at(self.wall_ms);
-                if *role < rules.anonymous && !rules.tokens().any(is_admin) {
-                    return Err(Rejection::invalid_field("role", InvalidFieldReason::NoAdminToken));
-                }
-                rules.is_opened = *role == Some(Role::Admin) && self.state.format.number >= Format::FIFTH;
-                std::mem::replace(&mut rules.anonymous, *role) != *role
+            AccessChange::SetAnonymous(role) => self.set_anonymous(&mut rules, *role, Arc::default())?,
+            AccessChange::SetAnonymousGrants(grants) => {
+                self.state.format.number >= Format::FIFTH && self.set_anonymous(&mut rules, None, Arc::clone(grants))?
             }
         };
         // The outcome of a revocation says whether the token existed, but a cutoff is recorded in any case.
         if changed || matches!(change, AccessChange::CutOffToken(_)) {
             self.state.revision = self.next_revision();
             if changed {
-                self.note_access_change(change);
+                self.note_access_change(change, &rules);
             }
             self.state.access = Arc::new(rules);
         } else if rules.is_opened != self.state.access.is_opened {
@@ -66,12 +61,31 @@ impl Applier<'_> {
         Ok(Outcome::AccessChanged { changed })
     }
 
-    fn note_access_change(&mut self, change: &AccessChange) {
+    /// Returns true if the access has changed.
+    fn set_anonymous(
+        &self,
+        rules: &mut AccessRules,
+        role: Option<Role>,
+        grants: Arc<[Grant]>,
+    ) -> Result<bool, Rejection> {
+        let is_admin = |token: &Arc<Token>| token.grants.contains(&Grant::Admin) && !token.is_expired_at(self.wall_ms);
+        if role < rules.anonymous && !rules.tokens().any(is_admin) {
+            return Err(Rejection::invalid_field("role", InvalidFieldReason::NoAdminToken));
+        }
+        let changed = (role, &grants) != (rules.anonymous, &rules.anonymous_grants);
+        rules.is_opened = role == Some(Role::Admin) && self.state.format.number >= Format::FIFTH;
+        (rules.anonymous, rules.anonymous_grants) = (role, grants);
+        Ok(changed)
+    }
+
+    fn note_access_change(&mut self, change: &AccessChange, after: &AccessRules) {
         let (kind, name) = match change {
             AccessChange::CreateToken(token) => (TimelineKind::TokenCreated, &token.name),
             AccessChange::RevokeToken(name) | AccessChange::CutOffToken(name) => (TimelineKind::TokenRevoked, name),
             AccessChange::ExpireToken(name) => (TimelineKind::TokenExpired, name),
-            AccessChange::SetAnonymous(role) => return self.note_anonymous_access(self.state.access.anonymous, *role),
+            AccessChange::SetAnonymous(_) | AccessChange::SetAnonymousGrants(_) => {
+                return self.note_anonymous_access(after);
+            }
         };
         self.note_cluster(kind, name.as_str(), Text::new());
     }

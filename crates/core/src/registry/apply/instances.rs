@@ -105,7 +105,7 @@ impl Applier<'_> {
         let echoed = before.filter(|it| (it.spec.weight, it.spec.incarnation) == (spec.weight, spec.incarnation));
         let kept_weight = echoed.and_then(|it| it.marks.owner_weight);
         let marks = Marks {
-            drained: self.state.drains.contains(&key),
+            drained: self.state.has_drain_for(spec),
             owner_weight: operator_weight.map(|_| kept_weight.unwrap_or(spec.weight)),
             ..Marks::default()
         };

@@ -7,8 +7,8 @@ use super::{Applier, Registry};
 use crate::{
     model::{InstanceKey, InstanceSpec, Member, NodeId, Revision, Role, RuleSpec, Status, Text},
     registry::{
-        Format, KeyChange, MemberAnnouncement, Moment, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, Settings,
-        TimelineChange, TimelineEntry, TimelineKind, TimelineSubject,
+        AccessRules, Format, KeyChange, MemberAnnouncement, Moment, Outcome, RemoveReason, ServiceEvent,
+        ServiceEventKind, Settings, TimelineChange, TimelineEntry, TimelineKind, TimelineSubject,
     },
 };
 
@@ -155,14 +155,19 @@ impl Applier<'_> {
         }
     }
 
-    pub(super) fn note_anonymous_access(&mut self, before: Option<Role>, after: Option<Role>) {
-        let name = |role| match role {
-            None => "none",
-            Some(Role::Read) => "read",
-            Some(Role::Write) => "write",
-            Some(Role::Admin) => "admin",
+    pub(super) fn note_anonymous_access(&mut self, after: &AccessRules) {
+        let name = |rules: &AccessRules| match (rules.anonymous, &*rules.anonymous_grants) {
+            (None, []) => "none".to_owned(),
+            (None, grants) => Vec::from_iter(grants.iter().map(ToString::to_string)).join(" and "),
+            (Some(Role::Read), _) => "read".into(),
+            (Some(Role::Write), _) => "write".into(),
+            (Some(Role::Admin), _) => "admin".into(),
         };
-        let detail = join([transition("anonymous access", name(before), name(after))]);
+        let detail = join([transition(
+            "anonymous access",
+            name(&self.state.access).as_str(),
+            name(after).as_str(),
+        )]);
         self.note_cluster(TimelineKind::SettingsChanged, "", detail);
     }
 

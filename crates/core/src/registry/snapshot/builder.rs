@@ -4,7 +4,9 @@ use std::{mem, sync::Arc, time::Duration};
 
 use super::{InvalidSnapshot, SnapshotItem};
 use crate::{
-    model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, StoredKey, Ttl, limits::TTL_MAX_MS},
+    model::{
+        Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Process, Revision, StoredKey, Ttl, limits::TTL_MAX_MS,
+    },
     registry::{
         AccessItem, CachedOutcome, DedupEntry, KeyChange, State,
         drains::{DRAIN_RETENTION, REMEMBERED_DRAINS_MAX},
@@ -102,7 +104,11 @@ impl StateBuilder {
                 incarnation,
                 expires_at,
             } => self.add_tombstone(key, incarnation, expires_at),
-            SnapshotItem::Drain { key, expires_at } => self.add_drain(key, expires_at),
+            SnapshotItem::Drain {
+                key,
+                process,
+                expires_at,
+            } => self.add_drain(key, process, expires_at),
             SnapshotItem::Key(stored) => self.add_key(stored),
             SnapshotItem::ServiceEvent(event) => self.add_service_event(&event),
             SnapshotItem::KeyVersion(version) => self.add_key_version(version),
@@ -253,14 +259,14 @@ impl StateBuilder {
         Ok(())
     }
 
-    fn add_drain(&mut self, key: InstanceKey, expires_at: LeaseTime) -> ValidationResult {
+    fn add_drain(&mut self, key: InstanceKey, process: Option<Process>, expires_at: LeaseTime) -> ValidationResult {
         let in_order = self.last_drain_key.as_ref().is_none_or(|last| *last < key);
         ensure!(in_order, "drain of {key} is out of order");
         let is_removed = self.state.instance(&key).is_none();
         ensure!(is_removed, "{key} has both a record and a remembered drain");
         let in_range = expires_at <= self.state.clock.after(DRAIN_RETENTION);
         ensure!(in_range, "drain of {key} expires too far in the future");
-        self.state.drains.insert(&key, (), Some(expires_at));
+        self.state.drains.insert(&key, process, Some(expires_at));
         let fits = self.state.drains.remembered_count() <= REMEMBERED_DRAINS_MAX;
         ensure!(fits, "more than {REMEMBERED_DRAINS_MAX} remembered drains");
         self.last_drain_key = Some(key);

@@ -202,6 +202,7 @@ fn inconsistent_snapshot_items_are_rejected() {
     };
     let drain = |name: &str, expires_at: u64| SnapshotItem::Drain {
         key: key(name),
+        process: None,
         expires_at: LeaseTime(expires_at),
     };
     let day = 24 * 60 * 60 * 1_000_000_000_u64;

@@ -1,10 +1,14 @@
 //! The writes of the golden log that need format 5.
 
 use super::fourth_format::{put, write_keys};
-use crate::wire::{
-    command::WriteRequest,
-    internal::{self, key_write::Write},
-    v1,
+use crate::{
+    model::{Grant, Role},
+    wire::{
+        access::grant_to_proto,
+        command::WriteRequest,
+        internal::{self, key_write::Write},
+        v1,
+    },
 };
 
 pub(super) fn writes() -> Vec<WriteRequest> {
@@ -21,7 +25,7 @@ pub(super) fn writes() -> Vec<WriteRequest> {
         }),
         WriteRequest::SetAnonymousAccess(v1::SetAnonymousAccessRequest {
             role: v1::grant::Role::Admin.into(),
-            request_id: String::new(),
+            ..Default::default()
         }),
         // The first key exists, the second was deleted, and the third has no versions.
         erase("app/c"),
@@ -31,7 +35,57 @@ pub(super) fn writes() -> Vec<WriteRequest> {
         write_keys([put(("app/lock", "edited", 0))]),
     ];
     writes.extend(traffic());
+    writes.extend(drained_provider());
     writes
+}
+
+/// Replaces the role from [`writes`], so it needs a later entry.
+pub(super) fn anonymous_grants() -> WriteRequest {
+    WriteRequest::SetAnonymousAccess(v1::SetAnonymousAccessRequest {
+        role: v1::grant::Role::None.into(),
+        grants: Grant::for_everything(Role::Read).iter().map(grant_to_proto).collect(),
+        ..Default::default()
+    })
+}
+
+/// Returns writes that leave the remembered drain of a Dubbo application, and a successor that inherits it.
+fn drained_provider() -> Vec<WriteRequest> {
+    let key = |id: &str| {
+        Some(v1::InstanceKey {
+            service: "provider".into(),
+            ..key(id)
+        })
+    };
+    let register = |id: &str| {
+        let port = v1::Port {
+            number: 20880,
+            ..Default::default()
+        };
+        let instance = v1::Instance {
+            key: key(id),
+            address: "10.0.8.2".into(),
+            ports: vec![port],
+            metadata: [("dubbo.endpoints".into(), r#"[{"port":50051}]"#.into())].into(),
+            ..Default::default()
+        };
+        WriteRequest::Register(v1::RegisterRequest {
+            instance: Some(instance),
+            hold: Some(v1::register_request::Hold::Permanent(true)),
+            ..Default::default()
+        })
+    };
+    vec![
+        register("a"),
+        WriteRequest::Drain(v1::DrainRequest {
+            key: key("a"),
+            ..Default::default()
+        }),
+        WriteRequest::Deregister(v1::DeregisterRequest {
+            key: key("a"),
+            ..Default::default()
+        }),
+        register("b"),
+    ]
 }
 
 fn key(id: &str) -> v1::InstanceKey {

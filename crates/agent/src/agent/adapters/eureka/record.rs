@@ -21,6 +21,7 @@ use crate::{
     },
     model::{
         HTTPS, Instance, InstanceKey, InstanceSpec, Namespace, Port, Status, VERSION_KEY, ZONE_KEY,
+        annotations::SPELLING,
         limits::{LABEL_MAX_BYTES, METADATA_ENTRIES_MAX, METADATA_KEY_MAX_BYTES, METADATA_VALUE_MAX_BYTES},
     },
     wire::{
@@ -89,6 +90,12 @@ pub(super) fn to_record(namespace: &Namespace, info: &InstanceInfo) -> Result<v1
         status: status_to_proto(record_status(info.status)).into(),
         ..Default::default()
     };
+    // Spring's client sends the name with its own capitals only as the VIP.
+    let service = key.service.as_str();
+    let spelling = (info.texts.get(VIP)).filter(|vip| *vip != service && vip.eq_ignore_ascii_case(service));
+    record
+        .annotations
+        .extend(spelling.map(|vip| (SPELLING.into(), vip.clone())));
     let mut rest = info.clone();
     let recordable = rest.metadata.extract_if(.., |key, value| {
         is_recordable(key, METADATA_KEY_MAX_BYTES) && is_recordable(value, METADATA_VALUE_MAX_BYTES)

@@ -2,10 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
-use super::records::{DATABASE_ANNOTATION, Key, Records, database_of};
+use super::{
+    records::{DATABASE_ANNOTATION, Key, Records, database_of},
+    state::ConnectionState,
+};
 use crate::{
     agent::{
         error::{Error, Result},
@@ -25,6 +29,7 @@ pub(super) fn own_lease(ttl: Ttl) -> Lease {
 
 pub(super) struct Draft<'a> {
     pub(super) context: &'a Context,
+    pub(super) peer: IpAddr,
     pub(super) records: Records,
     /// The instances that are added, changed or removed. The other changes only concern expiry.
     pub(super) edited: BTreeSet<InstanceKey>,
@@ -43,9 +48,10 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(context: &'a Context, records: Records, last_written: (String, Vec<String>)) -> Self {
+    pub(super) fn new(connection: &'a ConnectionState, records: Records) -> Self {
         Self {
-            context,
+            context: &connection.context,
+            peer: connection.peer,
             records,
             edited: BTreeSet::new(),
             overdue: BTreeSet::new(),
@@ -53,7 +59,7 @@ impl<'a> Draft<'a> {
             new_leases: Vec::new(),
             partial_objects: BTreeMap::new(),
             announced: Vec::new(),
-            last_written,
+            last_written: connection.last_written.clone(),
         }
     }
 

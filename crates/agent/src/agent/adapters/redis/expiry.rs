@@ -10,6 +10,7 @@ use roster_api::time::duration_from_proto;
 
 use super::{
     draft::{Draft, Lease, own_lease},
+    own_host::is_tied,
     records::{Key, database_of},
 };
 use crate::{
@@ -86,6 +87,9 @@ impl Draft<'_> {
             }
             return Ok(());
         }
+        if key.mount.expire() == Expire::Host {
+            records = self.renew_own_fields(records, ttl)?;
+        }
         let mut lease = None;
         for record in records {
             let spec = match key.mount.adapter() {
@@ -150,7 +154,14 @@ impl Draft<'_> {
 
     /// Returns the time until the key expires, or `None` if it has no TTL.
     pub(super) async fn time_to_live(&self, key: Key<'_>) -> Result<Option<Duration>> {
-        let Some((lease_id, ttl)) = self.lease_of(key) else {
+        let of_a_host = || {
+            self.records
+                .in_key(key)
+                .iter()
+                .find(|it| it.is_serving() && is_tied(it) && database_of(it).is_some())?
+                .lease
+        };
+        let Some((lease_id, ttl)) = self.lease_of(key).or_else(of_a_host) else {
             return Ok(None);
         };
         if own_lease(ttl) == Some((lease_id, ttl)) || self.grants.contains_key(&lease_id) {

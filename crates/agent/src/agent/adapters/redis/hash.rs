@@ -84,12 +84,13 @@ impl Draft<'_> {
         let (mut added, key_lease) = (0, self.lease_of(key));
         for [field, value] in pairs {
             let path = path_of(key, field);
-            let spec = key
+            let mut spec = key
                 .mount
                 .parse_record(&path, value.as_bytes())
                 .map_err(Error::Invalid)?;
             let lease = match (key.mount.expire(), self.records.get(&spec.key).and_then(|it| it.lease)) {
                 (Expire::Key, _) => self.shorter_lease(&spec, key_lease),
+                (Expire::Host, _) => self.tie(key, &mut spec, key_lease),
                 (Expire::Field, Some((_, ttl))) => own_lease(ttl),
                 (Expire::Field, None) => own_lease(Ttl::from_ms(FIELD_TTL_DEFAULT_MS).expect("the default is valid")),
             };

@@ -10,6 +10,7 @@ mod expiry;
 mod glob;
 mod hash;
 mod keys;
+mod own_host;
 mod pubsub;
 mod records;
 mod relay;
@@ -24,7 +25,6 @@ mod transaction;
 
 use std::{
     io,
-    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicI64, Ordering},
@@ -54,7 +54,7 @@ const VERSION: &str = "7.0.0";
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, relay: Arc<Relay>) -> io::Result<()> {
     static NEXT_ID: AtomicI64 = AtomicI64::new(1);
-    let mut state = ConnectionState::new(NEXT_ID.fetch_add(1, Ordering::Relaxed), context, relay);
+    let mut state = ConnectionState::new(NEXT_ID.fetch_add(1, Ordering::Relaxed), connection.peer, context, relay);
     // A connection makes way for new ones until it has the token that it needs.
     let mut eviction_guard = connection
         .eviction_guard
@@ -66,7 +66,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, rel
                 Ok(request) if request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"quit")) => {
                     (Reply::OK, Some(Ok(())))
                 }
-                Ok(request) => (state.respond(connection.peer, request).await, None),
+                Ok(request) => (state.respond(request).await, None),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     (Reply::Error(format!("ERR Protocol error: {error}")), Some(Err(error)))
                 }
@@ -88,7 +88,7 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, rel
 }
 
 impl ConnectionState {
-    async fn respond(&mut self, peer: IpAddr, request: Vec<Vec<u8>>) -> Reply {
+    async fn respond(&mut self, request: Vec<Vec<u8>>) -> Reply {
         if !self.access.has_token() {
             self.access = Access::anonymous(&self.context.config.policy);
         }
@@ -96,7 +96,7 @@ impl ConnectionState {
         let name = command.as_ref().map(|it| it.name.clone()).unwrap_or_default();
         let result = self.dispatch(&name, command).await;
         result.unwrap_or_else(|error| {
-            audit(Protocol::Redis, peer, &self.access, name, &error);
+            audit(Protocol::Redis, self.peer, &self.access, name, &error);
             error.into()
         })
     }
@@ -144,7 +144,7 @@ impl ConnectionState {
             ("command", _) => Reply::Array(Vec::new()),
             ("info", _) => self.info().into(),
             ("reset", []) => {
-                *self = Self::new(self.id, Arc::clone(&self.context), Arc::clone(&self.relay));
+                *self = Self::new(self.id, self.peer, Arc::clone(&self.context), Arc::clone(&self.relay));
                 Reply::Status("RESET")
             }
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {

@@ -1,12 +1,13 @@
 //! The state of one Redis connection.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use super::{arguments::Command, pubsub::Subscriptions, relay::Relay, resp::Version};
 use crate::agent::{backend::Access, shared::context::Context};
 
 pub(super) struct ConnectionState {
     pub(super) id: i64,
+    pub(super) peer: IpAddr,
     /// Empty until CLIENT SETNAME.
     pub(super) name: String,
     pub(super) context: Arc<Context>,
@@ -30,9 +31,10 @@ pub(super) struct Queue {
 }
 
 impl ConnectionState {
-    pub(super) fn new(id: i64, context: Arc<Context>, relay: Arc<Relay>) -> Self {
+    pub(super) fn new(id: i64, peer: IpAddr, context: Arc<Context>, relay: Arc<Relay>) -> Self {
         Self {
             id,
+            peer,
             name: String::new(),
             access: Access::anonymous(&context.config.policy),
             context,

@@ -58,7 +58,7 @@ impl ConnectionState {
                 database: state.database.to_string(),
                 changes: Default::default(),
             };
-            let mut draft = Draft::new(&state.context, records, state.last_written.clone());
+            let mut draft = Draft::new(state, records);
             let (mut replies, mut limit) = (Vec::new(), SizeLimit::default());
             for command in commands {
                 let mut reply = draft.run(&command.name, &command.arguments()).await?;

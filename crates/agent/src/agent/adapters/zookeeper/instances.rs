@@ -12,10 +12,10 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{Access, Backend, STORED_NODE_ANNOTATION, Snapshot},
+        backend::{Access, Backend, Snapshot},
         error::{Error, Result},
     },
-    model::{Grant, Instance, InstanceSpec, LeaseId, LeaseMode, Role, ServicePattern},
+    model::{Grant, Instance, InstanceSpec, LeaseId, LeaseMode, Role, ServicePattern, annotations::STORED_NODE},
     mount::{Mount, annotate, etcd::lease_from_etcd},
     throttle::Throttle,
 };
@@ -160,7 +160,7 @@ impl MountedNode<'_> {
             record
                 .spec
                 .annotations
-                .get(STORED_NODE_ANNOTATION)
+                .get(STORED_NODE)
                 .is_none_or(|path| path != self.path)
         })
     }
@@ -174,7 +174,7 @@ impl MountedNode<'_> {
             if let Some(node) = node
                 && let Ok(mut spec) = self.parse(Some(&node.data))
             {
-                annotate(&mut spec, STORED_NODE_ANNOTATION, self.path);
+                annotate(&mut spec, STORED_NODE, self.path);
                 outdated.retain(|record| *record.key() != spec.key);
                 self.backend
                     .put(self.access, &snapshot, &spec, lease_mode(lease_from_etcd(node.lease)))

@@ -98,9 +98,8 @@ impl Import<'_> {
             return false;
         };
         changes.iter().for_each(|change| copy_back.observe_change(&change.key));
-        changes
-            .iter()
-            .any(|change| self.copier.target.mounts.is_mounted_key(&change.key))
+        let mounts = &self.copier.target.mounts;
+        (changes.iter()).any(|change| mounts.is_mounted_key(&change.key) || mounts.shared_mount(&change.key).is_some())
     }
 
     /// Returns true if the instances should be compared again.
@@ -158,8 +157,7 @@ impl Import<'_> {
     pub(super) async fn stop_following(&mut self, signal: Signal) -> Result<(), Failure> {
         if self.copy_back.is_some() && signal == Signal::TERM {
             let snapshot = self.snapshot().await?;
-            let is_instance =
-                |key: &Change| key.lease().is_some() && self.copier.target.mounts.is_mounted_key(&key.key);
+            let is_instance = |key: &Change| key.lease().is_some() && key.is_instance_in(&self.copier.target.mounts);
             let is_up = |instance: &v1::Instance| instance.status() != v1::instance::Status::Down;
             if snapshot.instances.iter().any(is_up) || snapshot.keys.iter().any(is_instance) {
                 let note = "programs are still registered at the source, so SIGTERM leaves the copies there";

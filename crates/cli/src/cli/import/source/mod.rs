@@ -28,6 +28,7 @@ use self::{
 use crate::{
     cli::failure::Failure,
     model::StoredKey,
+    mount::Mounts,
     wire::{
         etcd::{GapRange, KeyAttributes, KeyOrigin},
         v1,
@@ -129,6 +130,12 @@ pub(super) struct Change {
 }
 
 impl Change {
+    /// Returns true if the key stands for an instance in Roster.
+    pub(super) fn is_instance_in(&self, mounts: &Mounts) -> bool {
+        let registers = |it: &Content| mounts.is_shared_registration(&self.key, &it.value, it.lease);
+        mounts.is_mounted_key(&self.key) || self.content.as_ref().is_some_and(registers)
+    }
+
     pub(super) fn size_bytes(&self) -> usize {
         StoredKey::size_of(&self.key, self.content.as_ref().map_or(0, |it| it.value.len()))
     }
