@@ -15,7 +15,7 @@ mod sync;
 
 use std::{env, ffi::OsString, io, process::ExitCode};
 
-use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand, parser::ValueSource};
 use clap_complete::Shell;
 pub use roster_cli::cli::bench;
 use roster_cli::cli::{
@@ -51,7 +51,8 @@ Exit codes:
   3  cluster unavailable: no leader, quorum or connection
   4  outcome unknown: the write may have been applied
   5  lock not acquired in time (lock)
-  6  lock or leadership lost (lock, elect)"
+  6  lock or leadership lost (lock, elect)
+  7  the cluster differs from the files (apply --dry-run)"
 )]
 pub struct Arguments {
     #[command(flatten)]
@@ -85,6 +86,9 @@ enum Command {
     Cert(cert::CertArgs),
     #[command(flatten)]
     Diagnostic(DiagnosticCommand),
+    /// Prints the version of this program
+    #[command(after_help = "Examples:\n  roster version")]
+    Version,
     /// Generates a shell completion script
     #[command(after_help = "\
 Examples:
@@ -135,7 +139,10 @@ pub fn run(words: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::Error> {
     let mut command = spellings::apply(Arguments::command());
     let mut matches = command.try_get_matches_from_mut(words)?;
-    Arguments::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+    let is_inherited = matches.value_source("namespace") == Some(ValueSource::EnvVariable);
+    let mut arguments = Arguments::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))?;
+    arguments.global.has_inherited_namespace = is_inherited;
+    Ok(arguments)
 }
 
 fn execute(Arguments { mut global, command }: Arguments) -> ExitCode {
@@ -179,7 +186,7 @@ impl Command {
         match self {
             #[cfg(feature = "server")]
             Self::Server(_) | Self::Dev(_) | Self::Init(_) | Self::Cert(_) => false,
-            Self::Completion { .. } => false,
+            Self::Version | Self::Completion { .. } => false,
             _ => true,
         }
     }
@@ -201,6 +208,9 @@ impl Command {
             Self::Dev(options) => server::run_dev(&options, &mut session.output),
             Self::Agent(args) => block_on(args.run(session)),
             Self::Sync(command) => command.run(session),
+            Self::Version => session
+                .output
+                .print_line(Arguments::command().render_version().trim_end()),
             Self::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Arguments::command(), "roster", &mut script);

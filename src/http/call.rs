@@ -134,6 +134,7 @@ impl Call {
             scope: Some(scope),
             serving: query.flag(params::SERVING)?,
             matches,
+            only_readable: query.flag(params::ONLY_READABLE)?,
         };
         Ok(Some(match query.get(params::DC) {
             Some(name) => selector.in_datacenter(name),

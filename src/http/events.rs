@@ -65,6 +65,7 @@ pub(super) async fn watch_services(call: Call) -> Result<Response> {
         all_namespaces: call.query.flag(params::ALL_NAMESPACES)?,
         progress_interval: call.query.duration(params::PROGRESS_INTERVAL)?,
         max_age: call.query.duration(params::MAX_AGE)?,
+        only_readable: call.query.flag(params::ONLY_READABLE)?,
     };
     respond(&call, &[request], to_event).await
 }

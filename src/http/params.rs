@@ -44,6 +44,7 @@ macro_rules! params {
 params! {
     NAMESPACE = "namespace", Text, "The namespace. The default is `default`.";
     ALL_NAMESPACES = "all-namespaces", Flag, "Include all namespaces.";
+    ONLY_READABLE = "only-readable", Flag, "List the services that the token may read, instead of failing.";
     STALE = "stale", Flag, "Read the node's local state, which may be stale. Works without a quorum.";
     MAX_AGE = "max-age", Duration,
         "Fail if the state may be older than this. Requires `stale`, except on streams, where 0s means no limit.";

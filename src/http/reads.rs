@@ -14,6 +14,7 @@ pub(super) async fn list_namespaces(call: Call) -> Result<Response> {
         read: call.read_options()?,
         page_size: call.page_size()?,
         page_token: call.query.text(params::PAGE_TOKEN),
+        only_readable: call.query.flag(params::ONLY_READABLE)?,
     };
     call.respond(&request).await
 }
@@ -25,6 +26,7 @@ pub(super) async fn list_services(call: Call) -> Result<Response> {
         read: call.read_options()?,
         page_size: call.page_size()?,
         page_token: call.query.text(params::PAGE_TOKEN),
+        only_readable: call.query.flag(params::ONLY_READABLE)?,
     };
     call.respond(&request).await
 }

@@ -66,8 +66,8 @@ macro_rules! action {
 #[rustfmt::skip] // a table is easier to read with few lines per row
 pub(super) static ROUTES: [Route; 36] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
-        action!("Registry/ListServices", reads::list_services, [NAMESPACES, READ, PAGE]))
-        .with_stream(action!("Registry/WatchServices", events::watch_services, [NAMESPACES, STREAM])),
+        action!("Registry/ListServices", reads::list_services, [&[ONLY_READABLE], NAMESPACES, READ, PAGE]))
+        .with_stream(action!("Registry/WatchServices", events::watch_services, [&[ONLY_READABLE], NAMESPACES, STREAM])),
     route(Method::GET, "/v1/services/{service}", "listServiceInstances", "List the instances of a service",
         action!("Registry/List", reads::list_instances, [NAMESPACES, FILTERS, READ, PAGE]))
         .with_stream(action!("Registry/Watch", events::watch_instances, [NAMESPACES, FILTERS, STREAM, &[AFTER]])),
@@ -95,15 +95,15 @@ pub(super) static ROUTES: [Route; 36] = [
     route(Method::GET, "/v1/drains", "listDrains", "List the drains, including those of removed instances",
         action!("Registry/ListDrains", drains::list, [NAMESPACES, &[DRAINED_SERVICE], READ, PAGE])),
     route(Method::GET, "/v1/instances", "listInstances", "List the instances of several or all services",
-        action!("Registry/List", reads::list_instances, [SERVICES, NAMESPACES, FILTERS, READ, PAGE]))
+        action!("Registry/List", reads::list_instances, [SERVICES, NAMESPACES, &[ONLY_READABLE], FILTERS, READ, PAGE]))
         .with_stream(action!("Registry/Watch", events::watch_instances,
-            [SERVICES, NAMESPACES, FILTERS, STREAM, &[AFTER]])),
+            [SERVICES, NAMESPACES, FILTERS, STREAM, &[AFTER, ONLY_READABLE]])),
     route(Method::POST, WATCHES_PATH, "watchMany", "Run several watches on one stream of server-sent events",
         action!("Registry/WatchMany", events::watch_many, []))
         .with_stream(action!("Registry/WatchMany", events::watch_many, []))
         .with_body("WatchManyRequests"),
     route(Method::GET, "/v1/namespaces", "listNamespaces", "List the namespaces",
-        action!("Registry/ListNamespaces", reads::list_namespaces, [READ, PAGE])),
+        action!("Registry/ListNamespaces", reads::list_namespaces, [&[ONLY_READABLE], READ, PAGE])),
     route(Method::GET, "/v1/changes", "listChanges", "List the recent changes of a service or an instance",
         action!("Registry/ExplainInstance", reads::changes, [&[NAMESPACE, CHANGED_SERVICE, CHANGED_ID, LIMIT]])),
     route(Method::GET, "/v1/timeline", "listTimeline", "List the changes of services, keys and the cluster",
@@ -114,7 +114,7 @@ pub(super) static ROUTES: [Route; 36] = [
     route(Method::GET, "/v1/watchers/{service}", "listWatchers", "List the watchers of a service",
         action!("History/ListWatchers", history::list_watchers, [&[NAMESPACE]])),
     route(Method::GET, "/v1/lost", "listLostServices", "List the services whose last instance has expired or failed",
-        action!("History/ListLostServices", history::list_lost, [NAMESPACES, READ, PAGE])),
+        action!("History/ListLostServices", history::list_lost, [&[ONLY_READABLE], NAMESPACES, READ, PAGE])),
     route(Method::DELETE, "/v1/lost/{service}", "dismissLostService", "Stop reporting a service as lost",
         action!("History/DismissLostService", history::dismiss, [&[NAMESPACE]])),
     route(Method::GET, "/v1/leases", "listLeases", "List the leases",

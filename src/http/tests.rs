@@ -18,10 +18,11 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
 /// The unary RPCs that have no REST endpoint.
-const ONLY_AT_GRPC_PATH: [&str; 21] = [
+const ONLY_AT_GRPC_PATH: [&str; 22] = [
     "Cluster/ConfirmSnapshot",
     "Auth/CreateToken", // for operators, who have `roster auth`
     "Auth/ListTokens",
+    "Auth/UpdateToken",
     "Auth/RevokeToken",
     "Auth/SetAnonymousAccess",
     "Auth/GetAuthStatus",

@@ -15,6 +15,10 @@ use crate::{
     wire::{FieldErrors, Path, time::duration_to_proto, v1},
 };
 
+/// A request extension that keeps a request from being forwarded, for example because another node has forwarded it.
+#[derive(Clone)]
+pub(super) struct ServeLocally;
+
 /// The size limit for requests to the services that don't require a token. Such requests contain only a name or a
 /// password.
 pub(super) const PUBLIC_REQUEST_MAX_BYTES: usize = 4 << 10;

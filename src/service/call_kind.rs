@@ -61,6 +61,7 @@ const METHODS: &[Method] = &[
     method("/roster.v1.History/ListTimeline", Read, Unary),
     method("/roster.v1.Auth/CreateToken", Change, Unary),
     method("/roster.v1.Auth/ListTokens", Change, Unary).reading_registry(),
+    method("/roster.v1.Auth/UpdateToken", Change, Unary),
     method("/roster.v1.Auth/RevokeToken", Change, Unary),
     method("/roster.v1.Auth/SetAnonymousAccess", Change, Unary),
     method("/roster.v1.Auth/GetAuthStatus", Status, Unary).reading_registry(),
@@ -328,7 +329,7 @@ mod tests {
                        DeltaAggregatedResources Deregister DismissLostService Drain EraseKeyVersions \
                        LeaseRevoke ListTokens \
                        PromoteMembers RemoveMember Resign RevokeLease RevokeToken SaveSnapshot SetAnonymousAccess \
-                       SetRule TransferLeadership Undrain Unlock Update";
+                       SetRule TransferLeadership Undrain Unlock Update UpdateToken";
         assert_eq!(names(|method| method.kind == Change), changes);
         assert_eq!(names(|method| method.access == Access::Login), "Authenticate");
     }

@@ -371,6 +371,7 @@ impl RegistryService for NodeService {
                 ..Default::default()
             }],
             next_page_token: String::new(),
+            restricted: false,
         }))
     }
 
@@ -387,6 +388,7 @@ impl RegistryService for NodeService {
                 instances: 2,
             }],
             next_page_token: String::new(),
+            restricted: false,
         }))
     }
 

@@ -114,20 +114,20 @@ def refusal_links_to_what_is_allowed(harness):
     server, refusal = cluster["n1"], "The token team may not read this page"
     with new_page(harness, requests_may_fail=True, bypass_csp=True) as page:
         open_with_token(page, server, "/services", cluster.create_token("team", *GRANTS))
+        expect(rows(page)).to_have_text([re.compile(name) for name in ("pay-api", "web", "search")])
+        expect(page.locator("main")).to_contain_text("Only the services that you may read are listed")
         for route, link, row in (
-            ("/services", "prod/web", "a"),
             ("/leases", "staging/*", "search"),
             ("/keys", "config/*", "colour"),
             ("/keys/secret/password", "prod/web", "a"),
         ):
-            visit(page, server, route, "may read a part of this cluster" if route == "/services" else refusal)
+            visit(page, server, route, refusal)
             expect(page.locator(".warning")).to_have_count(0)
             page.get_by_role("link", name=link).click()
             expect(rows(page)).to_have_text([row])
         visit(page, server, "/services/prod/db", refusal)
-        page.get_by_label("Complete the name prod/pay-*").fill("api")
-        page.keyboard.press("Enter")
-        expect(page.locator("h1")).to_have_text("pay-api")
+        page.get_by_role("link", name="prod/pay-*").click()
+        expect(rows(page)).to_have_text([re.compile(name) for name in ("pay-api", "web")])
         visit(page, server, "/services/prod/web/a", "read everything attached to this lease")
         visit(page, server, "/cluster", "Reachable voters")
         expect(page.locator(".warning")).to_have_count(0)

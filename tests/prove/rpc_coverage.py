@@ -586,6 +586,12 @@ def _test_set_anonymous_access(node):
     expect_error(lambda: set_role(pb.Grant.READ), "INVALID_ARGUMENT", "INVALID_FIELD", outcome="not_applied")
 
 
+@rpc_test("Auth/UpdateToken")
+def _test_update_token(node):
+    request = pb.UpdateTokenRequest(name="rpc-a", grants=[pb.Grant(role=pb.Grant.READ, services="updated")])
+    assert_equal([check_header(node.auth.UpdateToken(request)).changed for _ in range(2)], [True, False], "changed")
+
+
 @rpc_test("Auth/RevokeToken")
 def _test_revoke_token(node):
     responses = [node.auth.RevokeToken(pb.RevokeTokenRequest(name=name)) for name in ("rpc-a", "rpc-b", "rpc-b")]

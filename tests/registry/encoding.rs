@@ -581,15 +581,15 @@ proptest! {
             instances: records.iter().map(|record| instance::encoded(record)).collect(),
             next_page_token: token.clone(),
             datacenter: "west".into(),
-            position: position.as_ref().map(|position| position.encode_to_vec().into()).unwrap_or_default(),
-        };
+            position: position.as_ref().map(|position| position.encode_to_vec().into()).unwrap_or_default(), restricted: false,
+};
         let message = v1::ListResponse {
             header: header.clone(),
             instances: records.iter().map(|record| instance::instance_to_proto(record)).collect(),
             next_page_token: token,
             datacenter: "west".into(),
-            position: position.clone(),
-        };
+            position: position.clone(), restricted: false,
+};
         prop_assert_eq!(raw_response.encode_to_vec(), message.encode_to_vec());
         let change = |record: &Arc<Instance>| v1::Change {
             kind: 1,

@@ -221,6 +221,7 @@ const REQUESTS: &[(&str, Permission, &str)] = &[
     ("History/ListTimeline", Permission::ReadService, r#"{"namespace": "default", "service": "web"}"#),
     ("Auth/CreateToken", Permission::Admin, r#"{"name": "new"}"#),
     ("Auth/ListTokens", Permission::Admin, "{}"),
+    ("Auth/UpdateToken", Permission::Admin, r#"{"name": "new"}"#),
     ("Auth/RevokeToken", Permission::Admin, r#"{"name": "new"}"#),
     ("Auth/SetAnonymousAccess", Permission::Admin, r#"{"role": "NONE"}"#),
     ("Auth/GetAuthStatus", Permission::Admin, "{}"),

@@ -380,6 +380,52 @@ impl ::prost::Name for RevokeTokenResponse {
         "/roster.v1.RevokeTokenResponse".into()
     }
 }
+/// A request to replace the grants of a token.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateTokenRequest {
+    /// The name of the token. Required.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The new grants, as in CreateTokenRequest.
+    #[prost(message, repeated, tag = "2")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
+    /// If not empty, the grants that the token must have, as ListTokens returns them.
+    #[prost(message, repeated, tag = "3")]
+    pub expected_grants: ::prost::alloc::vec::Vec<Grant>,
+    /// The idempotency key. See `request_id` in RegisterRequest.
+    #[prost(string, tag = "4")]
+    pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for UpdateTokenRequest {
+    const NAME: &'static str = "UpdateTokenRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.UpdateTokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.UpdateTokenRequest".into()
+    }
+}
+/// The response to an UpdateTokenRequest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateTokenResponse {
+    /// The response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// False if the token already had these grants.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+impl ::prost::Name for UpdateTokenResponse {
+    const NAME: &'static str = "UpdateTokenResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.UpdateTokenResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.UpdateTokenResponse".into()
+    }
+}
 /// A request to change what callers without a token may do.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetAnonymousAccessRequest {
@@ -2139,6 +2185,9 @@ pub struct ListLostServicesRequest {
     /// The `next_page_token` of the previous page. Each page is a read of its own.
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
+    /// Allows a result with only the services that the caller may read, as in Selector.
+    #[prost(bool, tag = "6")]
+    pub only_readable: bool,
 }
 impl ::prost::Name for ListLostServicesRequest {
     const NAME: &'static str = "ListLostServicesRequest";
@@ -2185,6 +2234,9 @@ pub struct ListLostServicesResponse {
     /// The token for the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// True if `only_readable` has limited the result to some services.
+    #[prost(bool, tag = "4")]
+    pub restricted: bool,
 }
 impl ::prost::Name for ListLostServicesResponse {
     const NAME: &'static str = "ListLostServicesResponse";
@@ -2927,6 +2979,11 @@ pub struct Selector {
     /// Up to 32 conditions. An instance must satisfy all of them.
     #[prost(message, repeated, tag = "7")]
     pub matches: ::prost::alloc::vec::Vec<Match>,
+    /// If true, a caller that may only read some of the selected services gets those, instead of NOT_ALLOWED. That error
+    /// remains for a service in `services`, and for a namespace other than "default" in which the caller may read nothing.
+    /// All pages of such a list must come from one node, and a watch starts with a snapshot even if it has `after`.
+    #[prost(bool, tag = "8")]
+    pub only_readable: bool,
     /// The services to select from. Exactly one field must be set.
     #[prost(oneof = "selector::Scope", tags = "3, 4, 5")]
     pub scope: ::core::option::Option<selector::Scope>,
@@ -3140,6 +3197,9 @@ pub struct ListResponse {
     /// the header, then belong to that datacenter.
     #[prost(string, tag = "5")]
     pub datacenter: ::prost::alloc::string::String,
+    /// True if `only_readable` has limited the result to some services.
+    #[prost(bool, tag = "6")]
+    pub restricted: bool,
 }
 impl ::prost::Name for ListResponse {
     const NAME: &'static str = "ListResponse";
@@ -3169,6 +3229,9 @@ pub struct ListServicesRequest {
     /// The page token, as in ListRequest.
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
+    /// Allows a result with only the services that the caller may read, as in Selector.
+    #[prost(bool, tag = "6")]
+    pub only_readable: bool,
 }
 impl ::prost::Name for ListServicesRequest {
     const NAME: &'static str = "ListServicesRequest";
@@ -3240,6 +3303,9 @@ pub struct ListServicesResponse {
     /// The token for the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// True if `only_readable` has limited the result to some services.
+    #[prost(bool, tag = "4")]
+    pub restricted: bool,
 }
 impl ::prost::Name for ListServicesResponse {
     const NAME: &'static str = "ListServicesResponse";
@@ -3263,6 +3329,9 @@ pub struct ListNamespacesRequest {
     /// The page token, as in ListRequest.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
+    /// Allows a result with only the services that the caller may read, as in Selector.
+    #[prost(bool, tag = "4")]
+    pub only_readable: bool,
 }
 impl ::prost::Name for ListNamespacesRequest {
     const NAME: &'static str = "ListNamespacesRequest";
@@ -3309,6 +3378,9 @@ pub struct ListNamespacesResponse {
     /// The token for the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// True if `only_readable` has limited the result to some services.
+    #[prost(bool, tag = "4")]
+    pub restricted: bool,
 }
 impl ::prost::Name for ListNamespacesResponse {
     const NAME: &'static str = "ListNamespacesResponse";
@@ -3688,6 +3760,8 @@ pub mod timeline_row {
         RuleSet = 20,
         /// A rule was cleared.
         RuleCleared = 21,
+        /// The grants of a token were changed. `detail` has those that it has lost and gained.
+        TokenUpdated = 22,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -3718,6 +3792,7 @@ pub mod timeline_row {
                 Self::MemberMoved => "MEMBER_MOVED",
                 Self::RuleSet => "RULE_SET",
                 Self::RuleCleared => "RULE_CLEARED",
+                Self::TokenUpdated => "TOKEN_UPDATED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3745,6 +3820,7 @@ pub mod timeline_row {
                 "MEMBER_MOVED" => Some(Self::MemberMoved),
                 "RULE_SET" => Some(Self::RuleSet),
                 "RULE_CLEARED" => Some(Self::RuleCleared),
+                "TOKEN_UPDATED" => Some(Self::TokenUpdated),
                 _ => None,
             }
         }
@@ -4335,6 +4411,9 @@ pub struct WatchServicesRequest {
     /// The maximum age of the node's state, as in WatchRequest.
     #[prost(message, optional, tag = "4")]
     pub max_age: ::core::option::Option<::prost_types::Duration>,
+    /// Allows a result with only the services that the caller may read, as in Selector.
+    #[prost(bool, tag = "5")]
+    pub only_readable: bool,
 }
 impl ::prost::Name for WatchServicesRequest {
     const NAME: &'static str = "WatchServicesRequest";
@@ -4361,6 +4440,9 @@ pub struct WatchServicesResponse {
     /// True if this step (an atomic update of the watcher's view) continues in the next message.
     #[prost(bool, tag = "4")]
     pub more: bool,
+    /// True if `only_readable` has limited the result to some services.
+    #[prost(bool, tag = "5")]
+    pub restricted: bool,
 }
 impl ::prost::Name for WatchServicesResponse {
     const NAME: &'static str = "WatchServicesResponse";
@@ -6535,6 +6617,33 @@ pub mod auth_client {
             );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Auth", "ListTokens"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Replaces a token's grants, and keeps its secret. Its streams end with NOT_READY, so that clients open them again.
+        ///
+        /// Fails with INVALID_FIELD if the token doesn't exist, or doesn't have the expected grants.
+        pub async fn update_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdateTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/roster.v1.Auth/UpdateToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("roster.v1.Auth", "UpdateToken"));
             self.inner.unary(req, path, codec).await
         }
         /// Revokes a token and closes its streams. Instances that were registered with the token remain until their leases

@@ -73,6 +73,9 @@ pub struct ListResponse {
     /// The datacenter, if the selector names one.
     #[prost(string, tag = "5")]
     pub datacenter: String,
+    /// True if the list only has the services that the caller may read.
+    #[prost(bool, tag = "6")]
+    pub restricted: bool,
 }
 
 /// A `roster.v1.WatchResponse`.

@@ -126,6 +126,8 @@ unary_methods! {
     fn grant_lease(GrantLeaseRequest) -> GrantLeaseResponse = write_rpc(LeasesClient::grant_lease);
     /// Creates a token. The request must have a `secret_hash`, so that it can be retried.
     fn create_token(CreateTokenRequest) -> CreateTokenResponse = write_rpc(AuthClient::create_token);
+    /// Replaces the grants of a token.
+    fn update_token(UpdateTokenRequest) -> UpdateTokenResponse = write_rpc(AuthClient::update_token);
     /// Reads one page of tokens.
     fn list_tokens(ListTokensRequest) -> ListTokensResponse = read_rpc(AuthClient::list_tokens);
     /// Reads the tokens that have certain secrets.

@@ -10,7 +10,6 @@ import {
   command, emptyState, heading, icon, keyHref, keysHref, loading, serviceHref, withDatacenter,
 } from "./parts.js";
 
-/** A token's grants never change, but those of callers without a token can. */
 const CALLER_INTERVAL_MS = 30_000;
 
 let caller = { data: undefined };
@@ -121,15 +120,11 @@ function notAllowedView() {
   return grantsView("Not allowed", (token) => `The token ${token} may not read this page`);
 }
 
-/** Replaces the front page for a token that may not read all services. If it has one page to start on, opens that. */
+/** Replaces the front page for a token that may read no service. If it has one page to start on, opens that. */
 function startView() {
-  const patterns = (target) => [...new Set(caller.data?.grants.map((grant) => grant[target]).filter(Boolean))];
-  const [services, keys] = [patterns("services"), patterns("keys")];
-  const hrefs = services.length > 0 ? services.map(servicesHref) : keys.map(keysPatternHref);
-  if (hrefs.length !== 1 || !hrefs[0] || services.includes("*")) {
-    return grantsView("Services", (token) => `The token ${token} may read a part of this cluster`);
-  }
-  location.replace(hrefs[0]);
+  const keys = [...new Set(caller.data?.grants.map((grant) => grant.keys).filter(Boolean))];
+  if (keys.length !== 1) return grantsView("Services", (token) => `The token ${token} may read a part of this cluster`);
+  location.replace(keysPatternHref(keys[0]));
   return loading();
 }
 
@@ -141,7 +136,7 @@ function grantsView(title, describe) {
     h("div.card", emptyState("lock", describe(token), "This is what it has access to:",
       h("ul.grants", grants.map((grant) => grant.backups ? h("li", h("span.muted", "Save backups")) : h("li",
         h("span.muted", `${capitalize(grant.role)} ${grant.keys ? "keys" : "services"}`),
-        grant.keys ? link(grant.keys, keysPatternHref(grant.keys)) : servicesLink(grant.services)))),
+        link(grant.keys || grant.services || "*", grant.keys ? keysPatternHref(grant.keys) : servicesHref(grant.services))))),
       h("a.button", { href: "#/sign-in" }, "Use another token"))),
   ];
 }
@@ -150,27 +145,10 @@ function keysPatternHref(pattern) {
   return pattern.endsWith("*") ? keysHref(pattern.slice(0, -1)) : keyHref(pattern);
 }
 
-/** Returns null for a prefix of services. */
-function servicesHref(pattern) {
+function servicesHref(pattern = "*") {
   const [namespace, service] = pattern.split("/");
   if (pattern === "*") return "#/services";
-  if (service === "*") return withDatacenter(`#/services/${namespace}`);
-  return service.endsWith("*") ? null : serviceHref({ namespace, service });
-}
-
-function servicesLink(pattern = "*") {
-  if (servicesHref(pattern)) return link(pattern, servicesHref(pattern));
-  const [namespace, service] = pattern.split("/");
-  // The API lists the services of whole namespaces only, so the user has to complete the name.
-  const prefix = service.slice(0, -1);
-  const onsubmit = (event) => {
-    event.preventDefault();
-    location.hash = serviceHref({ namespace, service: prefix + event.target.elements.rest.value.trim() });
-  };
-  return h("form.inline-form", { onsubmit },
-    h("code", `${namespace}/${prefix}`),
-    h("input", { name: "rest", autocomplete: "off", placeholder: "*", "aria-label": `Complete the name ${pattern}` }),
-    h("button.button", "Open"));
+  return service.endsWith("*") ? withDatacenter(`#/services/${namespace}`) : serviceHref({ namespace, service });
 }
 
 function link(pattern, href) {

@@ -37,9 +37,10 @@ const COLUMNS = [
   countColumn("Down", "down"),
 ];
 
-/** With a `scope`, the screen only asks for that namespace, which is all that some tokens may read. */
+/** With a `scope`, the screen only asks for that namespace. */
 export function openServices(sources, scope) {
   const selector = scope ? { namespace: scope } : { "all-namespaces": true };
+  selector["only-readable"] = true;
   const services = sources.watch("/v1/services", selector, (map, event) => {
     applyEvent(map, event);
     if (event.services.some((service) => totalOf(service) === 0)) lost.refresh();
@@ -52,6 +53,7 @@ export function openServices(sources, scope) {
     .map((service) => ({ ...service, ...NO_INSTANCES, dismiss }));
   const view = () => [
     servicesHeading(scope),
+    lost.data?.restricted && h("p.footnote", "Only the services that you may read are listed."),
     dismiss.message(),
     // Without the lost services, the screen would begin with good news that may be false.
     services.data && (lost.data || lost.error)
@@ -63,7 +65,7 @@ export function openServices(sources, scope) {
 
 /** A mirror only lists instances, so the page counts them itself. */
 export function openRemoteServices(sources, remote, scope) {
-  const selector = mirrorSelector(remote, scope);
+  const selector = { ...mirrorSelector(remote, scope), "only-readable": true };
   const instances = followInstances(sources, selector);
   const matches = instanceSearch(sources, selector, instances);
   const services = remember(countByService);
@@ -78,12 +80,13 @@ export function openRemoteServices(sources, remote, scope) {
 async function loadLost(selector) {
   const params = { ...selector, stale: true, "page-size": LOST_PAGE_SIZE };
   const services = [];
+  let page;
   do {
-    const page = await getSlowly("/v1/lost", params);
+    page = await getSlowly("/v1/lost", params);
     services.push(...page.services);
     params["page-token"] = page.nextPageToken;
   } while (params["page-token"]);
-  return { services };
+  return { services, restricted: page.restricted };
 }
 
 function countByService(instances) {

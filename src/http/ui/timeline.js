@@ -29,6 +29,7 @@ const KINDS = {
   KEYS_CHANGED: ["Changed", "starting"],
   TOKEN_CREATED: ["Token created", "unknown"],
   TOKEN_REVOKED: ["Token revoked", "unknown"],
+  TOKEN_UPDATED: ["Token updated", "unknown"],
   TOKEN_EXPIRED: ["Token expired", "unknown"],
   SETTINGS_CHANGED: ["Settings changed", "unknown"],
   MEMBER_JOINED: ["Member joined", "unknown"],

@@ -251,6 +251,19 @@ impl Caller {
     fn deny_as_revoked(&self) -> Denied {
         let message = match self.token() {
             Some(token) if self.0.node.is_token_expired(token) => format!("token {} has expired", token.name),
+            // Clients repeat such a call, which is then judged by the new grants.
+            Some(token)
+                if self
+                    .0
+                    .node
+                    .state()
+                    .access()
+                    .token(&token.secret_hash)
+                    .is_some_and(|it| it.created_at_ms == token.created_at_ms) =>
+            {
+                let message = format!("the grants of token {} have changed: call again", token.name);
+                return self.deny_without_audit(ApiError::new(Reason::NotReady, message));
+            }
             Some(token) => format!("token {} has been revoked", token.name),
             None => "this cluster now requires a token for this call".into(),
         };

@@ -452,6 +452,10 @@ impl Caller {
                 let lifetime = lifetime.map(|it| format!("; valid for {it}")).unwrap_or_default();
                 admin(format!("create token {}: {}{lifetime}", token.name, grants.join(", ")))
             }
+            Command::ChangeAccess(AccessChange::UpdateToken { name, grants, .. }) => {
+                let grants: Vec<_> = grants.iter().map(Grant::to_string).collect();
+                admin(format!("update token {name}: {}", grants.join(", ")))
+            }
             Command::ChangeAccess(AccessChange::RevokeToken(name)) => admin(format!("revoke token {name}")),
             Command::ChangeAccess(AccessChange::CutOffToken(name)) => {
                 admin(format!("revoke token {name}, and deregister its services"))

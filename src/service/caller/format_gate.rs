@@ -6,7 +6,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{CallError, Caller};
 use crate::{
-    model::Role,
+    model::{Role, Token, TokenName},
     registry::{AccessChange, Command, Format, SettingsChange, State},
     wire::{ApiError, Reason, request::ReadOptions},
 };
@@ -28,7 +28,19 @@ impl Caller {
     }
 
     fn needs_fifth_format(&self, command: &Command) -> bool {
+        let author = self
+            .0
+            .on_behalf_of
+            .as_ref()
+            .and_then(|it| TokenName::parse(it.to_str().ok()?).ok());
         match command {
+            _ if author.is_some_and(|name| name.needs_fifth_format()) => true,
+            Command::ChangeAccess(AccessChange::UpdateToken { .. }) => true,
+            Command::ChangeAccess(
+                AccessChange::CreateToken(Token { name, .. })
+                | AccessChange::RevokeToken(name)
+                | AccessChange::CutOffToken(name),
+            ) => name.needs_fifth_format(),
             Command::EraseKeyVersions(_)
             | Command::SetRule { .. }
             | Command::ClearRule(_)

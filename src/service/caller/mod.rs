@@ -16,7 +16,10 @@ mod authenticate;
 mod author;
 mod authorize;
 mod format_gate;
+mod lists;
 mod ranges;
+
+pub(super) use self::lists::Readable;
 
 use std::sync::Arc;
 

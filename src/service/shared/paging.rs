@@ -18,7 +18,7 @@ use crate::{
     peer::PeerError,
     registry::State,
     service::{
-        call::{RpcResult, deadline},
+        call::{RpcResult, ServeLocally, deadline},
         caller::Caller,
         limits::Limits,
         shared::{
@@ -51,10 +51,6 @@ const INLINE_SCAN_MAX_COST: usize = 10_000;
 /// those pages doesn't delay renewals.
 const SMALL_PAGE_MAX_INSTANCES: usize = 256;
 pub(in crate::service) const SMALL_PAGE_MAX_BYTES: usize = 64 << 10;
-
-/// A request extension that marks a request as forwarded by another node. Such a request must not be forwarded again.
-#[derive(Clone)]
-struct AlreadyForwarded;
 
 /// Serves one page of a list. Calls `respond` with the current state for the first page, and with the pinned state for
 /// later pages. If another node issued the page token, forwards the call to that node, where
@@ -107,7 +103,7 @@ pub(in crate::service) async fn serve_page_from<'a, C, R: Message + Default, F: 
             let header = source_header(node, &source, state.revision(), freshness);
             (source, header, state)
         }
-        Some(_) if call.extensions().get::<AlreadyForwarded>().is_some() => return Err(page_expired()),
+        Some(_) if call.extensions().get::<ServeLocally>().is_some() => return Err(page_expired()),
         // The node that issued the page token relies on this node to authorize the call. If this node has missed the
         // revocation of the caller's auth token, forwarding could reveal data that was written after the revocation.
         Some(_) if !Caller::of(call).has_recent_rules() => return Err(page_expired()),
@@ -151,7 +147,7 @@ pub(in crate::service) async fn dispatch_page_request<
     handler: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Vec<u8>, Status> {
     let mut request = Request::new(Q::decode(encoded).map_err(|_| page_expired())?);
-    request.extensions_mut().insert(AlreadyForwarded);
+    request.extensions_mut().insert(ServeLocally);
     request.extensions_mut().insert(Caller::forwarded(node.clone()));
     Ok(handler(request).await?.get_ref().encode_to_vec())
 }

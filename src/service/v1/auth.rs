@@ -65,6 +65,11 @@ impl Auth for AuthService {
         }))
     }
 
+    async fn update_token(&self, request: Request<v1::UpdateTokenRequest>) -> RpcResult<v1::UpdateTokenResponse> {
+        let (header, changed) = change_access(request.map(WriteRequest::UpdateToken)).await?;
+        Ok(Response::new(v1::UpdateTokenResponse { header, changed }))
+    }
+
     async fn revoke_token(&self, request: Request<v1::RevokeTokenRequest>) -> RpcResult<v1::RevokeTokenResponse> {
         let (header, existed) = change_access(request.map(WriteRequest::RevokeToken)).await?;
         Ok(Response::new(v1::RevokeTokenResponse { header, existed }))

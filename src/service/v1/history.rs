@@ -52,12 +52,13 @@ impl History for HistoryService {
     ) -> RpcResult<v1::ListLostServicesResponse> {
         let caller = Caller::of(&request);
         let list = request::list_lost_services(request.get_ref()).map_err(read_error)?;
-        let node = caller.authorize_namespace(Role::Read, list.namespace.as_ref())?;
+        let (node, readable) = caller.authorize_services(list.namespace.as_ref(), request.get_ref().only_readable)?;
         let (header, state) = read(node, list.read, deadline(request.metadata())).await?;
         let respond = move || {
             let losses = state
                 .service_history()
                 .losses(list.namespace.as_ref(), list.after.as_ref());
+            let losses = losses.filter(|loss| readable.covers(&loss.key.namespace, &loss.key.service));
             let services = losses.map(|loss| v1::LostService {
                 namespace: loss.key.namespace.to_string(),
                 service: loss.key.service.to_string(),
@@ -71,6 +72,7 @@ impl History for HistoryService {
                     .map(|it| format!("{}/{}", it.namespace, it.service))
                     .unwrap_or_default(),
                 services: page.elements,
+                restricted: readable.is_restricted(),
             }
         };
         caller.limits().queues.scan(respond).await.map(Response::new)

@@ -11,7 +11,7 @@ use super::{
     watch::serve_watch,
     watch_many::serve_watch_many,
     watch_progress::WatchOutput,
-    watch_services::{read_services, serve_watch_services, summary_to_proto},
+    watch_services::{read_namespaces, read_services, serve_watch_services, summary_to_proto},
 };
 use crate::{
     model::Role,
@@ -143,11 +143,14 @@ impl Registry for RegistryService {
         }))
     }
 
-    async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
-        let (datacenter, selector, page) =
+    async fn list(&self, mut request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
+        let (datacenter, mut selector, page) =
             request::list_in_datacenter(request.get_ref().clone()).map_err(read_error)?;
         let caller = Caller::of(&request);
-        let node = caller.authorize_selector(Role::Read, &selector)?;
+        let only_readable = request.get_ref().selector.as_ref().is_some_and(|it| it.only_readable);
+        let (node, readable) = caller.authorize_list(&selector, only_readable)?;
+        readable.narrow(&mut selector);
+        readable.keep_local(&mut request);
         let limits = caller.limits();
         let selector = Arc::new(selector);
         let wanted = datacenter.map(|datacenter| Wanted {
@@ -169,6 +172,7 @@ impl Registry for RegistryService {
                 datacenter: wanted
                     .map(|_| page.source.name(node).as_str().into())
                     .unwrap_or_default(),
+                restricted: readable.is_restricted(),
             })
         })
         .await?;
@@ -180,52 +184,58 @@ impl Registry for RegistryService {
         Ok(response)
     }
 
-    async fn list_services(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
+    async fn list_services(
+        &self,
+        mut request: Request<v1::ListServicesRequest>,
+    ) -> RpcResult<v1::ListServicesResponse> {
         let (namespace, page) = request::list_services(request.get_ref()).map_err(read_error)?;
         let caller = Caller::of(&request);
         let limits = caller.limits();
-        serve_page(
-            caller.authorize_namespace(Role::Read, namespace.as_ref())?,
-            LIST_SERVICES_METHOD,
-            &request,
-            page,
-            |header, page| async move {
-                // Read one extra service to find out whether there is another page.
-                let summaries = read_services(
-                    limits,
-                    page.state.clone(),
-                    namespace,
-                    page.after().cloned(),
-                    page.size() + 1,
-                );
-                let summaries = summaries.await.map_err(read_error)?.into_iter();
-                let (services, next_page_token) = page.fill(summaries.map(|summary| {
-                    let message = summary_to_proto(&summary);
-                    ((summary.namespace, summary.service), message)
-                }));
-                Ok(v1::ListServicesResponse {
-                    header: Some(header),
-                    services,
-                    next_page_token,
-                })
-            },
-        )
+        let (node, readable) = caller.authorize_services(namespace.as_ref(), request.get_ref().only_readable)?;
+        readable.keep_local(&mut request);
+        serve_page(node, LIST_SERVICES_METHOD, &request, page, |header, page| async move {
+            // Read one extra service to find out whether there is another page.
+            let summaries = read_services(
+                limits,
+                page.state.clone(),
+                (namespace, readable.clone()),
+                page.after().cloned(),
+                page.size() + 1,
+            );
+            let summaries = summaries.await.map_err(read_error)?.into_iter();
+            let (services, next_page_token) = page.fill(summaries.map(|summary| {
+                let message = summary_to_proto(&summary);
+                ((summary.namespace, summary.service), message)
+            }));
+            Ok(v1::ListServicesResponse {
+                header: Some(header),
+                services,
+                next_page_token,
+                restricted: readable.is_restricted(),
+            })
+        })
         .await
     }
 
     async fn list_namespaces(
         &self,
-        request: Request<v1::ListNamespacesRequest>,
+        mut request: Request<v1::ListNamespacesRequest>,
     ) -> RpcResult<v1::ListNamespacesResponse> {
         let page = request::list_namespaces(request.get_ref()).map_err(read_error)?;
         let caller = Caller::of(&request);
+        let limits = caller.limits();
+        let (node, readable) = caller.authorize_services(None, request.get_ref().only_readable)?;
+        readable.keep_local(&mut request);
         serve_page(
-            caller.authorize_namespace(Role::Read, None)?,
+            node,
             LIST_NAMESPACES_METHOD,
             &request,
             page,
             |header, page| async move {
-                let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
+                let (state, after, count) = (page.state.clone(), page.after().cloned(), page.size() + 1);
+                let restricted = readable.is_restricted();
+                let summaries = read_namespaces(limits, state, readable, after, count).await?;
+                let (namespaces, next_page_token) = page.fill(summaries.into_iter().map(|summary| {
                     let message = v1::NamespaceSummary {
                         namespace: summary.namespace.to_string(),
                         services: count_to_proto(summary.services),
@@ -237,6 +247,7 @@ impl Registry for RegistryService {
                     header: Some(header),
                     namespaces,
                     next_page_token,
+                    restricted,
                 })
             },
         )

@@ -21,7 +21,7 @@ use super::{
     watch_progress::{FeedSummary, Progress, WatchOutput, WatchProgress},
 };
 use crate::{
-    model::{Position, Revision, Role, datacenter::Datacenter},
+    model::{Position, Revision, datacenter::Datacenter},
     node::{Activity, Node, NodeError, Source},
     registry::State,
     service::{
@@ -81,7 +81,9 @@ pub(super) async fn serve_watch(
     let datacenter = request::take_watched_datacenter(&mut request).map_err(read_error)?;
     let mut request = request::watch(request, &Path::Root).map_err(read_error)?;
     request.position_age = position_age;
-    let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
+    let (node, readable) = caller.authorize_list(&request.selector, request.only_readable)?;
+    let node = node.clone();
+    readable.narrow(&mut request.selector);
     let stop = node.stopping();
     let watch = RunningWatch::open(caller, node, 0, request, datacenter, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;

@@ -145,9 +145,11 @@ impl WatchManyStream {
         watch_id: i64,
         request: Result<(request::Watch, Option<Datacenter>), FieldErrors>,
     ) -> Result<(), Box<ApiError>> {
-        let (request, datacenter) = request.map_err(ApiError::from)?;
-        let allowed = self.caller.authorize_selector(Role::Read, &request.selector);
-        let node = allowed.map_err(Denied::into_api_error)?.clone();
+        let (mut request, datacenter) = request.map_err(ApiError::from)?;
+        let allowed = self.caller.authorize_list(&request.selector, request.only_readable);
+        let (node, readable) = allowed.map_err(Denied::into_api_error)?;
+        let node = node.clone();
+        readable.narrow(&mut request.selector);
         if self.watches.contains_key(&watch_id) {
             let path = Path::Root.field("create");
             let errors = FieldErrors::single(&path.field("watch_id"), "is already used by an open watch");

@@ -13,12 +13,12 @@ use tonic::{Request, Status};
 
 use super::watch::wait_until_too_far_behind;
 use crate::{
-    model::{Namespace, Revision, Role, ServiceKey},
+    model::{Namespace, Revision, ServiceKey, ServiceName},
     node::{Freshness, Node, NodeError},
-    registry::{ServiceCountsView, ServiceSummary, State},
+    registry::{NamespaceSummary, ServiceCountsView, ServiceSummary, State},
     service::{
         call::{deadline, header},
-        caller::Caller,
+        caller::{Caller, Readable},
         limits::Limits,
         shared::{
             stream::{Permit, ResponseStream, Sender, spawn_stream},
@@ -49,8 +49,10 @@ pub(super) async fn serve_watch_services(
     request: Request<v1::WatchServicesRequest>,
 ) -> Result<ResponseStream<v1::WatchServicesResponse>, Status> {
     let deadline = deadline(request.metadata());
-    let request = request::watch_services(request.get_ref()).map_err(read_error)?;
-    let node = caller.authorize_selector(Role::Read, &request.selector)?.clone();
+    let mut request = request::watch_services(request.get_ref()).map_err(read_error)?;
+    let (node, readable) = caller.authorize_list(&request.selector, request.only_readable)?;
+    let node = node.clone();
+    readable.narrow(&mut request.selector);
     let recent = ensure_recent(&node, request.max_age, deadline).await;
     recent.map_err(|error| error.into_status())?;
     let share = caller.reserve_watch().map_err(|error| error.into_status())?;
@@ -60,7 +62,12 @@ pub(super) async fn serve_watch_services(
         .uncounted();
     Ok(spawn_stream(caller.clone(), 1, |tx| async move {
         let (stop, _share) = (node.stopping(), share);
-        let stream = ServicesStream { node, request, tx };
+        let stream = ServicesStream {
+            node,
+            request,
+            readable,
+            tx,
+        };
         let error = match stop.run_until_cancelled(stream.serve(watch)).await {
             Some(Err(error)) => error,
             None => api_error(NodeError::ShuttingDown),
@@ -72,6 +79,7 @@ pub(super) async fn serve_watch_services(
 struct ServicesStream {
     node: Node,
     request: request::Watch,
+    readable: Readable,
     tx: Sender<v1::WatchServicesResponse>,
 }
 
@@ -119,9 +127,9 @@ impl ServicesStream {
         let mut after = None;
         loop {
             let permit = self.tx.reserve("watch").await?;
-            let namespace = self.request.selector.namespace.clone();
+            let scope = (self.request.selector.namespace.clone(), self.readable.clone());
             let limits = self.tx.connection.limits;
-            let services = read_services(limits, state.clone(), namespace, after, SERVICES_PER_MESSAGE_MAX + 1).await;
+            let services = read_services(limits, state.clone(), scope, after, SERVICES_PER_MESSAGE_MAX + 1).await;
             let services = services.map_err(api_error)?;
             let page = &services[..services.len().min(SERVICES_PER_MESSAGE_MAX)];
             let more = page.len() < services.len();
@@ -145,7 +153,8 @@ impl ServicesStream {
                 state.services_changed_since(&sent, namespace.as_ref()),
             )
         });
-        let (sample, counts, changed) = step.await.map_err(|_| api_error(NodeError::ShuttingDown))?;
+        let (sample, counts, mut changed) = step.await.map_err(|_| api_error(NodeError::ShuttingDown))?;
+        changed.retain(|it| self.readable.covers(&it.namespace, &it.service));
         let _unsent = self.tx.connection.charge(size_of_val(changed.as_slice()));
         if changed.is_empty() {
             self.send(self.tx.reserve("watch").await?, Kind::Progress, &sample, &[], false);
@@ -184,6 +193,7 @@ impl ServicesStream {
             kind: kind.into(),
             services: page.iter().map(summary_to_proto).collect(),
             more,
+            restricted: self.readable.is_restricted(),
         };
         permit.send(
             response.encoded_len() + size_of_val(response.services.as_slice()),
@@ -196,18 +206,55 @@ impl ServicesStream {
 pub(super) async fn read_services(
     limits: &'static Limits,
     state: State,
-    namespace: Option<Namespace>,
+    (namespace, readable): (Option<Namespace>, Readable),
     after: Option<ServiceKey>,
     count: usize,
 ) -> Result<Vec<ServiceSummary>, NodeError> {
     admit_page(limits, count.min(state.service_count(namespace.as_ref()))).await;
-    let read = move || state.services(namespace.as_ref(), after.as_ref()).take(count).collect();
+    let read = move || {
+        let is_readable = |namespace: &Namespace, service: &ServiceName| readable.covers(namespace, service);
+        let services = state.services_where(namespace.as_ref(), after.as_ref(), is_readable);
+        services.take(count).collect()
+    };
     limits
         .queues
         .service_summaries
         .run(read)
         .await
         .map_err(|_| NodeError::ShuttingDown)
+}
+
+/// Returns the summaries of at most `count` namespaces. They only count the services that the caller may read.
+pub(super) async fn read_namespaces(
+    limits: &'static Limits,
+    state: State,
+    readable: Readable,
+    after: Option<Namespace>,
+    count: usize,
+) -> Result<Vec<NamespaceSummary>, Status> {
+    if !readable.is_restricted() {
+        return Ok(state.namespaces(after.as_ref()).take(count).collect());
+    }
+    let read = move || {
+        let narrow = |whole: NamespaceSummary| {
+            let (mut services, mut instances) = (0, 0);
+            for it in state.services_where(Some(&whole.namespace), None, |a, b| readable.covers(a, b)) {
+                services += 1;
+                instances += it.starting + it.up + it.draining + it.down;
+            }
+            (services > 0).then_some(NamespaceSummary {
+                services,
+                instances,
+                ..whole
+            })
+        };
+        state
+            .namespaces(after.as_ref())
+            .filter_map(narrow)
+            .take(count)
+            .collect()
+    };
+    limits.queues.scan(read).await
 }
 
 /// Waits for admission if the page contains many services, because pages are encoded on the async worker threads.

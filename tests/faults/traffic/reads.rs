@@ -208,6 +208,7 @@ async fn overview_page(
                 read,
                 page_size,
                 page_token,
+                only_readable: false,
             };
             let response = into_message(registry.list_services(with_timeout(list, timeout))).await?;
             let rows = response.services.iter().map(service_row);
@@ -218,6 +219,7 @@ async fn overview_page(
                 read,
                 page_size,
                 page_token,
+                only_readable: false,
             };
             let response = into_message(registry.list_namespaces(with_timeout(list, timeout))).await?;
             let rows = response.namespaces.iter().map(namespace_row);

@@ -90,6 +90,7 @@ pub(crate) fn selector_message() -> v1::Selector {
             condition("status", v1::r#match::Op::NotIn, &["down"]),
             condition("metadata.team", v1::r#match::Op::Exists, &[]),
         ],
+        only_readable: false,
     }
 }
 

@@ -402,6 +402,7 @@ fn valid_admin_request(method: &MethodDescriptor) -> DynamicMessage {
                 &new_token("team".parse().expect("a valid name"), grants, [7; 32]).1,
             )
         }
+        "UpdateToken" => with_field(input, "name", Value::String("team".into())),
         "RevokeToken" => to_dynamic(
             &input,
             &v1::RevokeTokenRequest {
@@ -515,6 +516,7 @@ fn is_write(method: &str) -> bool {
         "RevokeLease",
         "ChangeSettings",
         "CreateToken",
+        "UpdateToken",
         "RevokeToken",
         "SetAnonymousAccess",
     ]
@@ -534,6 +536,12 @@ async fn send_all_variants(fixture: &mut Fixture, method: &MethodDescriptor) -> 
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let mutates_state = is_write(method.name());
     let mut count = MethodStats::default();
+    if method.name() == "UpdateToken" {
+        let request = new_token("team".parse().expect("a valid name"), Vec::new(), [7; 32]).1;
+        let mut auth = v1::auth_client::AuthClient::new(fixture.channel.clone());
+        auth.create_token(request).await.expect("the token is new");
+        fixture.reset().await;
+    }
     for variant in variants(&valid_request(method, fixture.revision)) {
         // This request is valid, and would remove a node.
         if method.name() == "RemoveMember" && variant.description == "I64(1)" {
@@ -622,7 +630,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
         }
     }
     println!("{counts:?}");
-    assert_eq!(counts.len(), 53, "unexpected number of API methods");
+    assert_eq!(counts.len(), 54, "unexpected number of API methods");
     assert!(
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"

@@ -700,18 +700,20 @@ class ListRequest(_message.Message):
     def __init__(self, selector: _Optional[_Union[Selector, _Mapping]] = ..., read: _Optional[_Union[ReadOptions, _Mapping]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListResponse(_message.Message):
-    __slots__ = ("header", "instances", "next_page_token", "position", "datacenter")
+    __slots__ = ("header", "instances", "next_page_token", "position", "datacenter", "restricted")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     INSTANCES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    RESTRICTED_FIELD_NUMBER: _ClassVar[int]
     header: Header
     instances: _containers.RepeatedCompositeFieldContainer[Instance]
     next_page_token: str
     position: Position
     datacenter: str
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., datacenter: _Optional[str] = ...) -> None: ...
+    restricted: bool
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., datacenter: _Optional[str] = ..., restricted: _Optional[bool] = ...) -> None: ...
 
 class Match(_message.Message):
     __slots__ = ("field", "op", "values")
@@ -932,7 +934,7 @@ class RevokeLeaseResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: _Optional[bool] = ..., removed: _Optional[int] = ...) -> None: ...
 
 class Selector(_message.Message):
-    __slots__ = ("namespace", "all_namespaces", "services", "service_prefix", "all_services", "serving", "matches")
+    __slots__ = ("namespace", "all_namespaces", "services", "service_prefix", "all_services", "serving", "matches", "only_readable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ALL_NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
@@ -940,6 +942,7 @@ class Selector(_message.Message):
     ALL_SERVICES_FIELD_NUMBER: _ClassVar[int]
     SERVING_FIELD_NUMBER: _ClassVar[int]
     MATCHES_FIELD_NUMBER: _ClassVar[int]
+    ONLY_READABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     all_namespaces: bool
     services: Services
@@ -947,7 +950,8 @@ class Selector(_message.Message):
     all_services: bool
     serving: bool
     matches: _containers.RepeatedCompositeFieldContainer[Match]
-    def __init__(self, namespace: _Optional[str] = ..., all_namespaces: _Optional[bool] = ..., services: _Optional[_Union[Services, _Mapping]] = ..., service_prefix: _Optional[str] = ..., all_services: _Optional[bool] = ..., serving: _Optional[bool] = ..., matches: _Optional[_Iterable[_Union[Match, _Mapping]]] = ...) -> None: ...
+    only_readable: bool
+    def __init__(self, namespace: _Optional[str] = ..., all_namespaces: _Optional[bool] = ..., services: _Optional[_Union[Services, _Mapping]] = ..., service_prefix: _Optional[str] = ..., all_services: _Optional[bool] = ..., serving: _Optional[bool] = ..., matches: _Optional[_Iterable[_Union[Match, _Mapping]]] = ..., only_readable: _Optional[bool] = ...) -> None: ...
 
 class Services(_message.Message):
     __slots__ = ("names",)

@@ -24,13 +24,15 @@ use super::{
 };
 
 const BODY_WAIT_MAX: Duration = Duration::from_secs(10);
-const SYNTAX: &str = "tcp, http[s]://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
+const SYNTAX: &str = "tcp[://[HOST]:PORT], /PATH, http[s]://[HOST]:PORT/PATH, grpc[:SERVICE] or exec:COMMAND";
 
 /// A probe as the user wrote it. An omitted host or port may be filled in from the instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeSpec {
     Tcp,
-    /// An HTTP request. An empty host means the instance's address.
+    /// A connection to this host and port. An empty host means the instance's address.
+    TcpAt(String, u16),
+    /// An HTTP request. An empty host means the instance's address, and port 0 its HTTP port.
     Http(HttpTarget),
     Grpc {
         service: String,
@@ -49,9 +51,18 @@ impl FromStr for ProbeSpec {
             .rfind('@')
             .map_or_else(|| text.into(), |at| format!("…{}", &text[at..]));
         let invalid = || format!("invalid check {quoted:?}: expected {SYNTAX}");
+        if text.starts_with('/') {
+            let target = HttpTarget::parse(&format!("http://:1{text}")).ok_or_else(invalid)?;
+            return Ok(Self::Http(HttpTarget { port: 0, ..target }));
+        }
         let (kind, rest) = text.split_once(':').unwrap_or((text, ""));
         match (kind.to_ascii_lowercase().as_str(), rest) {
             ("tcp", "") => Ok(Self::Tcp),
+            ("tcp", address) => {
+                let (host, port) = address.trim_start_matches("//").rsplit_once(':').ok_or_else(invalid)?;
+                let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(invalid)?;
+                Ok(Self::TcpAt(host.trim_matches(['[', ']']).into(), port))
+            }
             ("grpc", service) => Ok(Self::Grpc {
                 service: service.into(),
             }),
@@ -69,7 +80,7 @@ impl ProbeSpec {
     pub fn http_options(&mut self) -> Option<&mut HttpOptions> {
         match self {
             Self::Http(target) => Some(&mut target.options),
-            Self::Tcp | Self::Grpc { .. } | Self::Exec { .. } => None,
+            Self::Tcp | Self::TcpAt(..) | Self::Grpc { .. } | Self::Exec { .. } => None,
         }
     }
 
@@ -91,6 +102,20 @@ impl ProbeSpec {
             Self::Tcp => Probe::Tcp {
                 address: to_address(tcp_ports().next()?),
             },
+            Self::TcpAt(host, port) => Probe::Tcp {
+                address: host_port(if host.is_empty() { address } else { &host }, port.into()),
+            },
+            Self::Http(HttpTarget {
+                port: 0,
+                path,
+                mut options,
+                ..
+            }) => {
+                let port = tcp_ports().find(|port| port.name == "http").or(tcp_ports().next())?;
+                options.uses_tls = [&port.name, &port.protocol].iter().any(|it| *it == "https");
+                let address = to_address(port);
+                Probe::Http { address, path, options }
+            }
             Self::Http(HttpTarget {
                 host,
                 port,

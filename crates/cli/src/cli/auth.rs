@@ -18,6 +18,7 @@ use serde_json::json;
 
 use super::{
     failure::Failure,
+    grants::{Grants, parse_key_pattern},
     session::{Session, WARNING_TIMEOUT},
     table::{Table, age_or_dash, duration_or_dash, format_age},
 };
@@ -33,7 +34,7 @@ const DEREGISTER_PASSES_MAX: usize = 8;
 
 #[derive(Subcommand, Debug)]
 pub enum AuthCommand {
-    /// Creates, lists and revokes tokens
+    /// Creates, lists, updates and revokes tokens
     #[command(subcommand)]
     Token(TokenCommand),
     /// Sets what callers without a token may do
@@ -54,7 +55,7 @@ Examples:
         #[arg(long, value_name = "PATTERN", value_parser = ServicePattern::parse)]
         read: Vec<ServicePattern>,
         /// Stored keys that they may read and watch
-        #[arg(long, value_name = "PATTERN", value_parser = Pattern::parse)]
+        #[arg(long, value_name = "PATTERN", value_parser = parse_key_pattern)]
         read_keys: Vec<Pattern>,
     },
     /// Shows anonymous callers, and when each token was last used
@@ -70,6 +71,7 @@ Examples:
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
     Create(CreateArgs),
+    Update(UpdateArgs),
     /// Lists the tokens, their grants, and when they expire
     #[command(after_help = "Examples:\n  roster auth token list")]
     List,
@@ -103,34 +105,81 @@ Examples:
 pub struct CreateArgs {
     /// Name of the token, for the audit log
     name: TokenName,
-    /// Copy the grants of an existing token, for token rotation
-    #[arg(long, group = "grants", value_name = "NAME")]
-    like: Option<TokenName>,
-    /// Allow everything, including managing members, settings, backups and tokens
-    #[arg(long, group = "grants")]
-    admin: bool,
-    /// Allow saving backups, which hold all services and keys
-    #[arg(long, group = "grants", alias = "backup")]
-    backups: bool,
-    /// Services that the token may list and watch: NAMESPACE/SERVICE, SERVICE (in the "default" namespace), or * for
-    /// all
-    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
-    read: Vec<ServicePattern>,
-    /// Services whose instances the token may register, change and remove
-    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = ServicePattern::parse)]
-    write: Vec<ServicePattern>,
-    /// Stored keys to read and watch
-    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
-    read_keys: Vec<Pattern>,
-    /// Stored keys to write; use NAME/* to allow acquiring the lock NAME
-    #[arg(long, group = "grants", value_name = "PATTERN", value_parser = Pattern::parse)]
-    write_keys: Vec<Pattern>,
+    #[command(flatten)]
+    grants: GrantArgs,
     /// Time after which the token expires, such as 90d; by default, it never does
     #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     valid_for: Option<Duration>,
     /// File with an existing secret to adopt, such as a Consul token; at least 32 characters
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+}
+
+/// Replaces the grants of a token, which keeps its secret
+///
+/// Its open streams, and its clients on agents, follow the change. Needs log format 5.
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("grants").required(true).multiple(true), after_help = "\
+Examples:
+  roster auth token update shop --write 'prod/shop*' --read 'prod/*'
+  roster auth token update shop --like shop --read-keys config/shop/    # adds a grant")]
+pub struct UpdateArgs {
+    /// Name of the token
+    name: TokenName,
+    #[command(flatten)]
+    grants: GrantArgs,
+}
+
+impl UpdateArgs {
+    async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let before = grants_of(&session.client, &self.name).await?;
+        let grants = self.grants.resolve(&session.client).await?;
+        let (old, new) = (describe_grants(&before), describe_grants(&grants));
+        let request = v1::UpdateTokenRequest {
+            name: self.name.to_string(),
+            grants,
+            expected_grants: before,
+            ..Default::default()
+        };
+        let response = session.client.update_token(request).await?;
+        let line = if response.changed {
+            format!("updated {}: {old} -> {new}", self.name)
+        } else {
+            format!("{} already has these grants", self.name)
+        };
+        session.output.print_response(&response, || [line])
+    }
+}
+
+#[derive(Args, Debug)]
+#[group(skip)]
+struct GrantArgs {
+    /// Copy the grants of an existing token
+    #[arg(long, group = "grants", value_name = "NAME")]
+    like: Option<TokenName>,
+    #[command(flatten)]
+    given: Grants,
+}
+
+impl GrantArgs {
+    async fn resolve(&self, client: &Client) -> Result<Vec<v1::Grant>, Failure> {
+        let mut grants = match &self.like {
+            Some(name) => grants_of(client, name).await?,
+            None => Vec::new(),
+        };
+        for grant in self.given.to_proto() {
+            if !grants.contains(&grant) {
+                grants.push(grant);
+            }
+        }
+        Ok(grants)
+    }
+}
+
+async fn grants_of(client: &Client, name: &TokenName) -> Result<Vec<v1::Grant>, Failure> {
+    let mut tokens = all_tokens(client).await?.tokens.into_iter();
+    let token = tokens.find(|token| token.name == name.as_str());
+    Ok(token.ok_or_else(|| not_found(name))?.grants)
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
@@ -147,6 +196,7 @@ impl AuthCommand {
             .reject_namespace_flag("tokens have no namespace: remove --namespace, and use a pattern such as prod/*")?;
         match self {
             Self::Token(TokenCommand::Create(args)) => args.run(session).await,
+            Self::Token(TokenCommand::Update(args)) => args.run(session).await,
             Self::Token(TokenCommand::List) => list(session).await,
             Self::Token(TokenCommand::Revoke { name, deregister }) => revoke(session, &name, deregister).await,
             Self::Anonymous { role, read, read_keys } => {
@@ -177,28 +227,15 @@ impl AuthCommand {
 
 impl CreateArgs {
     async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let mut grants = Vec::from_iter(self.admin.then_some(Grant::Admin));
-        grants.extend(self.backups.then_some(Grant::Backups));
-        for (role, services, keys) in [
-            (Role::Write, self.write, self.write_keys),
-            (Role::Read, self.read, self.read_keys),
-        ] {
-            grants.extend(services.into_iter().map(|pattern| Grant::Services(role, pattern)));
-            grants.extend(keys.into_iter().map(|pattern| Grant::Keys(role, pattern)));
-        }
         // The secret is generated here, so that it never leaves this host, and so that the call can be retried.
-        let (secret, mut request) = new_token(self.name.clone(), grants, rand::random());
+        let (secret, mut request) = new_token(self.name.clone(), Vec::new(), rand::random());
         request.valid_for = self.valid_for.map(duration_to_proto);
         if let Some(path) = &self.secret_file {
             // The message leaves out the path, which may be the secret itself by mistake.
             let hash = hash_secret_file(path).map_err(|reason| Failure::Usage(format!("--secret-file: {reason}")))?;
             request.secret_hash = hash.0.into();
         }
-        if let Some(name) = &self.like {
-            let mut tokens = all_tokens(&session.client).await?.tokens.into_iter();
-            let original = tokens.find(|token| token.name == name.as_str());
-            request.grants.extend(original.ok_or_else(|| not_found(name))?.grants);
-        }
+        request.grants = self.grants.resolve(&session.client).await?;
         let mut summary = describe_grants(&request.grants);
         summary.extend(self.valid_for.map(|it| format!("; valid for {}", format_duration(it))));
         session.client.create_token(request).await?;
@@ -384,7 +421,7 @@ async fn deregister_services(client: &Client, name: &TokenName) -> Result<Vec<v1
     )))
 }
 
-async fn all_tokens(client: &Client) -> Result<v1::ListTokensResponse, Failure> {
+pub(super) async fn all_tokens(client: &Client) -> Result<v1::ListTokensResponse, Failure> {
     let mut response = client.list_tokens(v1::ListTokensRequest::default()).await?;
     while let Some(last) = response.tokens.last().filter(|_| response.more) {
         let after = last.name.clone();
@@ -453,7 +490,7 @@ fn describe_anonymous(role: v1::grant::Role, grants: &[v1::Grant]) -> String {
     format!("callers without a token may {permission}")
 }
 
-fn describe_grants(grants: &[v1::Grant]) -> String {
+pub(super) fn describe_grants(grants: &[v1::Grant]) -> String {
     let describe = |grant: &v1::Grant| {
         let role = grant.role().as_str_name().to_ascii_lowercase();
         match &grant.target {

@@ -13,7 +13,7 @@ use crate::wire::past_time::parse_past_time;
 ///
 /// Lists lost and returned services, removals, drains, operators' updates and changes of versioned keys, oldest first.
 /// An admin also sees changes of tokens, members and settings. Equal changes in a row, such as those of a rolling
-/// deployment, are folded into one line. Covers all namespaces, unless --namespace is set.
+/// deployment, are folded into one line. Covers all namespaces, unless --namespace is given.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -22,7 +22,7 @@ Examples:
   roster changes --service web --prefix config/web/    # a service and its configuration
   roster changes --stale                               # also works without a quorum")]
 pub struct ChangesArgs {
-    /// Only changes since this time: an age such as 12h, or a time with its zone
+    /// Only changes since this time: an age such as 12h, a date in UTC, or a time with its zone
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_past_time(text, SystemTime::now()))]
     since: Option<Timestamp>,
     /// Only changes by the token with this name
@@ -66,9 +66,10 @@ impl ChangesArgs {
         }
         let service = self.service.clone().unwrap_or_default();
         let (namespace, service) = match (service.split_once('/'), session.namespace.clone()) {
+            (None, _) if service.is_empty() => (session.namespace_flag().unwrap_or_default().into(), service),
             (None, namespace) => (namespace.unwrap_or_default(), service),
             // The list itself names services in this form.
-            (Some((namespace, name)), given) if given.as_ref().is_none_or(|it| it == namespace) => {
+            (Some((namespace, name)), _) if session.namespace_flag().is_none_or(|it| it == namespace) => {
                 (namespace.into(), name.into())
             }
             (Some(_), _) => {

@@ -24,8 +24,9 @@ const CHECK_DURATION_MAX: Duration = Duration::from_secs(3_600);
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Health check")]
 pub(super) struct CheckArgs {
-    /// Probe that decides whether the instance is UP or DOWN: tcp, http[s]://[USER:PASSWORD@][HOST]:PORT/PATH (2xx or
-    /// 429), grpc[:SERVICE] or exec:COMMAND (exit code 0); the default host is the instance's address
+    /// Probe that decides whether the instance is UP or DOWN: tcp[://[HOST]:PORT], /PATH or
+    /// http[s]://[USER:PASSWORD@][HOST]:PORT/PATH (2xx or 429), grpc[:SERVICE] or exec:COMMAND (exit code 0); the default
+    /// host and port are the instance's
     #[arg(long, value_name = "PROBE", conflicts_with = "status")]
     #[allow(rustdoc::broken_intra_doc_links, rustdoc::bare_urls, reason = "this is help text")]
     check: Option<ProbeSpec>,

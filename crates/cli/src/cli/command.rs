@@ -8,6 +8,7 @@ use clap::Subcommand;
 use tokio::runtime::Builder;
 
 use super::{
+    apply::ApplyArgs,
     auth, bench,
     changes::ChangesArgs,
     cluster::ClusterCommand,
@@ -60,6 +61,7 @@ pub enum ClientCommand {
     Kv(kv::KvCommand),
     Lock(lock::LockArgs),
     Elect(lock::ElectArgs),
+    Apply(ApplyArgs),
     /// Manages leases
     #[command(subcommand)]
     Lease(LeaseCommand),
@@ -85,6 +87,7 @@ impl ClientCommand {
             Self::Run(args) => return block_on(args.run(session)),
             Self::Lock(args) => return block_on(args.run(session)),
             Self::Elect(args) => return block_on(args.run(session)),
+            Self::Apply(args) => return block_on(args.run(session)),
             Self::Kv(command) => block_on(command.run(session)),
             Self::Register(args) => block_on(args.run(session)),
             Self::Deregister(args) => block_on(args.run(session)),

@@ -49,16 +49,9 @@ impl DrainTarget {
             (.., Some(version)) => Kind::Version(version.clone()),
             (None, None, None) => return Ok(None),
         };
-        if self.all_namespaces {
-            session.reject_namespace_flag("--all-namespaces cannot be used with --namespace")?;
-        }
         let all_namespaces = self.all_namespaces || (self.service.is_none() && session.namespace.is_none());
         Ok(Some(v1::RuleTarget {
-            namespace: if all_namespaces {
-                String::new()
-            } else {
-                session.namespace()
-            },
+            namespace: session.namespace_unless(all_namespaces)?,
             all_namespaces,
             service: self.service.clone().unwrap_or_default(),
             kind: Some(kind),
@@ -67,7 +60,7 @@ impl DrainTarget {
 
     fn key(self, session: &Session, command: &str) -> Result<v1::InstanceKey, Failure> {
         let (service, id) = (self.service.unwrap_or_default(), self.id);
-        TargetArgs { service, id }.key(session.namespace.as_deref(), command)
+        TargetArgs { service, id }.key(session, command)
     }
 }
 
@@ -213,7 +206,7 @@ pub struct DrainsArgs {
 impl DrainsArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let request = v1::ListDrainsRequest {
-            namespace: session.namespace(),
+            namespace: session.namespace_unless(self.all_namespaces)?,
             all_namespaces: self.all_namespaces,
             read: Some(self.read.options()?),
             service: self.service.unwrap_or_default(),

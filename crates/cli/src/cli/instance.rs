@@ -57,7 +57,7 @@ pub(super) struct InstanceArgs {
     /// Metadata for clients; may be repeated
     #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse_metadata_entry)]
     pub(super) metadata: Vec<(String, String)>,
-    /// Accept a --tag or --meta that looks like a list, such as a,b, as one value
+    /// Accept a --tag or --meta that looks like a list, such as a,b, as one value, and a SERVICE/ID such as prod/web
     #[arg(long)]
     literal: bool,
     /// Status: STARTING, UP, DRAINING or DOWN [default: UP]
@@ -74,7 +74,11 @@ pub(super) struct InstanceArgs {
 
 impl InstanceArgs {
     fn key(&self, session: &Session) -> Result<v1::InstanceKey, Failure> {
-        parse_instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref())
+        parse_instance_key(
+            session.namespace_beside(&self.service),
+            &self.service,
+            self.id.as_deref(),
+        )
     }
 
     /// Returns `--address`, unless the address has to be detected.
@@ -120,6 +124,12 @@ impl InstanceArgs {
 
     fn record_at(&self, session: &Session, address: String) -> Result<v1::Instance, Failure> {
         if !self.literal {
+            if let Some(hint) = self
+                .slash_hint()
+                .filter(|_| lookalikes::starts_with_environment(&self.service))
+            {
+                return Err(lookalikes::refusal(&self.service, &hint, "that instance"));
+            }
             for tag in &self.tags {
                 lookalikes::check_tag(tag)?;
             }

@@ -38,7 +38,10 @@ impl ListArgs {
             read.min_revision = after.revision;
         }
         let request = v1::ListRequest {
-            selector: Some(self.select.selector(session)?),
+            selector: Some(v1::Selector {
+                only_readable: true,
+                ..self.select.selector(session)?
+            }),
             read: Some(read),
             ..Default::default()
         };
@@ -55,6 +58,7 @@ impl ListArgs {
         let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
         let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
         session.output.print_instances(&response, render)?;
+        note_restriction(session, response.restricted)?;
         if response.instances.is_empty() && !session.output.is_json() {
             session.output.flush()?;
             let hint = match self.select.local_service() {
@@ -93,7 +97,8 @@ pub struct ServicesArgs {
 impl ServicesArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let lost_request = v1::ListLostServicesRequest {
-            namespace: session.namespace(),
+            only_readable: true,
+            namespace: session.namespace_unless(self.all_namespaces)?,
             all_namespaces: self.all_namespaces,
             read: Some(self.read.options()?),
             ..Default::default()
@@ -102,7 +107,8 @@ impl ServicesArgs {
             return lost::print_list(session, lost_request).await;
         }
         let request = v1::ListServicesRequest {
-            namespace: session.namespace(),
+            only_readable: true,
+            namespace: session.namespace_unless(self.all_namespaces)?,
             all_namespaces: self.all_namespaces,
             read: Some(self.read.options()?),
             ..Default::default()
@@ -129,6 +135,7 @@ impl ServicesArgs {
                     .lines()
             })?;
         session.output.flush()?;
+        note_restriction(session, response.restricted)?;
         if response.services.is_empty() && !session.output.is_json() {
             let hint = (!self.all_namespaces).then(|| "-A lists all namespaces".into());
             session.output.print_note(&with_hint("no service has instances", hint));
@@ -168,6 +175,7 @@ pub struct NamespacesArgs {
 impl NamespacesArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let request = v1::ListNamespacesRequest {
+            only_readable: true,
             read: Some(self.read.options()?),
             ..Default::default()
         };
@@ -180,6 +188,17 @@ impl NamespacesArgs {
                     .column("SERVICES", |summary| summary.services)
                     .column("INSTANCES", |summary| summary.instances)
                     .lines()
-            })
+            })?;
+        note_restriction(session, response.restricted)
     }
+}
+
+pub(super) fn note_restriction(session: &mut Session, is_restricted: bool) -> Result<(), Failure> {
+    if is_restricted && !session.output.is_json() {
+        session.output.flush()?;
+        session
+            .output
+            .print_note("only the services that this token may read are included");
+    }
+    Ok(())
 }

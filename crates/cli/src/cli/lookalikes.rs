@@ -9,6 +9,16 @@ pub(super) fn refusal(input: &str, advice: &str, literal: &str) -> Failure {
     Failure::Usage(format!("ambiguous {input}: {advice}; for {literal}, add --literal"))
 }
 
+/// Returns true for `prod/web`, whose first part is more likely a namespace than a service. The namespaces of the cluster
+/// don't count, or a new one could keep a program from starting.
+pub(super) fn starts_with_environment(path: &str) -> bool {
+    let first = path.split('/').next().unwrap_or_default().to_ascii_lowercase();
+    matches!(
+        first.as_str(),
+        "default" | "dev" | "development" | "prod" | "production" | "qa" | "stage" | "staging"
+    )
+}
+
 /// Refuses `--tag a,b`.
 pub(super) fn check_tag(tag: &str) -> Result<(), Failure> {
     // A tag such as Traefik's `entrypoints=web,secure` is meant as one.

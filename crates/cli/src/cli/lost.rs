@@ -40,7 +40,8 @@ pub(super) async fn print_list(session: &mut Session, request: v1::ListLostServi
     };
     session
         .output
-        .print_read_response(&response, response.header.as_ref(), render)
+        .print_read_response(&response, response.header.as_ref(), render)?;
+    super::list::note_restriction(session, response.restricted)
 }
 
 /// Tells a person at a terminal about the lost services, which a list of services leaves out.

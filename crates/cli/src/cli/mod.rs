@@ -5,6 +5,7 @@
 //!
 //! The `failure` module defines the exit codes, and `roster --help` documents them.
 
+mod apply;
 mod auth;
 pub mod bench;
 mod changes;
@@ -19,6 +20,7 @@ mod edit;
 mod etcd;
 mod explain;
 pub mod failure;
+mod grants;
 mod health;
 mod history;
 mod import;

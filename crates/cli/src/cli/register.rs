@@ -128,7 +128,7 @@ impl RegisterArgs {
 
 /// Registers an instance. If the request has no incarnation, it isn't fenced by a process that has ended, nor by a record
 /// that it would only renew. Any other record may belong to a running process.
-async fn register_past_tombstone(
+pub(super) async fn register_past_tombstone(
     client: &Client,
     mut request: v1::RegisterRequest,
 ) -> Result<v1::RegisterResponse, Error> {

@@ -142,6 +142,7 @@ pub(super) async fn covered_instances(client: &Client, target: &v1::RuleTarget) 
             }),
             serving: false,
             matches: matches_from_filters(&[], &[(field.unwrap_or_default(), &values)], &[]),
+            only_readable: false,
         }),
         ..Default::default()
     };

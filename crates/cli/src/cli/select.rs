@@ -158,11 +158,6 @@ impl SelectArgs {
                 "invalid service {name:?}: use `roster get {name}` for an instance, or --namespace for a namespace"
             )));
         }
-        if self.all_namespaces && session.namespace.is_some() {
-            return Err(Failure::Usage(
-                "--all-namespaces cannot be used with --namespace or ROSTER_NAMESPACE".into(),
-            ));
-        }
         if !self.literal {
             self.check_lookalikes()?;
         }
@@ -174,11 +169,12 @@ impl SelectArgs {
             }),
         };
         Ok(self.source.apply(v1::Selector {
-            namespace: session.namespace(),
+            namespace: session.namespace_unless(self.all_namespaces)?,
             all_namespaces: self.all_namespaces,
             serving: self.serving,
             matches: self.matches(),
             scope: Some(scope),
+            only_readable: false,
         }))
     }
 

@@ -39,6 +39,9 @@ pub struct GlobalArgs {
     /// Namespace to use [default: default]
     #[arg(long, short, global = true, value_name = "NAME", env = "ROSTER_NAMESPACE")]
     namespace: Option<String>,
+    /// True if `namespace` is the value of the variable. Only clap's matches know that.
+    #[arg(skip)]
+    pub has_inherited_namespace: bool,
     /// Output format
     #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
     pub output: Format,
@@ -51,6 +54,7 @@ pub struct Session {
     pub client: Client,
     /// The value of `--namespace` or `ROSTER_NAMESPACE`. `None` means `default`.
     pub namespace: Option<String>,
+    has_inherited_namespace: bool,
     /// The timeout given on the command line.
     pub(super) timeout: Option<Duration>,
     /// The value of `--data-dir`. Unlike `ROSTER_DATA_DIR`, it also allows reading the data of a stopped node.
@@ -79,6 +83,7 @@ impl Session {
         Self {
             client: Client::new(endpoints, options),
             namespace: global.namespace,
+            has_inherited_namespace: global.has_inherited_namespace,
             timeout: global.timeout,
             data_dir: global.data_dir,
             ca: global.ca,
@@ -129,6 +134,28 @@ impl Session {
             return Err(Failure::Usage(message.into()));
         }
         Ok(())
+    }
+
+    pub(super) fn namespace_flag(&self) -> Option<&str> {
+        self.namespace.as_deref().filter(|_| !self.has_inherited_namespace)
+    }
+
+    /// Returns the namespace for a request that has `--all-namespaces`, which wins over the variable.
+    pub(super) fn namespace_unless(&self, all_namespaces: bool) -> Result<String, Failure> {
+        if !all_namespaces {
+            return Ok(self.namespace());
+        }
+        self.reject_namespace_flag("--all-namespaces cannot be used with --namespace")?;
+        Ok(String::new())
+    }
+
+    /// Returns the namespace that applies beside `SERVICE/ID`, or beside `NAMESPACE/SERVICE/ID`, which wins over the variable.
+    pub(super) fn namespace_beside(&self, path: &str) -> Option<&str> {
+        if path.matches('/').count() > 1 {
+            self.namespace_flag()
+        } else {
+            self.namespace.as_deref()
+        }
     }
 
     /// Returns the namespace to send in requests. The server treats an empty string as `default`.

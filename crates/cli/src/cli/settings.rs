@@ -1,6 +1,6 @@
 //! `roster cluster settings`: shows and changes the cluster-wide settings.
 
-use std::{collections::BTreeSet, ops::RangeInclusive};
+use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
 use clap::Args;
 use roster_api::{
@@ -16,6 +16,7 @@ use super::{
     values::parse_duration,
     versioned_keys,
 };
+use crate::wire::text::parse_bytes;
 
 /// The name of the setting that limits which Raft log and snapshot format the cluster may use.
 const FORMAT_MAX_SETTING: &str = "format-max";
@@ -49,7 +50,7 @@ Per-namespace and per-service settings (to remove one, set it to 'off'):
 
 Examples:
   roster cluster settings
-  roster cluster settings instances=500000 leases=200000
+  roster cluster settings instances=500000 total-key-bytes=1GiB
   roster cluster settings versioned-keys=config/,flags/
   roster cluster settings prod:instances=50000
   roster cluster settings prod:expiry-guard=30% prod/web:expiry-guard=50%,5m
@@ -96,7 +97,11 @@ impl SettingsArgs {
 }
 
 /// Fails if a change of `versioned-keys` erases versions without permission.
-async fn check_versioned_keys(session: &Session, changes: &v1::Settings, may_erase: bool) -> Result<(), Failure> {
+pub(super) async fn check_versioned_keys(
+    session: &Session,
+    changes: &v1::Settings,
+    may_erase: bool,
+) -> Result<(), Failure> {
     let Some(after) = &changes.versioned_keys else {
         return Ok(());
     };
@@ -205,6 +210,28 @@ fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
     rows
 }
 
+/// Returns settings that have only this one.
+pub(super) fn parse_one(name: &str, value: &str) -> Result<v1::Settings, String> {
+    let mut settings = v1::Settings::default();
+    apply_change(&mut settings, &format!("{name}={value}")).map(|()| settings)
+}
+
+/// Returns one spelling of a setting's value, or `None` for a quota or a guard that is off.
+pub(super) fn value_of(settings: &v1::Settings, name: &str) -> Option<String> {
+    let mut settings = settings.clone();
+    settings.namespace_quotas.retain(|quota| quota.max_instances > 0);
+    settings.expiry_guards.retain(|guard| guard.max_percent > 0);
+    for guard in &mut settings.expiry_guards {
+        let default = Duration::from_millis(limits::KEEP_FOR_DEFAULT_MS);
+        guard.keep_for.get_or_insert(duration_to_proto(default));
+    }
+    if let Some(v1::KeyPrefixes { prefixes }) = &mut settings.versioned_keys {
+        *prefixes = BTreeSet::from_iter(prefixes.drain(..)).into_iter().collect();
+    }
+    let [_, value] = rows(settings).into_iter().find(|[own, _]| own == name)?;
+    Some(value)
+}
+
 fn validate_change(text: &str) -> Result<String, String> {
     apply_change(&mut v1::Settings::default(), text).map(|()| text.to_owned())
 }
@@ -231,8 +258,11 @@ fn apply_change(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
     let mut names = Vec::new();
     for (limit_name, limit) in limits_by_name(settings) {
         if limit_name == name {
-            let number = value.parse().ok().filter(|&number| number > 0);
-            let number = number.ok_or_else(|| format!("invalid number {value:?}: expected a number above 0"))?;
+            let size = parse_bytes(value).filter(|_| name.ends_with("-bytes"));
+            let number = value.parse().ok().or(size.and_then(|it| i64::try_from(it).ok()));
+            let number = number
+                .filter(|&number| number > 0)
+                .ok_or_else(|| format!("invalid number {value:?}: expected a number above 0"))?;
             return set_once(limit, number, name);
         }
         names.push(limit_name);

@@ -76,7 +76,9 @@ fn subject(row: &v1::TimelineRow) -> String {
     match row.kind() {
         Kind::KeysChanged if row.keys.len() == 1 => text(&row.prefix),
         Kind::KeysChanged => format!("{}*", text(&row.prefix)),
-        Kind::TokenCreated | Kind::TokenRevoked | Kind::TokenExpired => format!("token {}", row.name),
+        Kind::TokenCreated | Kind::TokenUpdated | Kind::TokenRevoked | Kind::TokenExpired => {
+            format!("token {}", row.name)
+        }
         Kind::MemberJoined | Kind::MemberPromoted | Kind::MemberRemoved | Kind::MemberMoved => {
             format!("member {}", row.name)
         }
@@ -97,7 +99,7 @@ fn describe(row: &v1::TimelineRow, is_wide: bool) -> String {
         Kind::Deployed => "rolling deployment replaced",
         Kind::Drained => "drained",
         Kind::Undrained => "undrained",
-        Kind::Updated => "updated",
+        Kind::Updated | Kind::TokenUpdated => "updated",
         Kind::RuleSet => "set a rule",
         Kind::RuleCleared => "cleared a rule",
         Kind::KeysChanged => return describe_keys(row, is_wide),

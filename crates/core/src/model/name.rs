@@ -26,16 +26,20 @@ pub enum NameError {
     InvalidStartOrEnd,
 }
 
-fn validate(text: &str, allow_colon: bool) -> Result<(), NameError> {
+fn validate(text: &str, also: &str) -> Result<(), NameError> {
     if text.is_empty() {
         return Err(NameError::Empty);
     }
     if text.len() > NAME_MAX_BYTES {
         return Err(NameError::TooLong(text.len()));
     }
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_') || (allow_colon && c == ':');
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_') || also.contains(c);
     if let Some(c) = text.chars().find(|&c| !allowed(c)) {
-        let hint = if allow_colon { " (and ':' in an id)" } else { "" };
+        let hint = match also {
+            "" => "",
+            ":" => " (and ':' in an id)",
+            _ => " (and '@' and '+' in a token's name)",
+        };
         return Err(NameError::InvalidCharacter(c, hint));
     }
     if !text.starts_with(char::is_alphanumeric) || !text.ends_with(char::is_alphanumeric) {
@@ -45,7 +49,7 @@ fn validate(text: &str, allow_colon: bool) -> Result<(), NameError> {
 }
 
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident($inner:ty), allow_colon: $allow_colon:literal) => {
+    ($(#[$doc:meta])* $name:ident($inner:ty), also: $also:literal) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Hash)]
         pub struct $name($inner);
@@ -68,7 +72,7 @@ macro_rules! name {
 
         impl $name {
             pub fn parse(text: &str) -> Result<Self, NameError> {
-                validate(text, $allow_colon)?;
+                validate(text, $also)?;
                 Ok(Self(text.into()))
             }
 
@@ -100,22 +104,30 @@ macro_rules! name {
 
 name! {
     /// The name of a namespace. Services with the same name in different namespaces are unrelated.
-    Namespace(Arc<str>), allow_colon: false
+    Namespace(Arc<str>), also: ""
 }
 name! {
-    ServiceName(Arc<str>), allow_colon: false
+    ServiceName(Arc<str>), also: ""
 }
 name! {
     /// The name of an instance within its service.
-    InstanceId(Text), allow_colon: true
+    InstanceId(Text), also: ":"
 }
 name! {
     /// The name of a node, such as `n1`.
-    NodeName(Arc<str>), allow_colon: false
+    NodeName(Arc<str>), also: ""
 }
 
 name! {
-    TokenName(Arc<str>), allow_colon: false
+    /// The name of a token, which may be an e-mail address.
+    TokenName(Arc<str>), also: "@+"
+}
+
+impl TokenName {
+    /// Returns true for a name that the formats before 5 can't store.
+    pub fn needs_fifth_format(&self) -> bool {
+        self.as_str().contains(['@', '+'])
+    }
 }
 
 impl Default for Namespace {

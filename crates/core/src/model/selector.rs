@@ -1,8 +1,8 @@
 //! Selectors, which determine the instances that a list returns or a watch reports.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Instance, InstanceKey, Namespace, ServiceName, limits::TAGS_MAX};
+use super::{Instance, InstanceKey, Namespace, ServiceName, ServicePattern, limits::TAGS_MAX};
 
 /// The number of compared bytes that count as one unit of [`Selector::cost`].
 const COMPARED_BYTES_PER_COST: usize = 512;
@@ -34,6 +34,8 @@ pub enum MatchField {
     Address,
     /// The metadata value with the given key (`metadata.KEY` in the API).
     Metadata(String),
+    /// The service's name, if one of the patterns covers it. Only a node adds this condition, for its caller's grants.
+    ServiceWithin(Arc<[ServicePattern]>),
 }
 
 /// The operator of a selector condition, applied to the values of one instance field.
@@ -108,6 +110,12 @@ impl Selector {
             }
     }
 
+    /// Returns true if the selector has been narrowed to grants that don't cover the key.
+    pub fn is_denied(&self, key: &InstanceKey) -> bool {
+        let denies = |it: &Match| matches!(&it.field, MatchField::ServiceWithin(patterns) if !is_within(patterns, key));
+        self.matches.iter().any(denies)
+    }
+
     /// Returns true if the scope is empty.
     pub fn covers_nothing(&self) -> bool {
         matches!(&self.scope, Scope::Services(names) if names.is_empty())
@@ -123,6 +131,7 @@ impl Selector {
         let (mut fixed, mut comparisons_per_tag) = (1, 0);
         for Match { field, op } in &self.matches {
             match field {
+                MatchField::ServiceWithin(patterns) => fixed += patterns.len(),
                 MatchField::Tag => comparisons_per_tag += op.comparisons(),
                 MatchField::Port | MatchField::Address => fixed += 4 * op.comparisons(),
                 _ => {
@@ -183,6 +192,12 @@ impl MatchOp {
     }
 }
 
+fn is_within(patterns: &[ServicePattern], key: &InstanceKey) -> bool {
+    patterns
+        .iter()
+        .any(|it| it.covers_service(Some(&key.namespace), &key.service))
+}
+
 impl Match {
     fn matches(&self, instance: &Instance) -> bool {
         match &self.op {
@@ -195,6 +210,9 @@ impl Match {
     fn any_value(&self, instance: &Instance, predicate: impl Fn(&str) -> bool) -> bool {
         let spec = &instance.spec;
         match &self.field {
+            MatchField::ServiceWithin(patterns) => {
+                is_within(patterns, &spec.key) && predicate(spec.key.service.as_str())
+            }
             MatchField::Zone => predicate(&spec.zone),
             MatchField::Region => predicate(&spec.region),
             MatchField::Version => predicate(&spec.version),

@@ -25,7 +25,7 @@ impl fmt::Display for Role {
 }
 
 /// A pattern that matches either an exact name or all names with a given prefix.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Pattern {
     Exact(String),
     Prefix(String),
@@ -74,7 +74,7 @@ impl fmt::Display for Pattern {
 }
 
 /// All services, or some services of one namespace.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ServicePattern {
     All,
     Within(Namespace, Pattern),

@@ -121,6 +121,12 @@ pub enum AccessChange {
     /// Creates a token, and sets `created_at_ms` to the entry's wall-clock time. Does nothing if the same token exists
     /// and never expires.
     CreateToken(Token),
+    /// Replaces a token's grants, provided that they are the `expected` ones, unless that is empty. Needs format 5.
+    UpdateToken {
+        name: TokenName,
+        grants: Box<[Grant]>,
+        expected: Box<[Grant]>,
+    },
     RevokeToken(TokenName),
     SetAnonymous(Option<Role>),
     /// Gives callers without a token these grants in place of a role. Needs format 5.

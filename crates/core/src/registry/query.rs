@@ -74,11 +74,22 @@ impl State {
         namespace_filter: Option<&'a Namespace>,
         after: Option<&ServiceKey>,
     ) -> Iter<'a, ServiceSummary> {
+        self.services_where(namespace_filter, after, |_, _| true)
+    }
+
+    /// Like [`Self::services`], but builds no summary of a service that isn't wanted.
+    pub fn services_where<'a>(
+        &'a self,
+        namespace_filter: Option<&'a Namespace>,
+        after: Option<&ServiceKey>,
+        is_wanted: impl Fn(&Namespace, &ServiceName) -> bool + Send + 'a,
+    ) -> Iter<'a, ServiceSummary> {
         let from = (namespace_filter.map_or("", Namespace::as_str), "", "");
         let range = (lower_bound(&from, after), Unbounded);
         let services = self.summaries.services.range::<_, dyn SortKey + '_>(range);
         let services =
             services.take_while(move |((namespace, _), _)| namespace_filter.is_none_or(|filter| filter == namespace));
+        let services = services.filter(move |((namespace, service), _)| is_wanted(namespace, service));
         Box::new(services.map(|(key, counts)| self.summary(key, counts)))
     }
 

@@ -123,6 +123,10 @@ pub enum InvalidFieldReason {
     TooManyTokens,
     #[error("cannot be reduced until an admin token exists; create one with `roster auth token create NAME --admin`")]
     NoAdminToken,
+    #[error("belongs to no token")]
+    TokenNotFound,
+    #[error("differ from those of the token, which somebody else has changed")]
+    OtherGrants,
     #[error("would result in {0} elements; at most {SETTING_SCOPES_MAX} are allowed")]
     TooManyScopes(u64),
     #[error("would exceed the limit of {0} rules")]

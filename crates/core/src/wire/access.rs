@@ -171,6 +171,21 @@ impl Validator {
         })
     }
 
+    pub(super) fn token_update(&mut self, request: v1::UpdateTokenRequest) -> Option<AccessChange> {
+        let name = self.token_name(&request.name);
+        let mut list =
+            |field, grants| -> Option<Vec<_>> { self.list(&Path::Root.field(field), grants, GRANTS_MAX, Self::grant) };
+        let (grants, expected) = (
+            list("grants", request.grants),
+            list("expected_grants", request.expected_grants),
+        );
+        Some(AccessChange::UpdateToken {
+            name: name?,
+            grants: grants?.into(),
+            expected: expected?.into(),
+        })
+    }
+
     pub(super) fn anonymous_access(&mut self, request: v1::SetAnonymousAccessRequest) -> Option<AccessChange> {
         match self.role(&Path::Root.field("role"), request.role)? {
             role if request.grants.is_empty() => Some(AccessChange::SetAnonymous(role)),

@@ -191,6 +191,7 @@ impl WriteRequest {
             Self::RevokeLease(request) => &mut request.request_id,
             Self::ChangeSettings(request) => &mut request.request_id,
             Self::CreateToken(request) => &mut request.request_id,
+            Self::UpdateToken(request) => &mut request.request_id,
             Self::RevokeToken(request) => &mut request.request_id,
             Self::SetAnonymousAccess(request) => &mut request.request_id,
             Self::GrantOwnedLease(request) => &mut request.grant.get_or_insert_default().request_id,
@@ -270,6 +271,7 @@ impl Validator {
             WriteRequest::ExpireToken(name) => Some(Command::ChangeAccess(AccessChange::ExpireToken(
                 self.token_name(&name)?,
             ))),
+            WriteRequest::UpdateToken(request) => self.token_update(request).map(Command::ChangeAccess),
             WriteRequest::SetAnonymousAccess(request) => self.anonymous_access(request).map(Command::ChangeAccess),
             WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
                 lease_id,

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use jiff::civil::DateTime;
+use jiff::civil::{Date, DateTime};
 use prost_types::Timestamp;
 
 use super::text::{parse_duration, truncate};
@@ -11,10 +11,14 @@ const EXPECTED: &str = "expected an age such as 12h, or a time such as 2027-01-0
 /// Allows for a clock that is ahead of ours.
 const FUTURE_TOLERANCE_S: i64 = 60;
 
-/// Parses an age, such as `12h` or `12h ago`, or a time of RFC 3339 whose seconds are optional.
+/// Parses an age, such as `12h` or `12h ago`, or a time of RFC 3339 whose seconds are optional. A date stands for its
+/// start in UTC, in which Roster prints all times.
 pub fn parse_past_time(text: &str, now: SystemTime) -> Result<Timestamp, String> {
     let text = text.trim();
     let invalid = |reason: &str| format!("invalid time {:?}: {reason}", truncate(text));
+    if text.contains('-') && !text.contains(':') && text.parse::<Date>().is_ok_and(|date| date.to_string() == text) {
+        return parse_past_time(&format!("{text}T00:00Z"), now).map_err(|_| invalid("it is in the future"));
+    }
     if !text.contains(':') {
         let age = text.strip_suffix("ago").unwrap_or(text).trim();
         let has_unit = age.contains(char::is_alphabetic);
@@ -70,6 +74,12 @@ mod tests {
         ] {
             assert_eq!(parse(text).as_deref(), Ok("2027-01-04T02:00:00Z"), "{text}");
         }
+    }
+
+    #[test]
+    fn date_stands_for_its_start() {
+        assert_eq!(parse("2027-01-04").as_deref(), Ok("2027-01-04T00:00:00Z"));
+        assert!(parse("2027-01-05").unwrap_err().contains("in the future"));
     }
 
     #[test]

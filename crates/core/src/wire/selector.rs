@@ -40,13 +40,17 @@ pub fn selector_to_proto(selector: &Selector) -> v1::Selector {
         all_namespaces: namespace.is_none(),
         scope: Some(scope),
         serving: *serving,
-        matches: matches.iter().map(match_to_proto).collect(),
+        matches: matches.iter().filter_map(match_to_proto).collect(),
+        only_readable: matches
+            .iter()
+            .any(|it| matches!(it.field, MatchField::ServiceWithin(_))),
     }
 }
 
-fn match_to_proto(condition: &Match) -> v1::Match {
+fn match_to_proto(condition: &Match) -> Option<v1::Match> {
     use v1::r#match::Op;
     let field = match &condition.field {
+        MatchField::ServiceWithin(_) => return None,
         MatchField::Zone => "zone".into(),
         MatchField::Region => "region".into(),
         MatchField::Version => "version".into(),
@@ -61,11 +65,11 @@ fn match_to_proto(condition: &Match) -> v1::Match {
         MatchOp::NotIn(values) => (Op::NotIn, values.iter().cloned().collect()),
         MatchOp::Exists => (Op::Exists, Vec::new()),
     };
-    v1::Match {
+    Some(v1::Match {
         field,
         op: op.into(),
         values,
-    }
+    })
 }
 
 impl Validator {
@@ -77,6 +81,7 @@ impl Validator {
             scope,
             serving,
             matches,
+            only_readable: _,
         } = self.required(path, selector)?;
         let namespace = self.namespaces(path, &namespace, all_namespaces);
         let scope = self.scope(path, scope);

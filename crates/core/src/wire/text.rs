@@ -102,6 +102,11 @@ pub fn matches_from_filters(
         .collect()
 }
 
+/// Parses a number of bytes, or a size such as `1GiB` or `500 MB`.
+pub fn parse_bytes(text: &str) -> Option<u64> {
+    text.trim().parse().ok().map(|size: bytesize::ByteSize| size.as_u64())
+}
+
 /// Formats a size with a binary unit, such as `96 MiB` or `1.5 GiB`.
 pub fn format_bytes(bytes: u64) -> String {
     bytesize::ByteSize(bytes)

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-const KINDS: [(TimelineKind, Kind); 20] = [
+const KINDS: [(TimelineKind, Kind); 21] = [
     (TimelineKind::Lost, Kind::Lost),
     (TimelineKind::Returned, Kind::Returned),
     (TimelineKind::Dismissed, Kind::Dismissed),
@@ -39,6 +39,7 @@ const KINDS: [(TimelineKind, Kind); 20] = [
     (TimelineKind::MemberMoved, Kind::MemberMoved),
     (TimelineKind::RuleSet, Kind::RuleSet),
     (TimelineKind::RuleCleared, Kind::RuleCleared),
+    (TimelineKind::TokenUpdated, Kind::TokenUpdated),
 ];
 
 fn kind_to_proto(kind: TimelineKind) -> Kind {

@@ -83,7 +83,8 @@ impl Access {
         match &self.0 {
             Identity::Anonymous(level, _) => level.role() >= Some(role),
             Identity::Token(token) => {
-                let mut grants = token.grants.iter().filter(|grant| grant.role() >= role);
+                let all = token.grants.read();
+                let mut grants = all.iter().filter(|grant| grant.role() >= role);
                 grants.any(|grant| matches!(grant, Grant::Admin) || covers(grant))
             }
         }
@@ -126,15 +127,15 @@ impl Access {
 
     /// Returns the parts of some ranges, which must be in ascending order, that the caller may read.
     pub(in crate::agent) fn readable_parts(&self, ranges: &[KeyRange]) -> Vec<KeyRange> {
-        let patterns = match &self.0 {
+        let grants = match &self.0 {
             _ if self.has_key_grant(Role::Read, |it| *it == Pattern::ALL) => return ranges.into(),
             Identity::Anonymous(..) => return Vec::new(),
-            Identity::Token(token) => token.grants.iter().filter_map(|grant| match grant {
-                Grant::Keys(_, pattern) => Some(pattern),
-                _ => None,
-            }),
+            Identity::Token(token) => token.grants.read(),
         };
-        let patterns = Vec::from_iter(patterns);
+        let patterns = Vec::from_iter(grants.iter().filter_map(|grant| match grant {
+            Grant::Keys(_, pattern) => Some(pattern),
+            _ => None,
+        }));
         ranges
             .iter()
             .flat_map(|range| matching_parts(range, &patterns))

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use roster_api::limits::TOKEN_LOOKUPS_MAX;
 use roster_client::{Client, Token};
 use tokio::{
@@ -36,8 +36,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct KnownToken {
     pub(super) hash: SecretHash,
     pub(super) name: String,
-    pub(super) grants: Vec<Grant>,
-    /// Is cancelled when the token has been revoked, or has expired.
+    /// They only grow.
+    pub(super) grants: RwLock<Vec<Grant>>,
+    /// Is cancelled when the token has been revoked, has expired, or has lost a grant.
     pub(super) end: CancellationToken,
 }
 
@@ -225,12 +226,13 @@ impl TokenCache {
             return;
         };
         // A new token may have adopted the secret of a revoked one.
-        let same = old.filter(|old| old.token.name == name && old.token.grants == grants);
+        let same =
+            old.filter(|old| old.token.name == name && old.token.grants.read().iter().all(|it| grants.contains(it)));
         let mut entry = same.unwrap_or_else(|| Entry {
             token: Arc::new(KnownToken {
                 hash,
                 name,
-                grants,
+                grants: RwLock::default(),
                 end: CancellationToken::new(),
             }),
             expires_at,
@@ -238,6 +240,7 @@ impl TokenCache {
             was_presented: false,
             checked_at: Instant::now(),
         });
+        *entry.token.grants.write() = grants;
         (entry.expires_at, entry.checked_at) = (expires_at, Instant::now());
         if secret.is_some() || !entry.is_in_use() {
             entry.secret = secret;

@@ -69,7 +69,7 @@ impl ExplainArgs {
         if let Some(name) = self.target.service_alone() {
             return service::run(session, &client, name, self.limit.into()).await;
         }
-        let key = self.target.key(session.namespace.as_deref(), "explain")?;
+        let key = self.target.key(session, "explain")?;
         let request = v1::ExplainInstanceRequest {
             key: Some(key.clone()),
             limit: self.limit.into(),

@@ -1,6 +1,7 @@
 //! `roster kv get`: prints the value of a key, or lists keys.
 
 use std::{
+    ffi::OsString,
     io::{self, IsTerminal as _},
     iter,
     os::unix::ffi::OsStrExt as _,
@@ -60,6 +61,43 @@ pub struct GetArgs {
     /// Read the node's local copy, which works without a quorum but may be out of date
     #[arg(long)]
     stale: bool,
+}
+
+/// Lists the keys with a prefix, like `roster kv get --prefix`
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  roster kv list config/")]
+pub struct ListArgs {
+    /// Start of the keys [default: all keys]
+    prefix: Option<OsString>,
+    /// Print only the keys, one per line
+    #[arg(long)]
+    keys_only: bool,
+    /// Accept a prefix that ends in *, which is no wildcard
+    #[arg(long)]
+    literal: bool,
+}
+
+impl From<ListArgs> for GetArgs {
+    fn from(
+        ListArgs {
+            prefix,
+            keys_only,
+            literal,
+        }: ListArgs,
+    ) -> Self {
+        let key = prefix.unwrap_or_default();
+        Self {
+            keys: KeysArgs {
+                key,
+                prefix: true,
+                literal,
+            },
+            rev: None,
+            limit: None,
+            keys_only,
+            stale: false,
+        }
+    }
 }
 
 /// The keys of a range at one revision.

@@ -9,27 +9,22 @@ use std::{
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use roster_api::limits::{TXN_OPERATIONS_MAX, VALUE_MAX_BYTES};
 use roster_client::Client;
 use serde_json::json;
 
 use super::{
+    batch,
     export_file::{self, Content, PLAIN_TEXT_ADVICE, as_text},
     format::text,
     write::report,
 };
 use crate::{
     cli::{failure::Failure, lookalikes, session::Session},
-    key_client::{
-        KeyClient,
-        requests::{compare_mod_revision, operation, range_request},
-    },
-    wire::etcd::{KeyAttributes, PutRequest, TxnRequest, request_op::Request},
+    key_client::{KeyClient, requests::range_request},
+    wire::etcd::{KeyAttributes, PutRequest},
 };
 
 const CONCURRENT_READS: usize = 8;
-/// The size of the keys and values in one transaction. It leaves room for their encoding in a request.
-const BATCH_MAX_BYTES: usize = VALUE_MAX_BYTES;
 /// The size of a file. The base64 of a cluster with the default `max-total-key-bytes` fits.
 const FILE_MAX_BYTES: u64 = 512 << 20;
 /// A word of up to 16 letters, such as `true` or `prod`, may be valid base64 by accident.
@@ -72,13 +67,18 @@ impl ImportArgs {
         let plans = stream::iter(contents).map(|(key, content)| plan(client, key, content));
         let writes: Vec<_> = plans.buffered(CONCURRENT_READS).try_collect().await?;
         let writes = Vec::from_iter(writes.into_iter().flatten());
-        rehearse(client, &writes).await?;
+        let puts = Vec::from_iter(
+            writes
+                .iter()
+                .map(|it| batch::Write::put(it.put.clone(), it.mod_revision)),
+        );
+        batch::rehearse(client, &puts).await?;
         if !self.literal {
             check_lookalikes(&writes)?;
         }
 
         if !self.dry_run {
-            write_all(session, &writes).await?;
+            batch::write_all(session, &puts, "import").await?;
         } else if !session.output.is_json() {
             session.output.print_lines(writes.iter().map(|write| {
                 let verb = if write.mod_revision == 0 { "create" } else { "update" };
@@ -184,60 +184,6 @@ async fn plan(client: &Client, key: Vec<u8>, content: Content) -> Result<Option<
         mod_revision,
         is_suspicious,
     }))
-}
-
-/// Sends each transaction with a comparison that never holds. The node still checks grants, mounts and sizes.
-async fn rehearse(client: &Client, writes: &[Write]) -> Result<(), Failure> {
-    for batch in batches(writes) {
-        let mut txn = transaction(batch);
-        txn.compare[0].mod_revision = i64::MAX;
-        KeyClient::new(client).txn_idempotent(txn).await?;
-    }
-    Ok(())
-}
-
-async fn write_all(session: &mut Session, writes: &[Write]) -> Result<(), Failure> {
-    let (keys, mut written) = (KeyClient::new(&session.client), 0);
-    for batch in batches(writes) {
-        let progress = format!(
-            "the import stopped after {written} of {} writes, and can be run again",
-            writes.len()
-        );
-        let result = keys.txn_once(&batch[0].put.key, transaction(batch)).await;
-        if !result.inspect_err(|_| session.output.print_note(&progress))?.succeeded {
-            return Err(Failure::Other(format!(
-                "somebody else has changed one of the keys; {progress}"
-            )));
-        }
-        written += batch.len();
-    }
-    Ok(())
-}
-
-fn batches(mut writes: &[Write]) -> Vec<&[Write]> {
-    let mut batches = Vec::new();
-    while !writes.is_empty() {
-        let mut bytes = 0;
-        let fitting = writes.iter().take(TXN_OPERATIONS_MAX).take_while(|write| {
-            // The comparison repeats the key.
-            bytes += 2 * write.put.key.len() + write.put.value.len();
-            bytes <= BATCH_MAX_BYTES
-        });
-        let (batch, rest) = writes.split_at(fitting.count().max(1));
-        batches.push(batch);
-        writes = rest;
-    }
-    batches
-}
-
-fn transaction(batch: &[Write]) -> TxnRequest {
-    let compare = |write: &Write| compare_mod_revision(&write.put.key, write.mod_revision);
-    let put = |write: &Write| operation(Request::RequestPut(write.put.clone()));
-    TxnRequest {
-        compare: batch.iter().map(compare).collect(),
-        success: batch.iter().map(put).collect(),
-        ..Default::default()
-    }
 }
 
 #[cfg(test)]

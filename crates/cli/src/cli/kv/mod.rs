@@ -1,5 +1,6 @@
 //! `roster kv`: reads, writes and watches keys.
 
+pub(super) mod batch;
 mod diff;
 mod earlier;
 mod export;
@@ -24,6 +25,8 @@ use super::{etcd, failure::Failure, session::Session};
 #[derive(Subcommand, Debug)]
 pub enum KvCommand {
     Get(get::GetArgs),
+    #[command(alias = "ls")]
+    List(get::ListArgs),
     Put(write::PutArgs),
     #[command(alias = "del")]
     Delete(write::DeleteArgs),
@@ -40,6 +43,7 @@ impl KvCommand {
         session.reject_namespace_flag(etcd::NAMESPACE_FLAG_ERROR)?;
         match self {
             Self::Get(args) => args.run(session).await,
+            Self::List(args) => get::GetArgs::from(args).run(session).await,
             Self::Put(args) => args.run(session).await,
             Self::Delete(args) => args.run(session).await,
             Self::Watch(args) => args.run(session).await,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Applier;
 use crate::{
-    model::{Grant, LeaseId, LeaseOwner, Role, Text, Token, Ttl},
+    model::{Grant, LeaseId, LeaseOwner, Role, Text, Token, TokenName, Ttl},
     registry::{
         Format, InvalidFieldReason, Outcome, Rejection, TimelineKind,
         access::{AccessChange, AccessRules},
@@ -32,6 +32,9 @@ impl Applier<'_> {
                     }
                 }
                 is_new
+            }
+            AccessChange::UpdateToken { name, grants, expected } => {
+                self.state.format.number >= Format::FIFTH && update_token(&mut rules, name, grants, expected)?
             }
             // Even the last admin token may be revoked, because it may have been stolen. The admin socket still works.
             AccessChange::RevokeToken(name) => rules.remove(name),
@@ -82,6 +85,11 @@ impl Applier<'_> {
         let (kind, name) = match change {
             AccessChange::CreateToken(token) => (TimelineKind::TokenCreated, &token.name),
             AccessChange::RevokeToken(name) | AccessChange::CutOffToken(name) => (TimelineKind::TokenRevoked, name),
+            AccessChange::UpdateToken { name, grants, .. } => {
+                let before = self.state.access.by_name.get(name).map(|it| &it.grants[..]);
+                let detail = describe_update(before.unwrap_or_default(), grants);
+                return self.note_cluster(TimelineKind::TokenUpdated, name.as_str(), detail.into());
+            }
             AccessChange::ExpireToken(name) => (TimelineKind::TokenExpired, name),
             AccessChange::SetAnonymous(_) | AccessChange::SetAnonymousGrants(_) => {
                 return self.note_anonymous_access(after);
@@ -104,4 +112,40 @@ impl Applier<'_> {
         }
         Ok(Outcome::Granted(lease))
     }
+}
+
+/// Returns true if the grants have changed.
+fn update_token(
+    rules: &mut AccessRules,
+    name: &TokenName,
+    grants: &[Grant],
+    expected: &[Grant],
+) -> Result<bool, Rejection> {
+    let token = rules.by_name.get(name).cloned();
+    let token = token.ok_or_else(|| Rejection::invalid_field("name", InvalidFieldReason::TokenNotFound))?;
+    if !expected.is_empty() && token.grants != expected {
+        return Err(Rejection::invalid_field(
+            "expected_grants",
+            InvalidFieldReason::OtherGrants,
+        ));
+    }
+    rules.remove(name);
+    rules.insert(Arc::new(Token {
+        grants: grants.into(),
+        ..Token::clone(&token)
+    }))?;
+    Ok(token.grants != grants)
+}
+
+/// The timeline stores this text, so it is part of log format 5.
+fn describe_update(before: &[Grant], after: &[Grant]) -> String {
+    let lost = before
+        .iter()
+        .filter(|it| !after.contains(it))
+        .map(|it| format!("-{it}"));
+    let gained = after
+        .iter()
+        .filter(|it| !before.contains(it))
+        .map(|it| format!("+{it}"));
+    Vec::from_iter(lost.chain(gained)).join("; ")
 }

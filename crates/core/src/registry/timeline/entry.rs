@@ -34,6 +34,7 @@ pub enum TimelineKind {
     MemberMoved,
     RuleSet,
     RuleCleared,
+    TokenUpdated,
 }
 
 /// The thing that has changed. It determines who may read the entry.

@@ -23,6 +23,9 @@ impl Hub {
         let (inner, search_cost, mut owners) = (self.lock(), Cell::new(0), Vec::new());
         for id in inner.index.candidates(&key, &search_cost) {
             let group = &inner.groups[id];
+            if group.selector.is_denied(&key) {
+                continue;
+            }
             let by_name = matches!(group.selector.scope, Scope::Services(_));
             owners.extend(group.owners().map(|owner| (owner.clone(), by_name)));
         }

@@ -37,6 +37,7 @@ pub enum WatchStart {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
     pub selector: Selector,
+    pub only_readable: bool,
     pub start: WatchStart,
     /// The time since the client received the position in `start`, if the client has said so.
     pub position_age: Option<Duration>,
@@ -61,6 +62,7 @@ pub fn watch_services(request: &v1::WatchServicesRequest) -> Result<Watch, Field
         let max_age = validator.watch_max_age(&root.field("max_age"), request.max_age);
         Some(Watch {
             selector: Selector::new(namespace?, Scope::All),
+            only_readable: request.only_readable,
             start: WatchStart::Now,
             position_age: None,
             progress_interval: interval?,
@@ -139,6 +141,7 @@ fn create_watch(
 impl Validator {
     fn watch(&mut self, path: &Path<'_>, request: v1::WatchRequest) -> Option<Watch> {
         use v1::watch_request::Start;
+        let only_readable = request.selector.as_ref().is_some_and(|it| it.only_readable);
         let selector = self.selector(&path.field("selector"), request.selector);
         let start = match &request.start {
             None => Some(WatchStart::Snapshot),
@@ -152,7 +155,12 @@ impl Validator {
         let max_age = self.watch_max_age(&path.field("max_age"), request.max_age);
         Some(Watch {
             selector: selector?,
-            start: start?,
+            only_readable,
+            // The client's view may stem from other grants.
+            start: match start? {
+                WatchStart::After(_) if only_readable => WatchStart::Snapshot,
+                start => start,
+            },
             position_age: None,
             progress_interval: progress_interval?,
             max_age: max_age?,

@@ -4,7 +4,7 @@ use super::fourth_format::{put, write_keys};
 use crate::{
     model::{Grant, Role},
     wire::{
-        access::grant_to_proto,
+        access::{grant_to_proto, new_token},
         command::WriteRequest,
         internal::{self, key_write::Write},
         v1,
@@ -34,9 +34,22 @@ pub(super) fn writes() -> Vec<WriteRequest> {
         write_keys([lock("app/lock", 201)]),
         write_keys([put(("app/lock", "edited", 0))]),
     ];
+    writes.extend(updated_token());
     writes.extend(traffic());
     writes.extend(drained_provider());
     writes
+}
+
+fn updated_token() -> [WriteRequest; 2] {
+    let [before, after] = [Role::Read, Role::Write].map(Grant::for_everything);
+    let (_, token) = new_token("ann@example.com".parse().unwrap(), before.into(), [5; 32]);
+    let update = v1::UpdateTokenRequest {
+        name: token.name.clone(),
+        grants: after.iter().map(grant_to_proto).collect(),
+        expected_grants: token.grants.clone(),
+        request_id: String::new(),
+    };
+    [WriteRequest::CreateToken(token), WriteRequest::UpdateToken(update)]
 }
 
 /// Replaces the role from [`writes`], so it needs a later entry.
