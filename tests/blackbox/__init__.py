@@ -1,4 +1,4 @@
-"""The black-box check of docs/black-box.md: other people's clients, random faults, and somebody else's checker."""
+"""The black-box check of docs/reliability.md: other people's clients, random faults, and somebody else's checker."""
 
 from clients import etcd3_messages
 

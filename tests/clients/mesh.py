@@ -31,8 +31,8 @@ SETTLED_CALLS = 40
 
 
 def documented_example(name: str, replacements: dict | None = None) -> str:
-    """Returns a code block of the pages on xDS and Envoy, after replacing text that must occur in it exactly once."""
-    text = example(("docs/use/xds.md", "docs/use/envoy.md"), name)
+    """Returns a code block of the page on xDS, after replacing text that must occur in it exactly once."""
+    text = example("docs/use/xds.md", name)
     for old, new in (replacements or {}).items():
         require(text.count(old) == 1, f"the example {name} in docs/use must contain {old!r} exactly once")
         text = text.replace(old, new)

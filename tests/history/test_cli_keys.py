@@ -166,7 +166,7 @@ def test_list_marks_the_holder_of_a_lock(cli, harness):
 def test_examples_print_what_they_show(harness, tmp_path):
     cluster, time = harness.new_cluster("examples", size=1).start(), re.compile(r"\d{4}-\S+Z")
     for name in ("rollback", "export"):
-        for step in example("docs/use/key-versions.md", name).split("$ ")[1:]:
+        for step in example("docs/use/keys.md", name).split("$ ")[1:]:
             command, _, expected = step.partition("\n")
             output = run(cluster, "sh", "-c", f"cd {tmp_path} && {command}").stdout.decode()
             assert time.sub("TIME", output).strip() == time.sub("TIME", expected).strip()

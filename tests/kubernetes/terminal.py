@@ -8,7 +8,7 @@ from manual.examples import parse_examples, read_pages
 from programs.outside import program
 from prove.runner import REPO_ROOT
 
-PAGES = ["docs/operate/kubernetes.md", "docs/operate/kubernetes-access.md", "docs/use/kubernetes.md"]
+PAGES = ["docs/operate/kubernetes.md", "docs/use/kubernetes.md"]
 EXAMPLES = parse_examples(read_pages(*PAGES))
 TIMEOUT_S = 300
 

@@ -13,7 +13,7 @@ from prove.checks import assert_equal, check, poll, require
 
 from .support import TIMEOUT_S, Holder, environment, kv, put, run, start, wait_for_contenders
 
-PAGES = ("docs/use/keys.md", "docs/use/locks.md", "docs/use/queues.md")
+PAGES = ("docs/use/keys.md", "docs/use/locks.md")
 
 
 def matches(command: str, output: str, expected: str) -> bool:
@@ -56,7 +56,8 @@ def output_of(process) -> str:
 @check("examples")
 def examples_print_what_they_show(harness):
     page = read_pages(*PAGES)
-    sessions = re.findall(r"^```console\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    # Those with a name need a cluster of their own.
+    sessions = re.findall(r"(?<!-->\n)^```console\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     uses = re.findall(r"<!-- example: (\w+)-python -->", page)
     assert_equal(len(uses), page.count("```python"), "programs with a name")
     with closing(harness.new_cluster("examples", size=1).start()) as cluster:

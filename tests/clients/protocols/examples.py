@@ -15,7 +15,7 @@ from prove.cluster import child_env
 EXAMPLES = [
     ("docs/use/agent.md", "protocols"),
     ("docs/use/consul.md", "consul"),
-    ("docs/use/consul-kv.md", "keys"),
+    ("docs/use/consul.md", "keys"),
     ("docs/use/dns.md", "dns"),
     ("docs/use/mounts.md", "mounts"),
 ]

@@ -1,4 +1,4 @@
-"""Checks tokens in xDS, with the configurations in docs/use/xds.md and docs/use/envoy.md."""
+"""Checks tokens in xDS, with the configurations in docs/use/xds.md."""
 
 from __future__ import annotations
 
