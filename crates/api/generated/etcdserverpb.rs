@@ -140,9 +140,9 @@ pub struct RangeRequest {
     /// An addition for Roster's HTTP API: if true, `count` may leave out the keys beyond the limit.
     #[prost(bool, tag = "1000")]
     pub skip_count: bool,
-    /// An addition for Roster's clients: leaves out the instances of a mount that shares its paths with stored keys.
+    /// An addition for Roster's clients: leaves out the instances of presets, unless one of them reserves the whole range.
     #[prost(bool, tag = "1001")]
-    pub skip_shared_mounts: bool,
+    pub skip_presets: bool,
 }
 /// Nested message and enum types in `RangeRequest`.
 pub mod range_request {

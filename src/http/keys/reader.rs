@@ -89,7 +89,7 @@ impl Reader {
         let request = RangeRequest {
             key: KeyRange::with_prefix(prefix).start,
             count_only: true,
-            skip_shared_mounts: true,
+            skip_presets: true,
             serializable: call.query.flag(params::STALE)?,
             ..Default::default()
         };
@@ -158,7 +158,7 @@ impl Reader {
         if self.revision == 0 {
             return Ok(RangeResponse::default());
         }
-        (request.revision, request.serializable, request.skip_shared_mounts) = (self.revision, true, true);
+        (request.revision, request.serializable, request.skip_presets) = (self.revision, true, true);
         call_etcd(&self.api, RANGE, &request).await
     }
 }

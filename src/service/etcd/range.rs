@@ -80,7 +80,9 @@ impl AuthorizedCall {
                     range.entries(mounts, &state, &later)
                 }
             };
-            mounted.retain(|_, (mount, _)| with_shared || !mount.is_shared());
+            let skips_presets = request.skip_presets && may_have_stored_keys;
+            mounted
+                .retain(|_, (mount, _)| !(skips_presets && mount.is_preset()) && (with_shared || !mount.is_shared()));
             let mut omitted = 0;
             let needed = if overlaps_mount {
                 usize::MAX

@@ -14,7 +14,7 @@ pub(super) fn reads_shared_mounts(request: &RangeRequest) -> bool {
     let is_by_revision = matches!(request.sort_target(), SortTarget::Create | SortTarget::Mod)
         || request.max_create_revision != 0
         || request.max_mod_revision != 0;
-    !request.skip_shared_mounts && !is_by_revision
+    !request.skip_presets && !is_by_revision
 }
 
 impl AuthorizedCall {

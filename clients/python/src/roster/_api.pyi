@@ -320,7 +320,7 @@ class EtcdPutResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., prev_kv: _Optional[_Union[EtcdKeyValue, _Mapping]] = ...) -> None: ...
 
 class EtcdRangeRequest(_message.Message):
-    __slots__ = ("key", "range_end", "limit", "revision", "sort_order", "sort_target", "serializable", "keys_only", "count_only", "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision", "skip_count", "skip_shared_mounts")
+    __slots__ = ("key", "range_end", "limit", "revision", "sort_order", "sort_target", "serializable", "keys_only", "count_only", "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision", "skip_count", "skip_presets")
     class SortOrder(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[EtcdRangeRequest.SortOrder]
@@ -370,8 +370,8 @@ class EtcdRangeRequest(_message.Message):
     min_create_revision: int
     max_create_revision: int
     skip_count: bool
-    skip_shared_mounts: bool
-    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., limit: _Optional[int] = ..., revision: _Optional[int] = ..., sort_order: _Optional[_Union[EtcdRangeRequest.SortOrder, str]] = ..., sort_target: _Optional[_Union[EtcdRangeRequest.SortTarget, str]] = ..., serializable: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., count_only: _Optional[bool] = ..., min_mod_revision: _Optional[int] = ..., max_mod_revision: _Optional[int] = ..., min_create_revision: _Optional[int] = ..., max_create_revision: _Optional[int] = ..., skip_count: _Optional[bool] = ..., skip_shared_mounts: _Optional[bool] = ...) -> None: ...
+    skip_presets: bool
+    def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., limit: _Optional[int] = ..., revision: _Optional[int] = ..., sort_order: _Optional[_Union[EtcdRangeRequest.SortOrder, str]] = ..., sort_target: _Optional[_Union[EtcdRangeRequest.SortTarget, str]] = ..., serializable: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., count_only: _Optional[bool] = ..., min_mod_revision: _Optional[int] = ..., max_mod_revision: _Optional[int] = ..., min_create_revision: _Optional[int] = ..., max_create_revision: _Optional[int] = ..., skip_count: _Optional[bool] = ..., skip_presets: _Optional[bool] = ...) -> None: ...
 
 class EtcdRangeResponse(_message.Message):
     __slots__ = ("header", "kvs", "more", "count")

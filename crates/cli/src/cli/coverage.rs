@@ -1,4 +1,4 @@
-//! What a drain doesn't achieve at once, or at all, for the callers of some frameworks.
+//! Allows for the frameworks whose callers follow a drain late, or not at all.
 
 use std::time::Duration;
 

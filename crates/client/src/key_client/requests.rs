@@ -36,7 +36,7 @@ pub fn range_request(keys: &impl KeySpan) -> RangeRequest {
     RangeRequest {
         key,
         range_end,
-        skip_shared_mounts: true,
+        skip_presets: true,
         ..Default::default()
     }
 }

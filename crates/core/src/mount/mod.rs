@@ -357,8 +357,12 @@ impl Mount {
         self.entries(candidates).remove(path).unwrap_or_default()
     }
 
-    /// Returns the path under which ZooKeeper's callers look for a record whose service Eureka has put in lower case.
-    pub fn spelled_path_of(&self, spec: &InstanceSpec) -> Option<String> {
+    /// Returns a record's path, and the one under which ZooKeeper's callers look for it if Eureka has lowered its name.
+    pub fn all_paths_of(&self, spec: &InstanceSpec) -> impl Iterator<Item = String> + use<> {
+        [self.path_of(spec), self.spelled_path_of(spec)].into_iter().flatten()
+    }
+
+    fn spelled_path_of(&self, spec: &InstanceSpec) -> Option<String> {
         let spelling = spec
             .annotations
             .get(SPELLING)

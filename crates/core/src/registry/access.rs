@@ -12,7 +12,7 @@ use crate::model::{Grant, LeaseId, LeaseOwner, Revision, Role, SecretHash, Token
 #[derive(Clone, Debug)]
 pub struct AccessRules {
     pub(super) anonymous: Option<Role>,
-    /// What callers without a token may read. Empty unless they have no role.
+    /// The grants of callers without a token. Empty unless they have no role.
     pub(super) anonymous_grants: Arc<[Grant]>,
     /// True if an operator has made anonymous callers admins, as opposed to nobody having closed the cluster.
     pub(super) is_opened: bool,

@@ -37,7 +37,7 @@ pub struct DrainSummary {
     pub remaining: Option<Duration>,
 }
 
-/// What an operator has set for an instance: a weight, or a drain of a process.
+/// An operator's override for an instance: a weight, or a drain of a process.
 pub(super) trait Override: Clone {
     fn process(&self) -> Option<&Process>;
 }

@@ -19,7 +19,7 @@ def without_value(key: bytes) -> pb.EtcdRangeRequest:
 def with_prefix(prefix: bytes, limit: int) -> pb.EtcdRangeRequest:
     stem = prefix.rstrip(b"\xff")
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else _NUL
-    return pb.EtcdRangeRequest(key=prefix or _NUL, range_end=end, limit=limit, skip_count=True, skip_shared_mounts=True)
+    return pb.EtcdRangeRequest(key=prefix or _NUL, range_end=end, limit=limit, skip_count=True, skip_presets=True)
 
 
 def queue(name: bytes, order: pb.EtcdRangeRequest.SortOrder, limit: int) -> pb.EtcdRangeRequest:

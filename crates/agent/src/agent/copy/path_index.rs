@@ -90,15 +90,17 @@ impl PathIndex {
             let owner = record
                 .lease_id()
                 .filter(|_| is_node && !is_shown && record.marks.drained);
-            let path = mount.path_of(&record.spec).filter(|_| is_shown || owner.is_some());
-            let Some(path) = path.filter(|path| stored_at.is_none_or(|stored_at| stored_at != path)) else {
+            if !is_shown && owner.is_none() {
                 continue;
-            };
+            }
             let paths = match owner {
                 Some(owner) => self.drained.entry(owner).or_default(),
                 None => &mut self.shown,
             };
-            for path in iter::once(path).chain(mount.spelled_path_of(&record.spec)) {
+            for path in mount
+                .all_paths_of(&record.spec)
+                .filter(|path| stored_at.is_none_or(|it| it != path))
+            {
                 let key = Key {
                     rank: Some((record.recency(), record.key().clone())),
                     ..Key::before(mount, &path)

@@ -300,7 +300,7 @@ impl Snapshot {
         let (empty, mut paths) = (ServiceInstances::default(), BTreeSet::new());
         for difference in older.services.diff(&self.services) {
             let [old, new] = old_and_new(&difference).map(|service| &service.unwrap_or(&empty).instances);
-            let changed = changed_instances(old, new).filter_map(|instance| mount.path_of(&instance.spec));
+            let changed = changed_instances(old, new).flat_map(|instance| mount.all_paths_of(&instance.spec));
             paths.extend(changed.filter(|path| is_wanted(path)));
         }
         let change_at = |path: String| {

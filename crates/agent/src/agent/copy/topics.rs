@@ -141,8 +141,7 @@ impl Transition {
                 .newer
                 .paths
                 .mounts(Adapter::Zookeeper)
-                .flat_map(|mount| [mount.path_of(&record.spec), mount.spelled_path_of(&record.spec)])
-                .flatten()
+                .flat_map(|mount| mount.all_paths_of(&record.spec))
             {
                 topics.extend(Topic::of_path(&path));
             }

@@ -63,9 +63,9 @@ pub(super) struct Write<'a> {
     pub(super) slot: Slot,
 }
 
-fn with_shared_mounts(request: RangeRequest) -> RangeRequest {
+fn with_presets(request: RangeRequest) -> RangeRequest {
     RangeRequest {
-        skip_shared_mounts: false,
+        skip_presets: false,
         ..request
     }
 }
@@ -184,7 +184,7 @@ impl Target {
     /// Nodes reject a transaction that mixes mounted and stored keys. Halving a
     /// rejected transaction therefore finds the mounted keys.
     pub(super) async fn read(&self, changes: &[&Change]) -> Result<Vec<Slot>, Error> {
-        let request = |change: &Change| with_shared_mounts(range_request(&&change.key[..]));
+        let request = |change: &Change| with_presets(range_request(&&change.key[..]));
         let mut slots = Vec::new();
         let mut parts = vec![changes];
         while let Some(part) = parts.pop().filter(|part| !part.is_empty()) {
@@ -229,7 +229,7 @@ impl Target {
             skip_count: true,
             ..range_request(keys)
         };
-        Pages::latest(self.keys(), with_shared_mounts(request))
+        Pages::latest(self.keys(), with_presets(request))
     }
 
     /// Writes stored keys, or one mounted key, above their revisions at the source. Returns their new `mod_revision`,
@@ -263,7 +263,7 @@ impl Target {
         self.raise_to(change.revision).await?;
         // Read the key back, because a put that doesn't change the record keeps its revision.
         txn.success
-            .push(operation(Request::RequestRange(with_shared_mounts(key_only_request(
+            .push(operation(Request::RequestRange(with_presets(key_only_request(
                 &change.key,
             )))));
         let mut response = match self.txn(txn.clone()).await {
