@@ -39,6 +39,7 @@ mod params;
 mod prometheus;
 mod reads;
 mod routes;
+mod service_metrics;
 #[cfg(test)]
 mod tests;
 mod transcode;

@@ -12,7 +12,7 @@ use super::{
     events, grpc,
     json::to_json_line,
     params::{self, Param},
-    routes::{PROMETHEUS_PATH, ROUTES, Route, WATCHES_PATH},
+    routes::{PROMETHEUS_PATH, ROUTES, Route, SERVICE_METRICS_PATH, WATCHES_PATH},
 };
 
 const PACKAGES: [&str; 2] = ["roster.v1", HTTP_PACKAGE];
@@ -55,6 +55,7 @@ fn generate() -> Value {
 fn operation(route: &Route) -> Value {
     let mut content = match route.path {
         PROMETHEUS_PATH => json_content(&prometheus_schema()),
+        SERVICE_METRICS_PATH => json!({ "text/plain": { "schema": { "type": "string" } } }),
         WATCHES_PATH => json!({}),
         _ => json_content(&reference(response_message(&route.action).name())),
     };

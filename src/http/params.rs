@@ -77,6 +77,7 @@ params! {
     AUTHOR = "author", Text, "Only changes by the token with this name.";
     TIMELINE_NAMESPACE = "namespace", Text, "Only changes of the services in this namespace.";
     TIMELINE_SERVICE = "service", Text, "Only changes of the services with this name.";
+    TIMELINE_AFTER = "after", Integer, "Only changes since the response that had this cursor.";
     NEW_LEASE_ID = "id", Integer, "The id of the new lease: 2^62 or greater. By default, the server chooses one.";
     LATE = "late", Flag, "Only leases with less than 60 % of their TTL left.";
     CHANGED_SERVICE = "service", Text, "The service whose changes to return. Required.";

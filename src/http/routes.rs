@@ -15,10 +15,11 @@ use super::{
     events, history, keys,
     media_types::accepts,
     params::{self, *},
-    prometheus, reads, writes,
+    prometheus, reads, service_metrics, writes,
 };
 
 pub(super) const PROMETHEUS_PATH: &str = "/v1/prometheus";
+pub(super) const SERVICE_METRICS_PATH: &str = "/v1/service-metrics";
 /// The only route that always responds with a stream.
 pub(super) const WATCHES_PATH: &str = "/v1/watches";
 
@@ -64,7 +65,7 @@ macro_rules! action {
 }
 
 #[rustfmt::skip] // a table is easier to read with few lines per row
-pub(super) static ROUTES: [Route; 36] = [
+pub(super) static ROUTES: [Route; 37] = [
     route(Method::GET, "/v1/services", "listServices", "List the services, with their counts by status",
         action!("Registry/ListServices", reads::list_services, [&[ONLY_READABLE], NAMESPACES, READ, PAGE]))
         .with_stream(action!("Registry/WatchServices", events::watch_services, [&[ONLY_READABLE], NAMESPACES, STREAM])),
@@ -108,7 +109,7 @@ pub(super) static ROUTES: [Route; 36] = [
         action!("Registry/ExplainInstance", reads::changes, [&[NAMESPACE, CHANGED_SERVICE, CHANGED_ID, LIMIT]])),
     route(Method::GET, "/v1/timeline", "listTimeline", "List the changes of services, keys and the cluster",
         action!("History/ListTimeline", history::list_timeline,
-            [&[SINCE, AUTHOR, TIMELINE_NAMESPACE, TIMELINE_SERVICE, KEY_PREFIX], READ, PAGE])),
+            [&[SINCE, AUTHOR, TIMELINE_NAMESPACE, TIMELINE_SERVICE, CHANGED_ID, KEY_PREFIX, TIMELINE_AFTER], READ, PAGE])),
     route(Method::GET, "/v1/history/{service}", "explainService", "List a service's removals of the last 72 hours",
         action!("History/ExplainService", history::explain_service, [&[NAMESPACE], READ])),
     route(Method::GET, "/v1/watchers/{service}", "listWatchers", "List the watchers of a service",
@@ -150,6 +151,8 @@ pub(super) static ROUTES: [Route; 36] = [
         action!("Cluster/GetSettings", reads::settings, [READ])),
     route(Method::GET, PROMETHEUS_PATH, "listPrometheusTargets", "List targets for Prometheus",
         action!("Registry/List", prometheus::targets, [SERVICES, NAMESPACES, FILTERS, READ, &[PORT]])),
+    route(Method::GET, SERVICE_METRICS_PATH, "getServiceMetrics", "Get each service's health as metrics for Prometheus",
+        action!("Registry/ListServices", service_metrics::get, [NAMESPACES, READ])),
 ];
 
 const fn route(

@@ -49,7 +49,6 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "search.js",
     "service.js",
     "services.js",
-    "story.js",
     "timeline.js",
     "undo.js",
     "value.js",

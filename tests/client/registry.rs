@@ -392,6 +392,7 @@ impl State {
             remaining: ttl,
             instances: 0,
             own,
+            keys: 0,
         };
         self.leases.insert(self.last_lease_id, lease);
         self.last_lease_id

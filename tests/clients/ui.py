@@ -64,7 +64,7 @@ def screens(harness):
         page.get_by_role("button", name="Draining").click()
         expect(rows(page)).to_have_text(["checkout-3"])
         page.get_by_role("cell", name="eu-west-1c").click()
-        expect(page.locator(".timeline li")).to_contain_text(["Status UP → DRAINING", "Registered as UP"])
+        expect(page.locator(".timeline li")).to_contain_text(["status UP -> DRAINING", "Registered as UP"])
         page.locator("a[href^='#/leases/']").click()
         expect(rows(page)).to_have_text(["checkout-3"])
 
@@ -151,7 +151,7 @@ def html_is_text(harness):
     request(server, "PUT", "/v1/services/markup/a?namespace=test&permanent", record).ok()
     with new_page(harness) as page:
         for route, occurrences in (("/services/test/markup", 2), ("/services/test/markup/a", 3)):
-            visit(page, server, route, "Registered as UP")
+            visit(page, server, route, "Registered")
             expect(page.get_by_text(markup, exact=True)).to_have_count(occurrences)
             expect(page.locator("#injected")).to_have_count(0)
 
@@ -164,7 +164,7 @@ def rows_hide_nothing(harness):
     request(server, "PUT", f"/v1/services/tagged/{'i' * 60}?namespace=test&permanent", record).ok()
     for options in ({}, {"viewport": PHONE}):
         with new_page(harness, **options) as page:
-            visit(page, server, "/services/test/tagged", "Registered as UP")
+            visit(page, server, "/services/test/tagged", "Registered")
             expect(page.locator("tbody .tag")).to_have_text([*tags[:2], "+3"])
             for tag in page.locator("tbody .tag").all():
                 tag.scroll_into_view_if_needed()
@@ -182,7 +182,7 @@ def late_lease(harness):
         expect(page.locator("tbody tr")).to_contain_text([re.compile("Late.*test/silent/a")])
         expect(rows(page)).to_have_count(1)
         page.get_by_role("link", name="test/silent/a").click()
-        expect(page.locator(".timeline li").first).to_contain_text("Lease expired")
+        expect(page.locator(".timeline li").first).to_contain_text("Outage began: lease expired")
         expect(page.locator("main")).to_contain_text("This instance isn't registered")
     request(server, "DELETE", "/v1/lost/silent?namespace=test").ok()
 
@@ -342,7 +342,7 @@ def service_with_kept_instances_is_degraded(harness):
         visit(page, server, "/services/default/web", "Degraded")
         visit(page, server, "/cluster", "Settings")
         expect(page.locator("main")).to_contain_text(re.compile(r"Quota of default\s*50 instances"))
-        expect(page.locator("main")).to_contain_text(re.compile(r"Expiry guard of default\s*30\s%, keeps for 15\smin"))
+        expect(page.locator("main")).to_contain_text(re.compile(r"Expiry guard of default\s*30\s%, keeps for 15m"))
 
 
 @check("unreachable-node")

@@ -75,7 +75,7 @@ KEYS = {
 # The route of each screen, and a text that appears once all of its data has arrived.
 SCREENS = {
     "services": ("/services", "thumbnails"),
-    "service": ("/services/default/checkout", "Status UP → DRAINING"),
+    "service": ("/services/default/checkout", "status UP -> DRAINING"),
     "instance": ("/services/default/checkout/checkout-1", "On time"),
     "cluster": ("/cluster", "Cluster id"),
     "keys": ("/keys", "schema-version"),

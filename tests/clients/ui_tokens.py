@@ -114,7 +114,7 @@ def refusal_links_to_what_is_allowed(harness):
     server, refusal = cluster["n1"], "The token team may not read this page"
     with new_page(harness, requests_may_fail=True, bypass_csp=True) as page:
         open_with_token(page, server, "/services", cluster.create_token("team", *GRANTS))
-        expect(rows(page)).to_have_text([re.compile(name) for name in ("pay-api", "web", "search")])
+        expect(rows(page)).to_have_text([re.compile(name) for name in ("pay-api", "search", "web")])
         expect(page.locator("main")).to_contain_text("Only the services that you may read are listed")
         for route, link, row in (
             ("/leases", "staging/*", "search"),
@@ -201,8 +201,8 @@ def open_cluster_has_buttons_only_with_a_token(harness):
     with new_page(harness, requests_may_fail=True) as page:
         with page.expect_response(re.compile("/v1/caller")):
             visit(page, cluster["n1"], "/services/default/web/a", "This instance can receive traffic")
-        expect(page.locator("main .actions")).to_have_count(0)
-        page.get_by_role("link", name="Sign in").click()
+        expect(page.locator("main .actions button")).to_have_count(0)
+        page.get_by_role("link", name="Sign in", exact=True).click()
         sign_in(page, cluster.create_token("web", "--write", "web"))
         expect(page.locator(".token")).to_have_text("web")
         visit(page, cluster["n1"], "/services/default/web/a", "Deregister…")

@@ -78,6 +78,12 @@ def changes(node, **fields):
     return [(pb.TimelineRow.Kind.Name(it.kind), it.name or it.prefix.decode(), author_of(it)) for it in rows]
 
 
+def outages(node, service):
+    """Returns the cause of each beginning of an outage, and None for each end, oldest first."""
+    rows = timeline(node, service=service)
+    return [it.detail or None for it in rows if it.kind in (pb.TimelineRow.LOST, pb.TimelineRow.RETURNED)]
+
+
 def failure_of(node, service):
     """Returns the cause that the newest event of a service has, which must be a removal without instances left."""
     response = explain(node, service)

@@ -73,6 +73,13 @@ def test_consul_services_name_the_caller(teams, agent, node):
     agent.consul(remover, "PUT", "catalog/deregister", {"Node": "far", "ServiceID": "red-external"}).json()
     for service in ("red-local", "red-external"):
         assert api.story(node, service) == [("EXPIRED", ""), ("RETURNED", RED), ("DEREGISTERED", "remover via agent")]
+        assert api.outages(node, service) == ["lease expired", None]
+
+
+def test_consul_maintenance_is_an_outage(teams, agent, node):
+    agent.consul(teams.red, "PUT", "agent/service/register", {"Name": "red-serviced"}).json()
+    agent.consul(teams.red, "PUT", "agent/service/maintenance/red-serviced?enable=true").json()
+    assert poll("an outage begins", lambda: api.outages(node, "red-serviced"), api.TIMEOUT_S) == ["status DRAINING"]
 
 
 def test_redis_program_crashes_returns_and_leaves(teams, agent, node):
@@ -84,18 +91,22 @@ def test_redis_program_crashes_returns_and_leaves(teams, agent, node):
     api.wait_until_lost(node, "red-string")
     redis.hset(key, ADDRESS, VALUE)
     redis.hdel(key, ADDRESS)
+    assert api.outages(node, "red-redis") == ["lease expired", None]
     assert api.story(node, "red-redis") == [("EXPIRED", ""), ("RETURNED", RED), ("DEREGISTERED", RED)]
 
 
 def test_eureka_program_crashes_returns_and_leaves(teams, agent, node):
-    def register(duration_s):
-        body = {"instance": instance("red-eureka", duration_s=duration_s)}
+    def register(duration_s, status="UP"):
+        body = {"instance": instance("red-eureka", duration_s=duration_s) | {"status": status}}
         assert agent.eureka(teams.red, "POST", "apps/RED-EUREKA", body).status == 204
 
     register(2)
     api.wait_until_lost(node, "red-eureka")
     register(900)
+    # Spring stops like this.
+    register(900, "DOWN")
     assert agent.eureka(teams.red, "DELETE", "apps/RED-EUREKA/a").status == 200
+    assert api.outages(node, "red-eureka") == ["lease expired", None]
     assert api.story(node, "red-eureka") == [("EXPIRED", ""), ("RETURNED", RED), ("DEREGISTERED", RED)]
 
 
@@ -110,6 +121,7 @@ def test_zookeeper_program_crashes_returns_and_leaves(teams, agent, node):
     session = agent.session(teams.red)
     for request in (create, ("delete", path, ANY_VERSION), create, ("close",)):
         session.ok(*request)
+    assert api.outages(node, "red-tree") == ["lease expired", None]
     assert api.story(node, "red-tree") == [("EXPIRED", ""), ("RETURNED", RED), ("DEREGISTERED", RED), ("REVOKED", RED)]
 
 

@@ -58,11 +58,14 @@ def test_story_has_authors_and_outlasts_the_nodes(harness, tmp_path):
     start(harness, cli.cluster, "env", f"ROSTER_TOKEN={ann.token}", "roster", "watch", "web")
     poll("the watch is open", lambda: ann.json("explain", "web")["watchers"], TIMEOUT_S)
     lines = ann.lines("explain", "web")
-    assert lines[0] == "default/web has 1 instance (1 serving). Failures and expiries in its history: 1."
-    assert [row.split(maxsplit=5)[2:] for row in lines[lines.index("History:") + 2 :][:3]] == [
-        ["a", "10.0.0.1:80", "ann", "deregistered; it was the last instance"],
-        ["b", "10.0.0.1:80", "-", "expired; the service was lost"],
-        ["c", "10.0.0.1:80", "ann", "registered; the service returned"],
+    assert lines[0] == "default/web has 1 instance (1 serving). Failures and expiries in the last hour: 1."
+    assert [row.split(maxsplit=4)[2::2] for row in lines[lines.index("History:") + 2 :][:6]] == [
+        ["-", "registered a (10.0.0.1:80)"],
+        ["ann", "deregistered a (10.0.0.1:80); instances left: 0"],
+        ["-", "expired b (10.0.0.1:80): lease expired"],
+        ["-", "outage began with b (10.0.0.1:80): lease expired"],
+        ["ann", "registered c (10.0.0.1:80)"],
+        ["ann", "outage ended with c (10.0.0.1:80)"],
     ]
     assert lines[-1].split(maxsplit=4) == ["ann", "127.0.0.1", "n1", "1", "by name"]
     limited = ann.json("explain", "web", "--limit", 1)
@@ -73,7 +76,7 @@ def test_story_has_authors_and_outlasts_the_nodes(harness, tmp_path):
     cluster["n1"].flags["restore"] = tmp_path / "backup"
     restored = Cli(cluster.start())
     assert restored.json("explain", "web")["events"] == cli.json("explain", "web")["events"]
-    summary, _, row, *_ = restored.lines("explain", "web/a")
+    summary, _, _, row, *_ = restored.lines("explain", "web/a")
     assert summary.endswith("ann deregistered it.")
     assert row.endswith("ann deregistered it")
     found = restored.json("explain", "web/b")

@@ -93,7 +93,8 @@ def test_run_reports_how_its_command_ended(cluster, node, service, script, code,
     assert api.failure_of(node, service) == cause
     expected = f"it failed ({cause})" if cause else f"{service} deregistered it"
     assert expected in cli.lines("explain", f"{service}/a")[0]
-    assert api.changes(node, service=service) == [("LOST" if cause else "DEREGISTERED", service, service)]
+    kinds = ["FAILED", "LOST"] if cause else ["DEREGISTERED"]
+    assert api.changes(node, service=service) == [(kind, service, service) for kind in kinds]
 
 
 @full
@@ -104,7 +105,7 @@ def test_crash_at_the_start_is_recorded_and_spares_a_running_instance(cluster, n
     cli.run("run", "early/a", "--", "./missing", code=127)
     failures = [it.failure for it in api.explain(node, "early").events if it.failure]
     assert failures == ["cannot run the command"] + 5 * ["exit status 1"]
-    assert "lost its last instance" in cli.lines("changes", "--service", "early")[-1]
+    assert "outage began with a" in "".join(cli.lines("changes", "--service", "early"))
     register(node, new_instance("early", "b"), permanent=True)
     cli.run("run", "early/b", "--", "./missing", code=127)
     assert instances(node, "early")
@@ -198,7 +199,7 @@ def test_http_reports_a_failure_and_counts_it(cluster, node):
             assert request(server, "DELETE", f"/v1/services/flaky/a?{query}").status == 400
         request(server, "DELETE", "/v1/services/flaky/a?failure=out+of+memory").ok()
     assert not api.explain(node, "flaky").lost
-    (row,) = request(server, "GET", "/v1/timeline?service=flaky&since=1h").ok()["rows"]
+    row, _ = request(server, "GET", "/v1/timeline?service=flaky&since=1h").ok()["rows"]
     assert (row["kind"], row["count"], row["detail"]) == ("FAILED", "3", "out of memory")
     assert service_row(cli, "flaky")[-3:] == ["1", "3", "unstable"]
     assert server.metric("roster_recent_instance_failures") >= 3

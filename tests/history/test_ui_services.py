@@ -47,7 +47,7 @@ def test_lost_service_has_watchers_and_only_a_writer_dismisses_it(team):
         expect(page.locator(".title .status")).to_have_text("Lost")
         button(page, "Dismiss…").click()
         button(page, "Dismiss").click()
-        expect(page.locator(".story li")).to_contain_text(["Dismissed by alice", "The service was lost"])
+        expect(page.locator(".changes li")).to_contain_text(["Dismissed by alice", "Outage began: lease expired"])
     assert team.call("GET", "/v1/lost?namespace=shop")["services"] == []
 
 
@@ -56,7 +56,7 @@ def test_removal_names_the_claimed_caller_and_the_token(team):
     removal = pb.DeregisterRequest(key=instance_key("retired", "a"))
     team.server.node.registry.Deregister(removal, metadata=[("roster-on-behalf-of", "bob")])
     with team.page("reader", "/services/default/retired") as page:
-        expect(page.locator(".story")).to_contain_text("Deregistered by bob via admin. It was the last instance.")
+        expect(page.locator(".changes")).to_contain_text(re.compile("Deregistered by bob via admin.*0 instances left"))
         expect(page.locator(".title .status")).to_have_count(0)
 
 
@@ -100,6 +100,7 @@ def test_remote_datacenter_is_read_only(module_harness, imports):
         visit(page, east, "/services", "1 up")
         page.get_by_label("Datacenter").select_option("west")
         expect(page.locator(".figures")).to_contain_text("2 up")
+        expect(page.locator("tbody .status")).to_have_text(["Healthy"])
         rows(page).click()
         expect(rows(page)).to_have_text(["a", "b"])
         if imports:

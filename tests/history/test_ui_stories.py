@@ -18,9 +18,12 @@ pytestmark = [pytest.mark.full, pytest.mark.expected_logs(REJECTED_CALL_LOGS | N
 
 KEY = "config/web.toml"
 OUTAGE = [
-    re.compile(r"^b10\.0\.0\.3:80Registered by deployer\. The service returned"),
-    re.compile(r"^a10\.0\.0\.2:80Lease expired\. The service was lost"),
-    re.compile(r"^old10\.0\.0\.1:80Deregistered by deployer"),
+    re.compile(r"^Outage ended, reported by deployerb10\.0\.0\.3:80"),
+    re.compile(r"^Registered by deployerb10"),
+    re.compile(r"^Outage began: lease expireda10\.0\.0\.2:80"),
+    re.compile(r"^Instance expired: lease expireda10\.0\.0\.2:80"),
+    re.compile(r"^Deregistered by deployerold10\.0\.0\.1:80"),
+    re.compile(r"^Registered by deployerold"),
 ]
 VERSIONS = [re.compile(it) for it in ("^Version 3.* by alice", "^Version 2.* by deployer", "^Version 1.* by deployer")]
 
@@ -37,7 +40,7 @@ def read_stories(page, server):
     """Asserts that both stories are complete, and returns their times."""
     times = []
     for route, selector, entries in (
-        ("/services/default/web", ".story li", OUTAGE),
+        ("/services/default/web", ".changes li", OUTAGE),
         (f"/keys/{KEY}", ".timeline li", VERSIONS),
     ):
         visit(page, server, route, "by deployer")
@@ -79,7 +82,7 @@ def test_stories_survive_a_crash_of_all_nodes_and_a_restore(harness):
         confirm(page, "Roll back")
         assert team.value(KEY) == b"workers = 8\n"
         times = read_stories(page, team.server)
-    assert [started_at <= datetime.fromisoformat(it).timestamp() <= time.time() for it in times] == [True] * 6
+    assert [started_at <= datetime.fromisoformat(it).timestamp() <= time.time() for it in times] == [True] * 9
 
     for server in team.cluster:
         server.kill()

@@ -20,7 +20,8 @@ BAD = {"workers": "0", "timeout": "1ms", "pool": "8", "legacy": None, "<b>new": 
 NEIGHBOURS = ["config/race/a-db", "config/race/b"]
 STORY = [
     re.compile(r"^5 keysChanged by alice"),
-    re.compile(r"^webLost its last instance: exit status 3, reported by deployer"),
+    re.compile(r"^webOutage began: exit status 3, reported by deployer"),
+    re.compile(r"^webInstance failed: exit status 3, reported by deployer"),
     re.compile(r"^5 keysChanged by deployer"),
     re.compile(r"^4 keysChanged by deployer"),
 ]
@@ -57,7 +58,7 @@ def test_crash_and_push_are_one_click_away_and_undone_with_two(harness):
         expect(page.locator("tbody tr")).to_contain_text(re.compile("webLostLast one failed .*: exit status 3"))
         page.get_by_role("link", name="Changes").click()
         expect(page.locator(".changes li")).to_have_text(STORY[1:])
-        expect(page.locator(".changes li").nth(1)).to_contain_text("config/web/<b>new created")
+        expect(page.locator(".changes li").nth(2)).to_contain_text("config/web/<b>new created")
         require_usable(page, "the timeline")
         page.get_by_role("link", name="Undo…").first.click()
         expect(page.locator("del")).to_have_text(["x", "8", "1ms", "0"])

@@ -22,9 +22,9 @@ def encode(data):
 class Team:
     """A cluster with the tokens in GRANTS. Calls outside the browser use that of the deployer."""
 
-    def __init__(self, harness, size=1, binary=None):
+    def __init__(self, harness, size=1, binary=None, name="team"):
         self.harness = harness
-        self.cluster = harness.new_cluster("team", size=size)
+        self.cluster = harness.new_cluster(name, size=size)
         self.cluster.binary = binary or harness.binary
         lock_out_anonymous_callers(self.cluster.start())
         self.tokens = {name: self.cluster.create_token(name, *grants) for name, grants in GRANTS.items()}

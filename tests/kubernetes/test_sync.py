@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from history import api_support as history
 from libraries.support import Service, eventually
 from prove.logs import REJECTED_CALL_LOGS
 from prove.operations import Authority
@@ -21,6 +22,24 @@ PROBLEM_LOGS = dict.fromkeys(["cannot sync an instance", "cannot sync all of a S
 @pytest.fixture
 def api(harness):
     return ControlPlane(harness, controllers=None)
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | API_OUTAGE_LOGS)
+def test_pod_that_leaves_without_terminating_begins_an_outage(harness, api):
+    cluster = harness.new_cluster("outages", size=1).start()
+    web = Service(cluster, "web")
+    create_service(api, "web", labels=LABEL)
+    Sync(harness, api, cluster).start()
+    for pods, statuses in (
+        ([endpoint("a", "10.0.0.1")], {A: "UP"}),
+        ([endpoint("a", "10.0.0.1", ready=False, terminating=True)], {A: "DRAINING"}),
+        ([], {}),
+        ([endpoint("b", "10.0.0.2")], {B: "UP"}),
+        ([], {}),
+    ):
+        put_slice(api, "web", pods)
+        eventually(web.statuses, statuses)
+    assert history.outages(cluster["n1"].node, "web") == ["its Pod left without terminating"]
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS | PROBLEM_LOGS | ROSTER_OUTAGE_LOGS)

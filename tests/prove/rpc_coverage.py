@@ -449,7 +449,7 @@ def _test_list_timeline(node):
     register(node, new_instance(service, "a"), permanent=True)
     node.registry.Deregister(pb.DeregisterRequest(key=instance_key(service, "a"), failure="exit status 1"))
     rows = check_header(node.history.ListTimeline(pb.ListTimelineRequest(service=service))).rows
-    assert_equal([(it.kind, it.detail) for it in rows], [(pb.TimelineRow.LOST, "exit status 1")], "rows")
+    assert_equal([pb.TimelineRow.Kind.Name(it.kind) for it in rows], ["LOST", "FAILED", "REGISTERED"], "rows")
     node.history.DismissLostService(pb.DismissLostServiceRequest(service=service))
 
 

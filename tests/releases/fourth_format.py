@@ -38,6 +38,15 @@ def write(cluster: Cluster, agent: Agent, name: str) -> None:
     second_format.call_etcd(cluster, "Txn", success=[puts[0], {"next_revision": {}}, puts[1]])
 
 
+def assert_kept(cluster: Cluster, expected: dict[str, Any]) -> None:
+    """Compares `read` with its result in 0.4.0, which had no endpoints, another order, and a kind for deployments."""
+    actual = read(cluster)
+    rows = [{name: value for name, value in row.items() if name != "endpoints"} for row in actual["timeline"]]
+    old_rows = [row | {"kind": row["kind"].replace("DEPLOYED", "DEREGISTERED")} for row in expected["timeline"]]
+    assert sorted(rows, key=repr) == sorted(old_rows, key=repr)
+    assert actual | {"timeline": None} == expected | {"timeline": None}
+
+
 def read(cluster: Cluster) -> dict[str, Any]:
     """Returns what the cluster reports about the data of `write`. `third_format.read` has the tokens."""
     node = first_node(cluster)

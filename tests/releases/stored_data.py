@@ -109,6 +109,8 @@ def registry_contents(node: NodeClient) -> dict[str, Any]:
     response = node.leases.ListLeases(pb.ListLeasesRequest())
     for lease in response.leases:
         lease.ClearField("remaining")
+        # Earlier releases didn't count them. Other checks compare the keys themselves.
+        lease.ClearField("keys")
     return {
         "cluster_id": response.header.cluster_id,
         "revision": revision,

@@ -201,13 +201,29 @@ def test_tokens_and_histories_are_kept(harness, release):
     with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
         assert third_format.read(wait_for_raise(cluster.start())) == expected["third_format"]
         if "fourth_format" in expected:
-            assert fourth_format.read(cluster) == expected["fourth_format"]
+            fourth_format.assert_kept(cluster, expected["fourth_format"])
         # The agent's file says to which token each service belongs.
         with second_format.agent_with_keys(harness, cluster) as agent:
             consul = Api.of(agent)
             eventually(lambda: sorted(consul.ids("owned")), ["first", "second"])
             cluster.cli("auth", "token", "revoke", "first-owner", "--deregister")
             eventually(lambda: {"first", "second"} & set(consul.get("agent/services")), {"second"})
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+@pytest.mark.parametrize("release", ["18740b0c", "62c64fe1"])
+def test_histories_are_in_the_timeline_of_format_5(harness, release):
+    with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
+        cluster.start()
+        poll("format 5", lambda: all(active_format(it) == 5 for it in cluster.nodes), 60 + RAISE_TIMEOUT_S, 1)
+        assert third_format.read(cluster) == expected["third_format"]
+        if "fourth_format" in expected:
+            fourth_format.assert_kept(cluster, expected["fourth_format"])
+        for service, events in expected["third_format"]["events"].items():
+            rows = history.timeline(cluster["n1"].node, service=service)
+            assert sum(row.count for row in rows) == len(events) > 0
+        cluster.assert_same_state()
 
 
 def restored_third_format(expected):
@@ -223,7 +239,7 @@ def test_backup_with_histories_is_restored(harness, release):
     with released_cluster(harness, f"{release}/three-nodes") as (cluster, expected):
         restore_backup(cluster)
         if "fourth_format" in expected:
-            assert fourth_format.read(cluster) == expected["fourth_format"]
+            fourth_format.assert_kept(cluster, expected["fourth_format"])
         assert_backup_is_restored(cluster, expected)
         assert third_format.read(cluster) == restored_third_format(expected)
         assert_second_format_works(harness, cluster, expected)

@@ -13,7 +13,7 @@ use prost::Message as _;
 use roster_bench::sample_instance;
 use roster_core::{
     model::{LeaseId, LeaseTime, LogIndex, Selector},
-    registry::{ApplyResult, Format, Registry, State, TimelineTable},
+    registry::{ApplyResult, Format, Registry, State, TimelineQuery},
     watch::{Hub, HubLimits, Start, Watch},
     wire::{
         FORMAT,
@@ -220,10 +220,13 @@ fn setup_timeline(tenths: usize) -> Registry {
 #[bench::full(args = (10), setup = setup_timeline)]
 fn timeline_page(registry: Registry) -> Registry {
     for is_selected in [true, false] {
-        let page = registry
-            .state()
-            .timeline()
-            .page(&TimelineTable::ALL, u64::MAX, 100, |_| is_selected);
+        let page = registry.state().timeline().page(
+            &TimelineQuery {
+                size: 100,
+                ..TimelineQuery::ALL
+            },
+            |_| is_selected,
+        );
         black_box(Vec::from_iter(
             page.rows.iter().map(|row| row_to_proto(row).encode_to_vec()),
         ));

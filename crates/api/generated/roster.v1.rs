@@ -2156,6 +2156,9 @@ pub struct ExplainServiceResponse {
     /// True if the service is lost. The first event is then the expiry or the failure of its last instance.
     #[prost(bool, tag = "3")]
     pub lost: bool,
+    /// The number of instances that have failed or expired in the last hour.
+    #[prost(int32, tag = "4")]
+    pub failures: i32,
 }
 impl ::prost::Name for ExplainServiceResponse {
     const NAME: &'static str = "ExplainServiceResponse";
@@ -2540,6 +2543,10 @@ pub struct ListKeysAtRequest {
     /// The `next_key` of the previous page. Each page is a read of its own.
     #[prost(bytes = "vec", tag = "6")]
     pub start_key: ::prost::alloc::vec::Vec<u8>,
+    /// If true, plans the undo of the timeline's row of keys that starts at `revision` + 1. It lists those of the row's keys
+    /// that have the prefix, which may be any, and differ now. Each page fits into one transaction.
+    #[prost(bool, tag = "7")]
+    pub undo: bool,
     /// The point. Required.
     #[prost(oneof = "list_keys_at_request::At", tags = "2, 3")]
     pub at: ::core::option::Option<list_keys_at_request::At>,
@@ -2579,6 +2586,9 @@ pub struct KeyAt {
     /// The current value, with the key's `mod_revision` as its revision. Only set for `changed`, and if the key exists.
     #[prost(message, optional, tag = "3")]
     pub current: ::core::option::Option<KeyVersion>,
+    /// For `undo`, the reason why the key can't be returned. If it isn't empty, there are no versions.
+    #[prost(string, tag = "4")]
+    pub obstacle: ::prost::alloc::string::String,
 }
 impl ::prost::Name for KeyAt {
     const NAME: &'static str = "KeyAt";
@@ -2636,6 +2646,9 @@ pub struct Lease {
     /// True for a dedicated lease, which belongs to a single instance and is removed with it.
     #[prost(bool, tag = "5")]
     pub own: bool,
+    /// The number of stored keys that the lease holds, such as a lock's. Only set by GetLease and ListLeases.
+    #[prost(int32, tag = "6")]
+    pub keys: i32,
 }
 impl ::prost::Name for Lease {
     const NAME: &'static str = "Lease";
@@ -3274,7 +3287,7 @@ pub struct ServiceSummary {
     /// unavailable if it is 0.
     #[prost(int32, optional, tag = "9")]
     pub serving: ::core::option::Option<i32>,
-    /// The number of instances that failed or expired in the hour before this message, up to 100.
+    /// The number of instances that failed or expired in the hour before this message.
     #[prost(int32, tag = "10")]
     pub failures: i32,
     /// The time of the last of these failures.
@@ -3642,6 +3655,12 @@ pub struct ListTimelineRequest {
     /// The `next_page_token` of the previous page. Each page is a read of its own.
     #[prost(string, tag = "8")]
     pub page_token: ::prost::alloc::string::String,
+    /// If not empty, selects the changes of this instance of `service`, each as a row of its own.
+    #[prost(string, tag = "9")]
+    pub id: ::prost::alloc::string::String,
+    /// If not 0, selects only what was recorded after the response that had this `cursor`.
+    #[prost(int64, tag = "10")]
+    pub after: i64,
 }
 impl ::prost::Name for ListTimelineRequest {
     const NAME: &'static str = "ListTimelineRequest";
@@ -3654,7 +3673,8 @@ impl ::prost::Name for ListTimelineRequest {
     }
 }
 /// A change, or a series of equal changes by one author. The rows of a service fold changes that are at most 5 min
-/// apart, for up to an hour. A row of keys is one transaction, or puts of different keys that are at most 5 s apart.
+/// apart, for up to an hour, and within one page. The first row that names an instance is its newest change. A row of
+/// keys is one transaction, or puts of different keys that are at most 5 s apart.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TimelineRow {
     /// The kind of the changes.
@@ -3687,7 +3707,7 @@ pub struct TimelineRow {
     /// Up to 10 ids of the instances, in the order of their first changes.
     #[prost(string, repeated, tag = "10")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// For DEREGISTERED and DEPLOYED, the number of instances that the service had after the last change.
+    /// For DEREGISTERED, the number of instances that the service had after the last change, or -1 if it is unknown.
     #[prost(int32, tag = "11")]
     pub remaining: i32,
     /// Text for people, which depends on the kind.
@@ -3696,9 +3716,12 @@ pub struct TimelineRow {
     /// Up to 10 of the keys, in the order of their changes.
     #[prost(message, repeated, tag = "13")]
     pub keys: ::prost::alloc::vec::Vec<TimelineKey>,
-    /// The longest common prefix of all keys of the row. ListKeysAt at `revision` - 1 shows how to undo the row.
+    /// The longest common prefix of all keys of the row. ListKeysAt with `undo` shows how to undo the row.
     #[prost(bytes = "vec", tag = "14")]
     pub prefix: ::prost::alloc::vec::Vec<u8>,
+    /// The host and first port of each of the `ids` after its last change. Empty where they are unknown.
+    #[prost(string, repeated, tag = "15")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `TimelineRow`.
 pub mod timeline_row {
@@ -3718,29 +3741,30 @@ pub mod timeline_row {
     pub enum Kind {
         /// Never sent.
         Unspecified = 0,
-        /// The last instance of a service failed or expired. `detail` is the cause.
+        /// An outage began: the service has no serving instance left. `detail` is the cause.
         Lost = 1,
-        /// An instance of a lost service registered.
+        /// An outage ended: the service has a serving instance again.
         Returned = 2,
         /// An operator dismissed a lost service.
         Dismissed = 3,
-        /// An instance failed, and others remained. `detail` is the cause.
+        /// An instance failed. `detail` is the cause.
         Failed = 4,
-        /// An instance expired, and others remained. `detail` is the cause.
+        /// An instance expired. `detail` is the cause.
         Expired = 5,
         /// An instance was deregistered, or its lease was revoked.
         Deregistered = 6,
-        /// Several instances were deregistered, and others registered in between: a rolling deployment.
+        /// Never sent.
         Deployed = 7,
         /// An instance was drained.
         Drained = 8,
         /// The drain of an instance was ended.
         Undrained = 9,
-        /// An Update changed the weight of an instance, or had no incarnation. `detail` lists the fields.
+        /// An Update changed the weight or had no incarnation, or a permanent instance was registered with other values.
+        /// `detail` has the old and new values.
         Updated = 10,
         /// Versioned keys were created, changed or deleted.
         KeysChanged = 11,
-        /// A token was created.
+        /// A token was created. `detail` has its grants.
         TokenCreated = 12,
         /// A token was revoked.
         TokenRevoked = 13,
@@ -3762,6 +3786,8 @@ pub mod timeline_row {
         RuleCleared = 21,
         /// The grants of a token were changed. `detail` has those that it has lost and gained.
         TokenUpdated = 22,
+        /// A permanent instance was registered.
+        Registered = 23,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -3793,6 +3819,7 @@ pub mod timeline_row {
                 Self::RuleSet => "RULE_SET",
                 Self::RuleCleared => "RULE_CLEARED",
                 Self::TokenUpdated => "TOKEN_UPDATED",
+                Self::Registered => "REGISTERED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3821,6 +3848,7 @@ pub mod timeline_row {
                 "RULE_SET" => Some(Self::RuleSet),
                 "RULE_CLEARED" => Some(Self::RuleCleared),
                 "TOKEN_UPDATED" => Some(Self::TokenUpdated),
+                "REGISTERED" => Some(Self::Registered),
                 _ => None,
             }
         }
@@ -3865,10 +3893,10 @@ pub struct ListTimelineResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The rows, newest first.
+    /// The rows, ordered by their last changes, newest first.
     #[prost(message, repeated, tag = "2")]
     pub rows: ::prost::alloc::vec::Vec<TimelineRow>,
-    /// The token for the next page. Empty on the last page. A page that isn't the last may have few rows or none.
+    /// The token for the next page. Empty on the last page.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
     /// The time up to which selected changes may be missing. Unset if none are, since the cluster was created.
@@ -3877,6 +3905,10 @@ pub struct ListTimelineResponse {
     /// True if the caller's grants don't cover all that the request selects. The page has only the rows that they cover.
     #[prost(bool, tag = "5")]
     pub restricted: bool,
+    /// The end of the timeline. To follow it, read all pages, and ask again with the first page's cursor as `after`.
+    /// It is 0 before log format 5.
+    #[prost(int64, tag = "6")]
+    pub cursor: i64,
 }
 impl ::prost::Name for ListTimelineResponse {
     const NAME: &'static str = "ListTimelineResponse";

@@ -6,24 +6,28 @@ import { TOKEN_KEY, get, verifyToken } from "./api.js";
 import { keyBytes, textBytes } from "./bytes.js";
 import { h } from "./dom.js";
 import { capitalize } from "./format.js";
+import { unsaved } from "./key-store.js";
 import {
   command, emptyState, heading, icon, keyHref, keysHref, loading, serviceHref, withDatacenter,
 } from "./parts.js";
 
-const CALLER_INTERVAL_MS = 30_000;
+const CALLER_INTERVAL_MS = 5000;
 
 let caller = { data: undefined };
 let redraw = null;
+let restart = null;
 let signInError = "";
 
-/** Starts to follow the name and the grants of the token in use. */
-export function followCaller(sources) {
+/** Starts to follow the name and the grants of the token in use. `onSignIn` must replace all sources. */
+export function followCaller(sources, onSignIn) {
+  restart = onSignIn;
   caller = sources.poll(CALLER_INTERVAL_MS, () => get("/v1/caller"));
   redraw = () => sources.redraw();
 }
 
 export function needsToken(cluster) {
-  return cluster.error?.reason === "TOKEN_INVALID";
+  const isIgnored = Boolean(sessionStorage.getItem(TOKEN_KEY)) && caller.data?.token === "";
+  return isIgnored || cluster.error?.reason === "TOKEN_INVALID";
 }
 
 /** Returns true if the user has signed in with a token that may write a service. */
@@ -71,7 +75,12 @@ export function refusalView(cluster, screen) {
   return /^\/?(services)?$/.test(screen.path) && !screen.datacenter ? startView() : notAllowedView();
 }
 
-// Signing in and out. Both load the page again, so that nothing remains of what the previous token could see.
+// Signing in and out. Both start the page again, so that nothing remains of what the previous token could see.
+
+let hashBeforeSignIn = "#/services";
+addEventListener("hashchange", ({ oldURL }) => {
+  if (oldURL && location.hash === "#/sign-in") hashBeforeSignIn = new URL(oldURL).hash || "#/services";
+});
 
 export function openSignIn() {
   const view = () => signInView("Use a token", "To change a service or a key, you need write access to it.",
@@ -105,11 +114,14 @@ async function signIn(event) {
     return redraw();
   }
   sessionStorage.setItem(TOKEN_KEY, token);
-  if (location.hash === "#/sign-in") history.replaceState(null, "", "#/services");
-  location.reload();
+  if (location.hash === "#/sign-in") history.replaceState(null, "", hashBeforeSignIn);
+  signInError = "";
+  restart();
 }
 
 function signOut() {
+  if (unsaved.size > 0 && !confirm("Sign out, and discard your unsaved changes?")) return;
+  unsaved.clear();
   sessionStorage.removeItem(TOKEN_KEY);
   location.reload();
 }

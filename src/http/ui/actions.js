@@ -1,10 +1,10 @@
 // The buttons that change a service. They need a token, even if callers without one may write: a visitor of an open
 // cluster shouldn't be one click away from an outage, and the token says who it was.
 
-import { mayWrite } from "./access.js";
+import { mayWrite, signInHint } from "./access.js";
 import { apiPath, send } from "./api.js";
 import { h } from "./dom.js";
-import { qualifiedName } from "./format.js";
+import { endpoints, qualifiedName } from "./format.js";
 import { icon } from "./parts.js";
 
 /** etcd's gateway reports no outcome, but only gives these statuses to requests that it hasn't applied. */
@@ -17,42 +17,56 @@ export function instanceActions(sources, key, rules) {
     state = next;
     sources.redraw();
   };
-  const write = async (verb, method, ...suffix) => {
+  const write = async (seen, verb, method, suffix, params) => {
     setState({ isBusy: true });
     try {
-      await send(method, apiPath("services", key.service, key.id, ...suffix), { namespace: key.namespace });
+      await send(method, apiPath("services", key.service, key.id, ...suffix), { namespace: key.namespace, ...params });
       setState({});
     } catch (error) {
-      setState({ failure: describeFailure(`${verb} the instance`, error) });
+      const isOutdated = error.reason === "REVISION_MISMATCH";
+      const failure = isOutdated ? ["The instance has changed meanwhile.", "It wasn't deregistered. Check again."]
+        : describeFailure(`${verb} the instance`, error);
+      setState({ failure, seen: !isOutdated && seen });
     }
   };
   const button = (selector, text, onclick) => h(selector, { onclick, disabled: state.isBusy && "" }, text);
 
   return (instance) => {
-    if (!instance || !mayWrite(key)) return {};
+    // A question is about one process, and a failure about one record.
+    if (state.asked && processOf(instance) !== state.asked) state = {};
+    if (state.seen && instance?.modRevision !== state.seen.modRevision) state = {};
+    if (!instance || !mayWrite(key)) return { buttons: instance && signInHint() };
     const buttons = h("div.actions",
       instance.drain && !instance.drain.rule
-        ? button("button.button", "Undrain", () => write("undrain", "DELETE", "drain"))
-        : button("button.button", "Drain", () => write("drain", "PUT", "drain")),
+        ? button("button.button", "Undrain", () => write(instance, "undrain", "DELETE", ["drain"]))
+        : button("button.button", "Drain", () => write(instance, "drain", "PUT", ["drain"])),
       rules.drainHostButton(instance),
-      button("button.button", "Deregister…", () => setState({ isConfirming: true })));
+      button("button.button", "Deregister…", () => setState({ asked: processOf(instance) })));
     if (state.failure) return { buttons, message: banner(...state.failure) };
     const confirmation = () => banner(`Deregister ${key.id}?`, consequence(instance), h("div.actions",
       button("button.button", "Cancel", () => setState({})),
-      button("button.button.danger", "Deregister", () => write("deregister", "DELETE"))));
-    return { buttons, message: state.isConfirming && confirmation() };
+      button("button.button.danger", "Deregister",
+        () => write(instance, "deregister", "DELETE", [], { expect: instance.modRevision }))));
+    return { buttons, message: state.asked && confirmation() };
   };
 }
 
-/** Returns the views of the `button` that dismisses a lost service, and of its `message`. `source` reports the loss. */
-export function dismissal(sources, source) {
+function processOf(instance) {
+  return instance && [instance.createRevision, instance.incarnation, instance.leaseId, ...endpoints(instance)].join(" ");
+}
+
+/**
+ * Returns the views of the `button` that dismisses a lost service, and of its `message`. `source` reports the loss, and
+ * `lossOf(key)` finds its event there.
+ */
+export function dismissal(sources, source, lossOf) {
   let state = {};
   const setState = (next) => {
     state = next;
     sources.redraw();
   };
   const ask = (key) => {
-    setState({ key });
+    setState({ key, revision: lossOf(key)?.revision });
     requestAnimationFrame(() => document.querySelector(".warning.inset button")?.focus());
   };
   const dismiss = async (key) => {
@@ -70,7 +84,8 @@ export function dismissal(sources, source) {
       h("button.button.danger", { onclick: () => dismiss(key) }, "Dismiss")));
   return {
     button: (key) => mayWrite(key) && h("button.button", { onclick: () => ask(key) }, "Dismiss…"),
-    message: () => state.failure ? banner(...state.failure) : state.key && confirmation(state.key),
+    message: () => state.failure ? banner(...state.failure)
+      : state.key && lossOf(state.key)?.revision === state.revision && confirmation(state.key),
   };
 }
 

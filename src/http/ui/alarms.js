@@ -14,7 +14,7 @@ export function collectAlarms(statuses) {
   return [...alarms.values()].sort((a, b) => rank(a).localeCompare(rank(b)));
 }
 
-const keyOf = (alarm) => `${alarm.kind} ${alarm.member}`;
+const keyOf = (alarm) => `${alarm.kind} ${alarm.member} ${alarm.text}`;
 const toneOf = (alarm) => (CRITICAL.includes(alarm.kind) ? "down" : "draining");
 /** The text may start with a node's name, whose case must not change. */
 const sentence = ({ text, member }) => `${member ? text : text.charAt(0).toUpperCase() + text.slice(1)}.`;
@@ -34,6 +34,6 @@ export function alarmsCard({ alarms }) {
     h("li", { key: keyOf(alarm) },
       h("div.title", status(toneOf(alarm), alarm.kind), h("span.muted", "raised ", time(alarm.since))),
       h("p", sentence(alarm)),
-      h("p", h("strong", "What to do: "), alarm.advice),
-      h("p.footnote", "More in ", h("code", `docs/operations.md#${alarm.kind.toLowerCase()}`))))));
+      h("p", h("strong", "What to do: "),
+        alarm.advice.split("`").map((part, index) => index % 2 === 1 ? h("code", part) : part))))));
 }

@@ -65,7 +65,9 @@ export async function post(path, message) {
 
 /** Fails unless the node accepts `token`. */
 export async function verifyToken(token) {
-  await request("/v1/caller", {}, { token, signal: AbortSignal.timeout(SLOW_REQUEST_TIMEOUT_MS) });
+  const response = await request("/v1/caller", {}, { token, signal: AbortSignal.timeout(SLOW_REQUEST_TIMEOUT_MS) });
+  // A node treats a secret without Roster's prefix, which it doesn't know, like none.
+  if (!(await response.json()).token) throw new Error("the token is unknown, has expired, or has been revoked");
 }
 
 export function getSlowly(path, params) {

@@ -13,7 +13,7 @@ import { followDatacenters, inDatacenter } from "./datacenters.js";
 import { currentRoute, escapeBidiControls, h, param, renderer, setParam } from "./dom.js";
 import { number } from "./format.js";
 import { openInstance, openRemoteInstance } from "./instance.js";
-import { openNewKey } from "./key-editor.js";
+import { failedSaves, openNewKey } from "./key-editor.js";
 import { openKey } from "./key.js";
 import { openKeys } from "./keys.js";
 import { openLease, openLeases } from "./leases.js";
@@ -33,7 +33,7 @@ const ROUTES = [
   [/^\/services\/([\w.-]+)\/([\w.-]+)$/, inDatacenter(openService, openRemoteService)],
   [/^\/services\/([\w.-]+)\/([\w.-]+)\/([\w.:-]+)$/, inDatacenter(openInstance, openRemoteInstance)],
   [/^\/changes$/, openChanges],
-  [/^\/changes\/undo\/(\d{1,18})\/(\d{1,18})$/, openUndo],
+  [/^\/changes\/undo\/(\d{1,18})$/, openUndo],
   [/^\/keys$/, openKeys],
   [/^\/keys\/(.+)$/, withDecodedName(openKey)],
   [/^\/new-key$/, openNewKey],
@@ -58,16 +58,26 @@ const KEYS = {
 const THEME_KEY = "roster-theme";
 
 const render = renderer(document.getElementById("app"));
-const clusterState = followCluster(new Sources(scheduleDraw));
-followCaller(new Sources(scheduleDraw));
-followDatacenters(new Sources(scheduleDraw));
-let screen = null;
+let [frameSources, clusterState, screen] = [null, null, null];
 let isDrawScheduled = false;
+
+/** Forgets all data, and loads it with the current token. */
+function start() {
+  frameSources?.close();
+  screen?.sources.close();
+  [frameSources, screen] = [new Sources(scheduleDraw), null];
+  clusterState = followCluster(frameSources);
+  followCaller(frameSources, start);
+  followDatacenters(frameSources);
+  navigate();
+}
 
 // Routing
 
 function navigate() {
-  const { path } = currentRoute();
+  const { path: typed } = currentRoute();
+  // Only the names of keys and locks may end in a slash.
+  const path = /^\/(keys|locks)\/./.test(typed) ? typed : typed.replace(/(?<=.)\/$/, "").replace(/%3A/gi, ":");
   const datacenter = param("dc");
   if (path === screen?.path && datacenter === screen.datacenter) return draw();
   screen?.sources.close();
@@ -115,10 +125,12 @@ function scheduleDraw() {
 
 function draw() {
   const cluster = clusterState();
+  const isOutdated = Boolean(cluster.error || screen.sources.failed);
   render(
     h("header", topBar(cluster), warning(cluster, screen.sources.failed),
       alarmNotice(cluster, screen.path === "/cluster")),
-    h("main", { key: screen.path, tabindex: -1 }, refusalView(cluster, screen) ?? screen.view(cluster)),
+    h("main", { key: screen.path, tabindex: -1, "data-outdated": isOutdated && "" },
+      failedSaves(), refusalView(cluster, screen) ?? screen.view(cluster)),
     footer(cluster));
 }
 
@@ -161,6 +173,7 @@ const isSearching = () => document.activeElement === searchInput();
 function handleKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || event.target.matches("select")) return;
   if (document.querySelector(".editor") || event.target.matches(".fields input")) return;
+  if (event.key.startsWith("Arrow") && event.target.matches(".listing")) return;
   if (KEYS[event.key]?.()) event.preventDefault();
 }
 
@@ -181,13 +194,17 @@ function moveFocus(step) {
 
 function openFirstRow() {
   if (!isSearching()) return false;
-  document.querySelector(".row-link, .notice:not(.pager) a")?.click();
+  // The rows may still be those of the previous filter.
+  if (document.querySelector("[aria-busy]")) requestAnimationFrame(openFirstRow);
+  else document.querySelector(".row-link, .notice:not(.pager) a")?.click();
   return true;
 }
 
-/** Clears the search, or else leaves the search box, or else goes up one screen. */
+/** Cancels a question, or else clears the search, or else leaves the search box, or else goes up one screen. */
 function goBack() {
-  if (param("q")) setParam("q", "");
+  const cancel = [...document.querySelectorAll(".warning.inset .button")].find((it) => it.textContent === "Cancel");
+  if (cancel) cancel.click();
+  else if (param("q")) setParam("q", "");
   else if (isSearching()) searchInput().blur();
   else document.querySelector(".trail a:last-child")?.click();
   return true;
@@ -195,5 +212,5 @@ function goBack() {
 
 addEventListener("hashchange", navigate);
 addEventListener("keydown", handleKey);
-navigate();
+start();
 applyTheme();

@@ -67,7 +67,8 @@ export function toEditable(text) {
 /** Undoes `toEditable` after an edit. A new line ends like the line that it replaces, or else like the one above it. */
 export function fromEditable(edited, original) {
   const breaks = original.match(LINE_BREAKS) ?? [];
-  const parts = [BYTE_ORDER_MARK.test(original) && !BYTE_ORDER_MARK.test(edited) ? "\ufeff" : ""];
+  const isPasted = BYTE_ORDER_MARK.test(edited) && !BYTE_ORDER_MARK.test(original.slice(1));
+  const parts = [BYTE_ORDER_MARK.test(original) && !isPasted ? "\ufeff" : ""];
   let [lineBreak, replaced, used] = [breaks[0] ?? "\n", [], 0];
   for (const { kind, text, before } of diffLines(toEditable(original).split("\n"), edited.split("\n"))) {
     if (kind === "same") used = replaced.length;

@@ -4,7 +4,7 @@ import { alarmsCard, collectAlarms } from "./alarms.js";
 import { ApiError, get, isRefusal } from "./api.js";
 import { MIRROR_TONES } from "./datacenters.js";
 import { h } from "./dom.js";
-import { ago, byteSize, capitalize, count, duration, number, seconds } from "./format.js";
+import { ago, byteSize, capitalize, count, duration, exactDuration, number, seconds } from "./format.js";
 import { card, facts, figures, heading, icon, loading, status, tags } from "./parts.js";
 
 /** The node's own status is cheap and never waits for other nodes, so it is the first to show a new leader. */
@@ -44,6 +44,8 @@ function isCurrent(nodeStatus) {
 function roleOf({ member, status }, cluster) {
   const isLocal = member.name === cluster.node?.header.node;
   if (cluster.error && !isLocal) return { tone: "unknown", word: "Unknown" };
+  const isQuarantined = cluster.alarms.some((it) => it.kind === "MEMBER_QUARANTINED" && it.member === member.name);
+  if (isQuarantined) return { tone: "down", word: "Quarantined" };
   if (cluster.error || !status) return { tone: "down", word: "Unreachable" };
   if (member.name === cluster.leader) return { tone: "up", word: "Leader" };
   if (!cluster.hasQuorum) return { tone: "draining", word: "No quorum" };
@@ -156,7 +158,8 @@ function healthOf(cluster, isComplete, spareVoters) {
   };
 }
 
-function leaseClock({ node }) {
+function leaseClock({ node, error }) {
+  if (error) return { label: "Lease clock", value: "?", note: "this node doesn't answer" };
   return node.leaseClockRunning
     ? { label: "Lease clock", value: "Running", note: "leases can expire" }
     : { label: "Lease clock", value: "Paused", note: "as far as this node knows", tone: "draining" };
@@ -165,7 +168,7 @@ function leaseClock({ node }) {
 function memberCard(entry, cluster) {
   const { member, status: node, error } = entry;
   const { tone, word } = roleOf(entry, cluster);
-  const isLocal = member.name === cluster.node.header.node;
+  const isLocal = member.name === cluster.node.header.node && Boolean(node);
   const address = h("code", member.clientAddress);
   // A learner that is down or behind doesn't endanger the quorum, so its role must stay visible.
   const learnerTag = member.role === "LEARNER" && word !== "Learner" && h("span.tag", "learner");
@@ -174,7 +177,7 @@ function memberCard(entry, cluster) {
     facts([
       ["Client address", member.clientAddress && (isLocal ? address : h("a", { href: hrefOn(member) }, address))],
       ["Peer address", h("code", member.peerAddress)],
-      ...(node ? nodeFacts(node) : [["Error", error]]),
+      ...(cluster.error ? [] : node ? nodeFacts(node) : [["Error", error]]),
     ]));
 }
 
@@ -205,7 +208,7 @@ function remoteItem(remote, isOutdated) {
     h("div.title", h("strong", remote.name), status(MIRROR_TONES[state] ?? "unknown", capitalize(state))),
     facts([
       ["Age", !isOutdated && remote.age && `up to ${number(age)}\u00a0s`],
-      ["Max. age", duration(seconds(remote.maxAge))],
+      ["Max. age", exactDuration(remote.maxAge)],
       ["Instances", remote.position && number(remote.instances)],
       ["Import", h("code", remote.importedServices)],
       ["Endpoints", remote.endpoints.map((endpoint) => h("div", h("code", endpoint)))],
@@ -227,7 +230,7 @@ function settingsCard({ header, settings, format }) {
       [`Quota of ${namespace}`, `${number(maxInstances)} instances`]),
     ...(settings.expiryGuards ?? []).map(({ namespace, service, maxPercent, keepFor }) => [
       `Expiry guard of ${service ? `${namespace}/${service}` : namespace}`,
-      `${maxPercent} %, keeps for ${duration(seconds(keepFor))}`,
+      `${maxPercent} %, keeps for ${exactDuration(keepFor)}`,
     ]),
   ])));
 }

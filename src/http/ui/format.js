@@ -37,6 +37,13 @@ export function duration(totalSeconds) {
   return `${Math.floor(totalSeconds / size)}\u00a0${unit}`;
 }
 
+/** Formats a duration of the API without rounding, as the command line does: "3h59m", "1.5s". */
+export function exactDuration(apiDuration) {
+  const total = seconds(apiDuration);
+  const parts = [[Math.floor(total / 3600), "h"], [Math.floor(total / 60) % 60, "m"], [+(total % 60).toFixed(3), "s"]];
+  return parts.filter(([value]) => value > 0).flat().join("") || "0s";
+}
+
 /** Formats a timestamp as "5 min ago". One in the future, from a clock that is ahead of ours, is "just now". */
 export function ago(timestamp) {
   const elapsed = (Date.now() - new Date(timestamp)) / 1000;
@@ -81,10 +88,8 @@ export function compareText(a, b) {
 }
 
 export const isServing = ({ status, weight }) => status === "UP" && weight > 0;
-/** Returns true for a ServiceEvent whose instance has failed or expired. */
-export const isFailure = ({ kind, failure }) => kind === "EXPIRED" || Boolean(failure);
 
-export const REMOVALS = { EXPIRED: "Lease expired", REVOKED: "Lease revoked", DEREGISTERED: "Deregistered" };
+const REMOVALS = { EXPIRED: "Lease expired", REVOKED: "Lease revoked", DEREGISTERED: "Deregistered" };
 
 /** Describes an event of /v1/changes, with one phrase for each difference: "Status UP → DRAINING". */
 export function describeChange({ before, after, reason }) {

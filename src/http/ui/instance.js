@@ -3,15 +3,14 @@
 import { instanceActions } from "./actions.js";
 import { apiPath, find, get, isRefusal } from "./api.js";
 import { h } from "./dom.js";
-import { compareText, count, describeChange, duration, endpoint, number, qualifiedName, seconds } from "./format.js";
+import { compareText, count, describeChange, endpoint, exactDuration, number, qualifiedName } from "./format.js";
 import {
   card, emptyState, facts, heading, instanceStatus, leaseHref, leaseMeter, leaseStatus, loading, serviceHref, status,
-  tags, time, timeline,
+  tags, time,
 } from "./parts.js";
 import { followRules } from "./rules.js";
 import { followRemoteService, serviceTrail } from "./service.js";
-import { describeEvent, followStory, storyCard } from "./story.js";
-import { actionsCard, followActions } from "./timeline.js";
+import { describeRow, followHistory, historyCard } from "./timeline.js";
 
 const INTERVAL_MS = 1000;
 const CHANGES_SHOWN = 50;
@@ -22,11 +21,9 @@ export function openInstance(sources, namespace, service, id) {
   const lease = sources.poll(INTERVAL_MS, () => findLease(key));
   const rules = followRules(sources, key);
   const actions = instanceActions(sources, key, rules);
-  const story = followStory(sources, key);
-  const events = () => story.data?.events.filter((event) => event.id === id && event.kind !== "DISMISSED") ?? [];
-  const operations = followActions(sources, key);
-  const past = () => ({ events: events(), rows: operations.data?.filter(({ ids }) => ids.includes(id)), rules });
-  return { title: `${id} · ${qualifiedName(key)}`, view: () => view(key, details.data, lease, past(), actions) };
+  const history = followHistory(sources, key);
+  const page = () => view(key, details.data, lease, { history: history.data, rules }, actions);
+  return { title: `${id} · ${qualifiedName(key)}`, view: page };
 }
 
 export function openRemoteInstance(sources, remote, namespace, service, id) {
@@ -52,7 +49,7 @@ async function loadDetails(key, previous) {
 
 const titleOf = (key) => ({ trail: [...serviceTrail(key), [key.service, serviceHref(key)]], title: key.id });
 
-function view(key, details, lease, { events, rows, rules }, actions) {
+function view(key, details, lease, { history, rules }, actions) {
   if (!details) return [heading(titleOf(key)), loading()];
   const { instance, changes } = details;
   const { buttons, message } = actions(instance);
@@ -62,12 +59,10 @@ function view(key, details, lease, { events, rows, rules }, actions) {
     rules.message(),
     h("div.columns",
       h("div.stack",
-        instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, removal(changes.events, events)),
-        events.length > 0 && storyCard(key, { events }),
-        actionsCard(key, rows)),
+        instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, removal(changes.events, history?.rows))),
       h("div.stack",
         instance && rules.drainsCard([instance]), instance && leaseCard(instance, lease),
-        card("History", timeline(changes)))),
+        historyCard(key, history, changes.events))),
   ];
 }
 
@@ -133,15 +128,17 @@ function leaseCard(instance, { data, error }) {
     ["Id", h("a", { href: leaseHref(lease.leaseId) }, lease.leaseId)],
     ["Renewal", leaseStatus(lease)],
     ["Expires in", leaseMeter(lease)],
-    ["TTL", duration(seconds(lease.ttl))],
+    ["TTL", exactDuration(lease.ttl)],
     ["Holds", lease.own ? "Only this instance" : count(lease.instances, "instance")],
   ]));
 }
 
-/** Prefers the cluster's event, which has an author, unless the node knows of a later change. */
-function removal([change], [event]) {
-  if (event && event.kind !== "RETURNED" && Number(event.revision) >= Number(change?.revision ?? 0)) {
-    return [`${describeEvent(event)} `, time(event.time), "."];
+/** Prefers the cluster's row, which has an author and a cause, unless the node knows of a later change. */
+function removal([change], rows = []) {
+  const row = rows.find(({ kind }) => ["DEREGISTERED", "FAILED", "EXPIRED", "LOST"].includes(kind));
+  if (row && Number(row.lastRevision) >= Number(change?.revision ?? 0)) {
+    const ofInstance = rows.findLast(({ lastRevision }) => lastRevision === row.lastRevision);
+    return [`${describeRow(ofInstance)} `, time(row.lastTime), "."];
   }
   return change && !change.after
     ? [`${describeChange(change)} `, change.time && time(change.time), "."]

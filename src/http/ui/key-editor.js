@@ -8,7 +8,7 @@ import {
 } from "./bytes.js";
 import { h, param } from "./dom.js";
 import { byAuthor, byteSize, number } from "./format.js";
-import { compareAndSwap, hasLease } from "./key-store.js";
+import { compareAndSwap, hasLease, unsaved } from "./key-store.js";
 import { heading, keyHref, keysHref } from "./parts.js";
 import { diffView, newDiffView } from "./value.js";
 
@@ -17,8 +17,6 @@ const VALUE_MAX_BYTES = 1.5 * 1024 * 1024;
 const EMPTY = toValue("");
 
 const theirDiffView = newDiffView();
-/** The drafts into which the user has typed, by key. They outlast a visit to another screen. */
-const unsaved = new Map();
 
 addEventListener("beforeunload", (event) => {
   if (unsaved.size > 0) event.preventDefault();
@@ -33,6 +31,14 @@ export function openNewKey(sources) {
     mayWriteKey() ? editor.view() : h("div.card", "To create a key, sign in with a token that may write it."),
   ];
   return { title: "New key", section: "keys", view };
+}
+
+/** Reports the saves that have failed after the user left their screens. */
+export function failedSaves() {
+  const failed = [...unsaved].filter(([, draft]) => !draft.isTyping && (draft.failure || draft.conflict));
+  return failed.map(([name, { key }]) => [name ? keyHref(name) : "#/new-key", key])
+    .filter(([href]) => href !== location.hash.split("?")[0])
+    .map(([href, key]) => banner(`Your change of ${key} wasn't confirmed.`, "", h("a.button", { href }, "Show it")));
 }
 
 export class KeyEditor {
@@ -51,6 +57,8 @@ export class KeyEditor {
   }
 
   get isOpen() {
+    // Another visit of the screen may have started the save.
+    if (this.#draft?.isClosed) this.#draft = null;
     return Boolean(this.#draft);
   }
 
@@ -71,7 +79,7 @@ export class KeyEditor {
 
   /** `history` is the result of `loadHistory`, if the screen has one. */
   view(history) {
-    if (!this.#draft) return null;
+    if (!this.isOpen) return null;
     const { conflict, failure, isTyping } = this.#draft;
     return h("div.stack.editor", { tabindex: -1 },
       failure && banner(...failure),
@@ -131,12 +139,13 @@ export class KeyEditor {
     const [file] = picker.files;
     picker.value = "";
     checkSize(file.size);
+    unsaved.set(this.#key, this.#draft);
     return { input: inputFor(toValue(arrayBytes(new Uint8Array(await file.arrayBuffer())))) };
   }
 
   async #save() {
     const { key, base, value, flags, verb, conflict } = this.#draft;
-    this.#update({ isBusy: true, failure: null });
+    this.#type({ isBusy: true, failure: null });
     try {
       const { revision, current } = await compareAndSwap(key, base, value, flags);
       this.#update({ isBusy: false });
@@ -145,7 +154,7 @@ export class KeyEditor {
     } catch (error) {
       this.#update({ isBusy: false, failure: describeFailure(`${verb.toLowerCase()} the key`, error) });
     }
-    focusEditor();
+    if (!this.#sources.isClosed) focusEditor();
   }
 
   /** Applies the changes that `action` returns, or shows its error. */
@@ -176,6 +185,7 @@ export class KeyEditor {
 
   #close(saved) {
     unsaved.delete(this.#key);
+    this.#draft.isClosed = true;
     this.#draft = null;
     if (!this.#sources.isClosed) this.#onClose(saved);
     this.#sources.redraw();
@@ -243,6 +253,7 @@ function consequences({ key, base, value, hadLease, flags }, history) {
     value && hadLease && !hasLease(base) && "The key had a lease. It will have none, and stay until it is deleted.",
     base && history && !history.kept.isVersioned &&
       "The cluster keeps no versions of this key, so you may not be able to undo this.",
+    base && !history && "Unless the cluster keeps versions of this key, you may not be able to undo this.",
   ].filter(Boolean);
 }
 

@@ -7,7 +7,10 @@ import { getSlowly, post } from "./api.js";
 import { keyBytes, toValue, valueBytes } from "./bytes.js";
 
 /** etcd's lease ids are Roster's with this bit inverted. */
-const LEASE_BIT = 1n << 62n;
+export const LEASE_BIT = 1n << 62n;
+
+/** The drafts that would be lost, by key. They outlast a visit to another screen, and a new sign-in. */
+export const unsaved = new Map();
 
 export const hasLease = (version) => Boolean(version) && version.leaseId !== "0";
 

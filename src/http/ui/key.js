@@ -5,6 +5,7 @@
 
 import { mayWriteKey, signInHint } from "./access.js";
 import { apiPath, find, get } from "./api.js";
+import { valueBytes } from "./bytes.js";
 import { h, param, setParam } from "./dom.js";
 import { byAuthor, byteSize, number } from "./format.js";
 import { KeyEditor } from "./key-editor.js";
@@ -90,7 +91,8 @@ function view(key, details, editor) {
     h("div.columns",
       h("div.stack", unknown
         ? unknownRevision(key, unknown.revision)
-        : [valueCard(key, selected, history), base && changesCard(base, selected, history)]),
+        : [valueCard(key, selected, history),
+          (base || history.versions.length > 1) && changesCard(base ?? selected, selected, history)]),
       h("div.stack",
         current && factsCard(current, lease),
         card("History", versionList(key, history, selected), h("p.footnote", retention(history.kept, current))))),
@@ -127,8 +129,16 @@ function valueCard(key, version, history) {
   return h("section.card.list",
     h("div.toolbar.caption",
       h("h2", isNewest ? "Value" : "Earlier value"),
-      h("p.muted", labelOf(version), !isNewest && [" · ", h("a", { href: keyHref(key) }, "Show the newest")])),
+      h("p.muted", labelOf(version), !isNewest && [" · ", h("a", { href: keyHref(key) }, "Show the newest")],
+        version.value && [" · ", h("a", { href: keyHref(key), onclick: (event) => download(event, key, version.value) }, "Download")])),
     version.value ? valueView(version.value) : h("p.remark", "The key was deleted, or its lease ended."));
+}
+
+function download(event, key, value) {
+  event.preventDefault();
+  const href = URL.createObjectURL(new Blob([Uint8Array.from(valueBytes(value), (byte) => byte.charCodeAt(0))]));
+  Object.assign(document.createElement("a"), { href, download: key.split("/").at(-1) || "value" }).click();
+  URL.revokeObjectURL(href);
 }
 
 function changesCard(base, selected, history) {

@@ -53,7 +53,7 @@ function view(list) {
   if (list?.total === 0 && !list.prefix && !prefix) return [heading(title), h("div.card", noKeys())];
   return [
     heading({ ...title, summary: summary(list) }),
-    h("div.card.list",
+    h("div.card.list", { "aria-busy": list?.prefix !== prefix && "true" },
       h("div.toolbar", searchBox("Filter by prefix"), filter("view", "View", [
         { value: "", label: "Folders" },
         { value: "flat", label: "All keys" },

@@ -2,7 +2,8 @@
 
 import { apiPath, find, get } from "./api.js";
 import { h, param } from "./dom.js";
-import { count, duration, number, qualifiedName, seconds } from "./format.js";
+import { count, exactDuration, number, qualifiedName } from "./format.js";
+import { LEASE_BIT } from "./key-store.js";
 import {
   MAX_ROWS, card, emptyState, facts, filter, heading, instanceHref, isLate, keyHref, leaseHref, leaseMeter, leaseStatus,
   loading, noMatches, notice, registerCommand, rowLink, search, searchBox, table,
@@ -12,6 +13,7 @@ const INTERVAL_MS = 1000;
 /** The list of leases doesn't name their instances. Finding one costs a request, so they are found in batches. */
 const LOOKUPS_PER_BATCH = 25;
 const LOOKUP_INTERVAL_MS = 300;
+const KEY_MAX_AGE_MS = 60_000;
 const SUMMARY = "A lease keeps instances and keys alive. It is late when less than 60% of its TTL is left.";
 
 const COLUMNS = [
@@ -19,21 +21,26 @@ const COLUMNS = [
   { label: "Renewal", cell: leaseStatus },
   { label: "Holds", cell: holdsCell },
   { label: "Expires in", cell: leaseMeter },
-  { label: "TTL", cell: (lease) => duration(seconds(lease.ttl)), numeric: true },
+  { label: "TTL", cell: (lease) => exactDuration(lease.ttl), numeric: true },
 ];
 
 export function openLeases(sources) {
   const all = sources.poll(INTERVAL_MS, () => loadLeases({}));
   const late = sources.poll(INTERVAL_MS, () => loadLeases({ late: true }));
-  const listed = () => [late, all].flatMap((list) => list.data?.leases ?? []);
+  let canReadKeys = false;
+  const listed = () => [late, all].flatMap((list) => list.data?.leases ?? []).filter(({ own }) => own || canReadKeys);
   const owners = sources.poll(LOOKUP_INTERVAL_MS, (known) => findOwners(listed(), known));
-  return { title: "Leases", view: () => listView(all.data, late.data, owners.data) };
+  const view = ({ hasQuorum }) => {
+    canReadKeys = hasQuorum;
+    return listView(all.data, late.data, owners.data);
+  };
+  return { title: "Leases", view };
 }
 
 export function openLease(sources, id) {
   const params = { stale: true, "page-size": MAX_ROWS };
   const details = sources.poll(INTERVAL_MS, () => find(apiPath("leases", id), params));
-  // Unlike all other reads of the UI, this one needs a quorum. Without one, the screen shows no keys.
+  // Unlike all other reads of the UI, this one needs a quorum. Without one, the screen only counts the keys.
   const keys = sources.poll(INTERVAL_MS, () => find(apiPath("leases", id, "keys"), { "page-size": MAX_ROWS }));
   return { title: `Lease ${id}`, view: () => leaseView(id, details.data, keys.data) };
 }
@@ -51,14 +58,20 @@ async function loadLeases(params) {
   return { leases, nextPageToken: token };
 }
 
-/** Returns a map from dedicated leases to the key of their instance, which never changes. It builds on `known`. */
+/** Returns a map from leases to their only `instance` or their first `key`. It builds on `known`. */
 async function findOwners(leases, known) {
-  const ids = [...new Set(leases.filter((lease) => lease.own).map((lease) => lease.leaseId))];
-  const missing = ids.filter((id) => !known?.has(id)).slice(0, LOOKUPS_PER_BATCH);
+  const wanted = new Map(leases.filter(({ own, keys }) => own || keys > 0).map((lease) => [lease.leaseId, lease]));
+  const isCurrent = ([id, lease]) => known?.has(id) && Date.now() < known.get(id).until && known.get(id).keys === lease.keys;
+  const missing = [...wanted].filter((it) => !isCurrent(it)).slice(0, LOOKUPS_PER_BATCH);
   if (missing.length === 0) return known;
-  const owners = new Map(ids.filter((id) => known?.has(id)).map((id) => [id, known.get(id)]));
-  await Promise.all(missing.map(async (id) => {
-    owners.set(id, (await find(apiPath("leases", id), { stale: true }))?.instances[0]);
+  const owners = new Map([...known ?? []].filter(([id]) => wanted.has(id)));
+  await Promise.all(missing.map(async ([id, { own, keys }]) => {
+    // Without a grant, the row still has the number of keys.
+    const lookUp = own ? find(apiPath("leases", id), { stale: true })
+      : find(apiPath("leases", id, "keys"), { "page-size": 1 }).catch(() => null);
+    const found = await lookUp;
+    const until = own ? Infinity : Date.now() + KEY_MAX_AGE_MS;
+    owners.set(id, { instance: found?.instances?.[0], key: found?.keys?.[0], keys, until });
   }));
   return owners;
 }
@@ -84,13 +97,19 @@ function listView(all, late, owners) {
 function leaseTable({ leases, nextPageToken }, owners) {
   if (leases.length === 0) return emptyState("check", "No late leases", "Every lease is being renewed on time.");
   const withOwners = leases.map((lease) => ({ ...lease, owner: owners?.get(lease.leaseId) }));
-  const items = search(withOwners, ({ leaseId, owner }) => `${leaseId} ${owner ? instanceName(owner) : ""}`)
-    .toSorted((a, b) => isLate(b) - isLate(a));
+  const items = search(withOwners, searchText).toSorted((a, b) => isLate(b) - isLate(a));
   const keyOf = (lease) => lease.leaseId;
   return [
     nextPageToken && truncationNotice(),
     items.length > 0 ? table({ name: "leases", columns: COLUMNS, items, keyOf }) : noMatches("leases"),
   ];
+}
+
+/** etcd's clients know a lease by another id, which etcdctl prints in hex. */
+function searchText({ leaseId, owner }) {
+  const etcdId = BigInt(leaseId) ^ LEASE_BIT;
+  return [leaseId, etcdId, etcdId.toString(16).padStart(16, "0"), owner?.instance && instanceName(owner.instance), owner?.key]
+    .join(" ");
 }
 
 function truncationNotice() {
@@ -101,9 +120,19 @@ function truncationNotice() {
   ]);
 }
 
-function holdsCell({ owner, own, instances }) {
-  if (owner) return h("a", { href: instanceHref(owner) }, instanceName(owner));
-  return [h("span", count(instances, "instance")), !own && h("span.tag", "shared")];
+function holdsCell(lease) {
+  const { instance, key } = lease.owner ?? {};
+  return [
+    instance && h("a", { href: instanceHref(instance) }, instanceName(instance)),
+    key && h("a", { href: keyHref(key), title: key }, key),
+    (!instance || lease.keys > 0) && h("span.footnote", describeHoldings(lease)),
+    !lease.own && h("span.tag", "shared"),
+  ];
+}
+
+function describeHoldings({ instances, keys }) {
+  return [(instances > 0 || keys === 0) && count(instances, "instance"), keys > 0 && count(keys, "key")]
+    .filter(Boolean).join(", ");
 }
 
 function noLeases() {
@@ -119,18 +148,18 @@ function leaseView(id, details, keys) {
     return [heading(title), h("div.card", gone)];
   }
   const { lease } = details;
-  const hasKeys = keys?.total > 0;
+  const hasKeys = lease.keys > 0;
   return [
     heading({ ...title, badge: leaseStatus(lease) }),
     h("div.columns",
       h("div.stack",
         (lease.instances > 0 || !hasKeys) && h("div.card.list", heldInstances(details)),
-        hasKeys && h("div.card.list", heldKeys(keys))),
+        hasKeys && h("div.card.list", keys ? heldKeys(keys) : notice("The names of its keys need a quorum, and a grant for them."))),
       card("Lease", facts([
         ["Expires in", leaseMeter(lease)],
-        ["TTL", duration(seconds(lease.ttl))],
+        ["TTL", exactDuration(lease.ttl)],
         ["Type", lease.own ? "Dedicated" : "Shared"],
-        ["Holds", [count(lease.instances, "instance"), hasKeys && `, ${count(keys.total, "key")}`]],
+        ["Holds", describeHoldings(lease)],
       ]))),
   ];
 }

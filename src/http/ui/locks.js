@@ -2,7 +2,7 @@
 
 import { getPage, getSlowly } from "./api.js";
 import { h, param } from "./dom.js";
-import { count, duration, number, seconds } from "./format.js";
+import { count, duration, exactDuration, number, seconds } from "./format.js";
 import {
   command, emptyState, figures, heading, isLate, keyHref, leaseHref, leaseMeter, loading, loadingRows, lockHref,
   noSuchPrefix, notice, pager, rowLink, searchBox, status, table,
@@ -126,7 +126,7 @@ function overview({ name, contenders: [holder], waiters }) {
     {
       label: "Expires in",
       value: lease ? duration(seconds(lease.remaining)) : "Ended",
-      note: lease && `unless renewed; the TTL is ${duration(seconds(lease.ttl))}`,
+      note: lease && `unless renewed; the TTL is ${exactDuration(lease.ttl)}`,
       tone: lease && isLate(lease) && "draining",
     },
     hasQueue(name)

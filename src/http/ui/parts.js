@@ -2,7 +2,7 @@
 
 import { TOKEN_KEY } from "./api.js";
 import { currentRoute, h, param, setParam } from "./dom.js";
-import { ago, capitalize, dateTime, describeChange, duration, number, seconds } from "./format.js";
+import { ago, capitalize, dateTime, duration, number, seconds } from "./format.js";
 
 /** The most rows that a table draws. Beyond this, updates become slow, and nobody scrolls that far. */
 export const MAX_ROWS = 1000;
@@ -11,6 +11,7 @@ export const STATUSES = ["UP", "STARTING", "DRAINING", "DOWN"];
 /** Clients renew after a third of the TTL, so a lease with less than this share left has missed a renewal. */
 const LATE_BELOW = 0.6;
 const TAGS_IN_ROW = 2;
+const ROW_MAX_AGE_MS = 10_000;
 const COPIED_NOTICE_MS = 1500;
 
 const ICONS = {
@@ -183,7 +184,11 @@ export function filter(name, description, options) {
 // Tables
 
 /** The row of each item. Items are replaced rather than modified, so only the rows of new items need any work. */
-const rows = new WeakMap();
+let rows = new WeakMap();
+// Cells show ages.
+setInterval(() => {
+  rows = new WeakMap();
+}, ROW_MAX_AGE_MS);
 
 /**
  * Returns a table of the first MAX_ROWS items. A column is `{ label, cell, numeric }`, where `cell(item)` returns its
@@ -285,24 +290,4 @@ export function registerCommand({ namespace, service }) {
   const body = '{"address": "127.0.0.1", "ports": [{"number": 8080}]}';
   const token = sessionStorage.getItem(TOKEN_KEY) ? ' --oauth2-bearer "$ROSTER_TOKEN"' : "";
   return command(`curl -X PUT '${location.origin}/v1/services/${service}/a?${query}'${token} \\\n  -d '${body}'`);
-}
-
-// History
-
-/** Returns a response of /v1/changes as a timeline. `subject(key)` can name the instance of each event. */
-export function timeline(changes, subject = () => null) {
-  if (!changes) return h("p.muted", "Loading…");
-  if (changes.events.length === 0) return h("p.muted", "This node's recent history has no changes.");
-  return [
-    h("ol.timeline", changes.events.map((event) => timelineEntry(event, subject))),
-    changes.more && h("p.footnote", "Older changes aren't shown."),
-  ];
-}
-
-function timelineEntry(event, subject) {
-  const { key } = event.after ?? event.before;
-  return h("li", { key: `${event.revision} ${key.id}`, "data-tone": event.after ? toneOf(event.after) : "unknown" },
-    subject(key),
-    describeChange(event).map((phrase) => h("p", phrase)),
-    h("p.footnote", event.time && [time(event.time), " · "], `revision ${number(event.revision)}`));
 }

@@ -28,10 +28,10 @@ export function followInstances(sources, selector) {
 }
 
 function reduce(instance) {
-  const { key, status, kept, tags, address } = instance;
+  const { key, status, weight, kept, tags, address } = instance;
   const all = endpoints(instance);
-  const text = ["", keyOf(instance), key.id, address, ...all, ...tags, ""].join(" ").toLowerCase();
-  return { key, status, kept, tags, addresses: all.join(", "), text };
+  const own = ["", key.id, address, ...all, ...tags, ""].join(" ").toLowerCase();
+  return { key, status, weight, kept, tags, addresses: all.join(", "), own, text: ` ${keyOf(instance).toLowerCase()}${own}` };
 }
 
 /**
@@ -60,7 +60,8 @@ function findMatches(instances, query, namespace) {
   const found = search([...instances.values()], ({ text }) => text);
   const byService = new Set(search(found, serviceOf));
   const isExact = ({ text }) => text.includes(` ${query} `);
-  const isWanted = (it) => !byService.has(it) || isExact(it);
+  const byItself = new Set(search(found, ({ own }) => own));
+  const isWanted = (it) => !byService.has(it) || byItself.has(it);
   return found
     .filter((it) => (!namespace || it.key.namespace === namespace) && isWanted(it))
     .sort((a, b) => isExact(b) - isExact(a) || compareText(a.text, b.text));

@@ -7,16 +7,14 @@ import { h, param } from "./dom.js";
 import { capitalize, compareText, count, endpoints, isServing, number, qualifiedName } from "./format.js";
 import {
   STATUSES, card, command, emptyState, filter, heading, instanceHref, instanceStatus, loading, lossPhrase, noMatches,
-  orDash, registerCommand, rowLink, rowTags, search, searchBox, table, tags, timeline, toneOf, withDatacenter,
+  orDash, registerCommand, rowLink, rowTags, search, searchBox, table, tags, toneOf, withDatacenter,
 } from "./parts.js";
 import { followRules } from "./rules.js";
-import { countFailures, healthStatus } from "./services.js";
-import { followStory, storyCard } from "./story.js";
-import { actionsCard, followActions } from "./timeline.js";
+import { healthStatus } from "./services.js";
+import { followHistory, historyCard } from "./timeline.js";
 import { followWatchers, watchersCard } from "./watchers.js";
 
-const CHANGES_INTERVAL_MS = 1000;
-const CHANGES_SHOWN = 4;
+const STORY_INTERVAL_MS = 1000;
 const RANKS = { down: 0, draining: 1, starting: 2, up: 3 };
 
 const COLUMNS = [
@@ -30,25 +28,17 @@ const COLUMNS = [
 
 export function openService(sources, namespace, service) {
   const key = { namespace, service };
-  let changesOutdated = true;
   const instances = sources.watch(apiPath("services", service), { namespace }, (map, event) => {
     applyEvent(map, event);
-    changesOutdated = true;
     if (map.size === 0) story.refresh();
     if (event.kind === "SNAPSHOT") watchers.refresh();
   });
-  const changes = sources.poll(CHANGES_INTERVAL_MS, (previous) => {
-    if (!changesOutdated && !changes.error) return previous;
-    changesOutdated = false;
-    return get("/v1/changes", { ...key, limit: CHANGES_SHOWN });
-  });
-  const story = followStory(sources, key);
+  const story = sources.poll(STORY_INTERVAL_MS, () => get(apiPath("history", service), { namespace, stale: true }));
+  const history = followHistory(sources, key);
   const watchers = followWatchers(sources, key);
-  const dismiss = dismissal(sources, story);
-  const actions = followActions(sources, key);
+  const dismiss = dismissal(sources, story, () => story.data?.events[0]);
   const rules = followRules(sources, key);
-  const details = () =>
-    ({ changes: changes.data, story: story.data, watchers: watchers.data, actions: actions.data, dismiss, rules });
+  const details = () => ({ story: story.data, history: history.data, watchers: watchers.data, dismiss, rules });
   return { title: qualifiedName(key), view: () => view(key, instances.data, details()) };
 }
 
@@ -77,9 +67,9 @@ export function serviceTrail({ namespace }) {
   return trail;
 }
 
-function view(key, instances, { changes, story, watchers, actions, dismiss, rules }) {
+function view(key, instances, { story, history, watchers, dismiss, rules }) {
   if (!instances) return [serviceHeading(key), loading()];
-  const { health, list } = describeInstances(instances, story?.events);
+  const { health, list } = describeInstances(instances, story?.failures);
   const isLost = !list && story?.lost;
   return [
     isLost ? serviceHeading(key, describeLoss(story), dismiss.button(key)) : serviceHeading(key, health),
@@ -88,10 +78,9 @@ function view(key, instances, { changes, story, watchers, actions, dismiss, rule
     h("div.columns",
       h("div.stack",
         !isLost && h("div.card.list", list ?? noInstances(key)),
-        storyCard(key, story), actionsCard(key, actions), watchersCard(watchers)),
+        historyCard(key, history), watchersCard(watchers)),
       h("div.stack",
         rules.splitCard([...instances.values()]), rules.drainsCard([...instances.values()]),
-        card("Recent changes", timeline(changes, (instance) => h("a", { href: instanceHref(instance) }, instance.id))),
         usage(key))),
   ];
 }
@@ -112,10 +101,10 @@ function serviceHeading(key, health, button) {
   return heading({ trail: serviceTrail(key), title: key.service, ...health, actions });
 }
 
-function describeInstances(instances, events) {
+function describeInstances(instances, failures = 0) {
   if (instances.size === 0) return {};
   const all = [...instances.values()];
-  const counts = { ...countByStatus(all), ...countFailures(events) };
+  const counts = { ...countByStatus(all), failures, lastFailureAt: Date.now() };
   const summary = [
     `${number(counts.up)} of ${count(all.length, "instance")} up`,
     counts.serving < counts.up && `, ${number(counts.up - counts.serving)} with weight 0`,
@@ -154,9 +143,9 @@ function problemsFirst(instances) {
 }
 
 function searchText(instance) {
-  const { key, status, region, zone, version, tags, metadata } = instance;
+  const { key, status, address, region, zone, version, tags, metadata } = instance;
   const entries = Object.entries(metadata).map(([name, value]) => `${name}=${value}`);
-  return [key.id, status, region, zone, version, ...endpoints(instance), ...tags, ...entries].join(" ");
+  return [key.id, status, address, region, zone, version, ...endpoints(instance), ...tags, ...entries].join(" ");
 }
 
 function statusFilter(total, counts) {

@@ -4,7 +4,7 @@ import { dismissal } from "./actions.js";
 import { getSlowly } from "./api.js";
 import { datacenterPicker, mirrorSelector } from "./datacenters.js";
 import { h, param, remember, setParam } from "./dom.js";
-import { compareText, count, eventAddress, isFailure, isServing, number } from "./format.js";
+import { compareText, count, eventAddress, isServing, number } from "./format.js";
 import {
   emptyState, figures, heading, icon, loading, lossPhrase, noMatches, registerCommand, rowLink, search, searchBox,
   serviceHref, status, statusBar, table, toneOf, withDatacenter,
@@ -46,7 +46,7 @@ export function openServices(sources, scope) {
     if (event.services.some((service) => totalOf(service) === 0)) lost.refresh();
   });
   const lost = sources.poll(LOST_INTERVAL_MS, () => loadLost(selector));
-  const dismiss = dismissal(sources, lost);
+  const dismiss = dismissal(sources, lost, (key) => lost.data?.services.find((it) => keyOf(it) === keyOf(key))?.expiry);
   const matches = instanceSearch(sources, selector);
   const lostRows = () => (lost.data?.services ?? [])
     .filter((service) => !services.data.has(keyOf(service)))
@@ -118,12 +118,6 @@ const rankOf = (counts) => HEALTH.findIndex(({ applies }) => applies(counts));
 
 function isUnstable(counts) {
   return failuresOf(counts) >= Math.max(UNSTABLE_FAILURES_MIN, totalOf(counts));
-}
-
-/** Returns the failures of a service, in the form of a ServiceSummary, from the events of its history. */
-export function countFailures(events = []) {
-  const recent = events.filter((event) => isFailure(event) && Date.now() - new Date(event.time) < FAILURES_PERIOD_MS);
-  return { failures: recent.length, lastFailureAt: recent[0]?.time };
 }
 
 /** Returns the health of a service with the counts of a ServiceSummary, or with an `expiry`. */

@@ -3,24 +3,25 @@
 import { mayWriteKey } from "./access.js";
 import { post } from "./api.js";
 import { keyText } from "./bytes.js";
-import { h } from "./dom.js";
-import { ago, byAuthor, count, dateTime, number, qualifiedName } from "./format.js";
-import { card, exactTime, instanceHref, keyHref, serviceHref } from "./parts.js";
+import { h, param, setParam } from "./dom.js";
+import { ago, byAuthor, count, dateTime, describeChange, number, qualifiedName } from "./format.js";
+import { card, exactTime, instanceHref, keyHref, serviceHref, toneOf } from "./parts.js";
 
-const ACTIONS_INTERVAL_MS = 2000;
-const ACTIONS_SEARCHED = 200;
-const ACTIONS_SHOWN = 10;
-const OPERATOR_KINDS = ["DRAINED", "UNDRAINED", "UPDATED", "RULE_SET", "RULE_CLEARED"];
+const HISTORY_INTERVAL_MS = 1000;
+/** The number of rows of a service's or an instance's history, at first and after "Show older changes". */
+const HISTORY_ROWS = { first: 10, all: 200 };
+
+const OUTAGE_KINDS = ["LOST", "RETURNED"];
 
 /** The words and the tone of each kind of row. */
 const KINDS = {
-  LOST: ["Lost its last instance", "down"],
-  RETURNED: ["Returned", "up"],
+  LOST: ["Outage began", "down"],
+  RETURNED: ["Outage ended", "up"],
   DISMISSED: ["Dismissed", "unknown"],
   FAILED: ["Instance failed", "down"],
   EXPIRED: ["Instance expired", "down"],
   DEREGISTERED: ["Deregistered", "unknown"],
-  DEPLOYED: ["Rolling deployment", "starting"],
+  REGISTERED: ["Registered", "up"],
   DRAINED: ["Drained", "draining"],
   UNDRAINED: ["Undrained", "up"],
   UPDATED: ["Updated", "draining"],
@@ -51,41 +52,58 @@ export async function loadTimeline(filter, wanted) {
   }
 }
 
-/** Returns a source with the drains, undrains and updates of a service. */
-export function followActions(sources, { namespace, service }) {
-  return sources.poll(ACTIONS_INTERVAL_MS, async () =>
-    (await loadTimeline({ namespace, service }, ACTIONS_SEARCHED)).rows.filter(({ kind }) =>
-      OPERATOR_KINDS.includes(kind)));
+const historyRows = () => param("events") === "all" ? HISTORY_ROWS.all : HISTORY_ROWS.first;
+
+/** Returns a source with the rows of a service, or of an instance if `key` has an id. */
+export function followHistory(sources, key) {
+  return sources.pollRoute(HISTORY_INTERVAL_MS, () => loadTimeline(key, historyRows()));
 }
 
-export function actionsCard({ namespace, service }, rows = []) {
-  return rows.length > 0 && card("Drains and updates", rowList(rows.slice(0, ACTIONS_SHOWN), false),
-    h("p.footnote", h("a", { href: `#/changes?service=${namespace}/${service}` }, "All changes of this service")));
+/**
+ * `changes` are an instance's events in /v1/changes. They add what only its owner did, which the cluster doesn't record.
+ */
+export function historyCard({ namespace, service }, history, changes = []) {
+  if (!history) return card("History", h("p.muted", "Loading…"));
+  const revisions = new Set(history.rows.filter(({ kind }) => !OUTAGE_KINDS.includes(kind)).map((it) => it.lastRevision));
+  const items = [
+    ...history.rows.map((row) => [row.lastRevision, entry(row, false)]),
+    ...changes.filter(({ revision }) => !revisions.has(revision)).map((event) => [event.revision, ownersEntry(event)]),
+  ].sort(([a], [b]) => b - a).map(([, item]) => item);
+  const hasMore = history.hasMore || items.length > historyRows();
+  return card("History",
+    items.length > 0 ? h("ol.timeline.changes", items.slice(0, historyRows()))
+      : h("p.muted", "No outages, removals or operators' changes are recorded."),
+    hasMore && (historyRows() < HISTORY_ROWS.all
+      ? h("button.button", { onclick: () => setParam("events", "all") }, "Show older changes")
+      : h("p.footnote", h("a", { href: `#/changes?service=${namespace}/${service}` }, "All changes of this service"))));
 }
 
-/** Each row stands where its last change belongs, so that the first row of a service is its current state. */
-export function rowList(rows, hasSubjects = true) {
-  const sorted = rows.toSorted((a, b) => b.lastRevision - a.lastRevision);
-  return h("ol.timeline.changes", sorted.map((row) => entry(row, hasSubjects)));
+function ownersEntry(event) {
+  return h("li", { "data-tone": event.after ? toneOf(event.after) : "unknown" },
+    describeChange(event).map((phrase) => h("p", phrase)),
+    h("p.footnote", event.time && [exactTime(event.time), ` · ${ago(event.time)} · `],
+      `revision ${number(event.revision)}`));
 }
+
+export const rowList = (rows) => h("ol.timeline.changes", rows.map((row) => entry(row, true)));
 
 function entry(row, hasSubject) {
-  const [words, tone] = KINDS[row.kind] ?? ["Changed", "unknown"];
+  const tone = KINDS[row.kind]?.[1] ?? "unknown";
   const isRepeated = row.count > 1 && row.keys.length <= 1;
   const end = dateTime(row.lastTime);
   return h("li", { "data-tone": tone },
-    h("div.tags", hasSubject && subject(row), h("span", sentence(words, row)),
+    h("div.tags", hasSubject && subject(row), h("span", describeRow(row)),
       isRepeated && h("span.tag", `${number(Number(row.count))} times`), undoLink(row)),
     members(row),
     h("p.footnote", exactTime(row.time), isRepeated && end !== dateTime(row.time) && ` to ${end}`,
       ` · ${ago(row.lastTime)} · revision ${number(row.revision)}`,
-      ["DEREGISTERED", "DEPLOYED"].includes(row.kind) && ` · ${count(row.remaining, "instance")} left`));
+      row.kind === "DEREGISTERED" && row.remaining >= 0 && ` · ${count(row.remaining, "instance")} left`));
 }
 
-/** The author of a failure only reported it. */
-function sentence(words, { kind, author, detail }) {
-  const [by, cause] = [byAuthor(author), detail ? `: ${detail}` : ""];
-  return by && ["LOST", "FAILED"].includes(kind) ? `${words}${cause}, reported${by}` : `${words}${by}${cause}`;
+/** The author of a failure or an outage may only have reported it. */
+export function describeRow({ kind, author, detail }) {
+  const [words, by, cause] = [KINDS[kind]?.[0] ?? "Changed", byAuthor(author), detail ? `: ${detail}` : ""];
+  return by && [...OUTAGE_KINDS, "FAILED"].includes(kind) ? `${words}${cause}, reported${by}` : `${words}${by}${cause}`;
 }
 
 function subject({ kind, namespace, name, keys, count: total }) {
@@ -95,19 +113,20 @@ function subject({ kind, namespace, name, keys, count: total }) {
 }
 
 /** Lists the instances or the keys of a row. */
-function members({ namespace, name, ids, keys, count: total }) {
+function members({ namespace, name, ids, endpoints, keys, count: total }) {
   const instance = (id) => h("a", { href: instanceHref({ namespace, service: name, id }) }, id);
   const key = ({ key: encoded, created, deleted }) => {
     const text = keyText(atob(encoded));
     return h("span", h("a", { href: keyHref(text) }, text), (created || deleted) && " ",
       (created || deleted) && h("span.tag", deleted ? "deleted" : "created"));
   };
-  return (ids.length > 0 || keys.length > 0) && h("div.tags", ids.map(instance), keys.map(key),
+  return (ids.length > 0 || keys.length > 0) && h("div.tags", ids.map(instance),
+    ids.length === 1 && endpoints[0] && h("code.muted", endpoints[0]), keys.map(key),
     keys.length > 1 && total > keys.length && h("span.muted", `and ${number(total - keys.length)} more`));
 }
 
-function undoLink({ kind, prefix, revision, lastRevision, keys }) {
+function undoLink({ kind, prefix, revision, keys }) {
   if (kind !== "KEYS_CHANGED" || !keys.every(({ key }) => mayWriteKey(keyText(atob(key))))) return null;
   const query = new URLSearchParams({ prefix: keyText(atob(prefix)) });
-  return h("a.button", { href: `#/changes/undo/${revision}/${lastRevision}?${query}` }, "Undo…");
+  return h("a.button", { href: `#/changes/undo/${revision}?${query}` }, "Undo…");
 }

@@ -1,18 +1,16 @@
-// The screen that undoes a push: it returns the keys of the push to the revision before it, in one transaction.
+// The screen that undoes a push: it returns the keys of the push to the revision before it, as the node plans it.
 
-import { mayWriteKey } from "./access.js";
 import { banner, describeFailure } from "./actions.js";
 import { post } from "./api.js";
 import { keyBytes, keyText, toValue } from "./bytes.js";
 import { h, param, remember } from "./dom.js";
 import { count, number } from "./format.js";
-import { emptyState, heading, keyHref, loading } from "./parts.js";
+import { emptyState, facts, heading, keyHref, loading } from "./parts.js";
 import { newDiffView } from "./value.js";
 
-const OPERATIONS_MAX = 128;
-const TRANSACTION_MAX_BYTES = 1.5 * 1024 * 1024;
+const DIFFERENCES_SHOWN = 128;
 
-export function openUndo(sources, revision, lastRevision) {
+export function openUndo(sources, revision) {
   const [prefix, to] = [param("prefix"), Number(revision) - 1];
   /** The `plan` is loaded once, because the transaction may only replace what the user has seen. */
   let state = {};
@@ -22,9 +20,9 @@ export function openUndo(sources, revision, lastRevision) {
   };
   const load = async (failure) => {
     try {
-      setState({ plan: await loadPlan(prefix, to, lastRevision), failure });
+      setState({ plan: await loadPlan(prefix, to), failure });
     } catch (error) {
-      setState({ problem: `${error.message}.` });
+      setState({ problem: `${error.message}.`, failure });
     }
   };
   const rollBack = async ({ detail }) => {
@@ -32,68 +30,72 @@ export function openUndo(sources, revision, lastRevision) {
     if (state.isBusy || detail > 1) return;
     const { plan } = state;
     setState({ plan, isBusy: true });
+    let [done, revision] = [0, 0];
+    const progress = () => done > 0 ? `${count(done, "key")} had been rolled back before.` : "Nothing was rolled back.";
     try {
-      const { succeeded, header } = await post("/v3/kv/txn", transaction(plan));
-      if (!succeeded) await load(["Somebody has changed one of the keys.", "Nothing was rolled back. Check again."]);
-      else if (!sources.isClosed) location.replace(`#/changes?undone=${header.revision}`);
+      for (const keys of plan.pages) {
+        const { succeeded, header } = await post("/v3/kv/txn", transaction(keys));
+        if (!succeeded) return await load(["Somebody has changed one of the keys.", `${progress()} Check again.`]);
+        [done, revision] = [done + keys.length, header.revision];
+      }
+      if (!sources.isClosed) location.replace(`#/changes?undone=${revision}`);
     } catch (error) {
-      setState({ plan, failure: describeFailure("roll back the keys", error) });
+      const [title, outcome] = describeFailure("roll back the keys", error);
+      await load([title, done > 0 ? progress() : outcome]);
     }
   };
-  const differences = remember((plan) => plan.keys.slice(0, OPERATIONS_MAX).map(differenceCard));
+  const differences = remember((plan) => plan.keys.slice(0, DIFFERENCES_SHOWN).map(differenceCard));
   load();
   const view = () => [
     heading({
       trail: [["Changes", "#/changes"]],
       title: "Undo a change",
-      summary: `Returns the keys of this change to revision ${number(to)}. That also undoes their later changes.`,
+      summary: `Returns the versioned keys of this change to revision ${number(to)}, which also undoes their later ` +
+        "changes. Other keys that it wrote stay as they are.",
     }),
     state.failure && banner(...state.failure),
-    state.plan ? planView(state, rollBack, differences(state.plan))
-      : state.problem ? h("div.card", emptyState("key", "This change can't be undone", state.problem)) : loading(),
+    state.plan ? planView(state, rollBack, differences)
+      : state.problem ? h("div.card", emptyState("key", "The plan failed to load", state.problem,
+        h("button.button", { onclick: () => load() }, "Try again"))) : loading(),
   ];
   return { title: "Undo a change", view };
 }
 
-async function loadPlan(prefix, to, lastRevision) {
-  const request = { prefix: btoa(keyBytes(prefix)), changed: true };
-  const changedSince = (revision) => post("/roster.v1.History/ListKeysAt", { ...request, revision: String(revision) });
-  const [before, after] = [await changedSince(to), await changedSince(lastRevision)];
-  // A key with the same version before and after the push has only been changed by others.
-  const laterVersions = new Map(after.keys.map(({ key, version }) => [key, version?.revision ?? "0"]));
-  const keys = before.keys.filter(({ key, version }) => laterVersions.get(key) !== (version?.revision ?? "0"));
-  const size = ({ key, version }) => 2 * atob(key).length + atob(version?.value ?? "").length;
-  const bytes = keys.reduce((total, key) => total + size(key), 0);
-  const isTooLarge = Boolean(before.nextKey || after.nextKey) || keys.length > OPERATIONS_MAX ||
-    (keys.length > 1 && bytes > TRANSACTION_MAX_BYTES);
-  return { keys, isTooLarge };
+/** Each of the `pages` fits into one transaction. */
+async function loadPlan(prefix, to) {
+  const request = { prefix: btoa(keyBytes(prefix)), revision: String(to), undo: true };
+  const pages = [];
+  do {
+    const page = await post("/roster.v1.History/ListKeysAt", request);
+    pages.push(page.keys);
+    request.startKey = page.nextKey;
+  } while (request.startKey);
+  return { pages, keys: pages.flat() };
 }
 
 const nameOf = ({ key }) => keyText(atob(key));
 const flagsOf = (version) => version?.flags ?? "0";
 const hasOtherFlags = ({ version, current }) => Boolean(version?.flags) && version.flags !== flagsOf(current);
 
-function obstacle({ keys, isTooLarge }) {
-  const leased = keys.find(({ current }) => current && current.leaseId !== "0");
-  const forbidden = keys.find((key) => !mayWriteKey(nameOf(key)));
-  return (isTooLarge && "The differences are too large for this page. Use roster kv rollback --prefix.") ||
-    (leased && `${nameOf(leased)} has a lease now, and may be a lock.`) ||
-    (forbidden && `You need a token that may write ${nameOf(forbidden)}.`);
-}
-
 function planView({ plan, isBusy }, onclick, differences) {
   if (plan.keys.length === 0) {
     return h("div.card", emptyState("check", "Nothing to undo", "The keys are as they were at that revision."));
   }
-  const reason = obstacle(plan);
+  const blocked = plan.keys.filter(({ obstacle }) => obstacle);
+  if (blocked.length > 0) {
+    return [
+      banner("This change can't be undone.", "These keys can't be returned, so none is."),
+      h("div.card", facts(blocked.map((key) => [h("code", nameOf(key)), key.obstacle]))),
+    ];
+  }
+  const together = plan.pages.length > 1 ? `in ${plan.pages.length} transactions` : "together";
+  const shown = plan.keys.length > DIFFERENCES_SHOWN ? `The first ${DIFFERENCES_SHOWN} are` : "They are";
   return [
-    reason
-      ? banner("This change can't be undone here.", reason)
-      : banner(`Roll back ${count(plan.keys.length, "key")}?`, "They change together, as shown below.",
-        h("div.actions",
-          h("a.button", { href: "#/changes" }, "Cancel"),
-          h("button.button.danger", { onclick, disabled: isBusy && "" }, "Roll back"))),
-    h("div.stack", differences),
+    banner(`Roll back ${count(plan.keys.length, "key")}?`, `They change ${together}. ${shown} shown below.`,
+      h("div.actions",
+        h("a.button", { href: "#/changes" }, "Cancel"),
+        h("button.button.danger", { onclick, disabled: isBusy && "" }, "Roll back"))),
+    h("div.stack", differences(plan)),
   ];
 }
 
@@ -107,7 +109,7 @@ function differenceCard(key) {
     newDiffView()(before, after));
 }
 
-function transaction({ keys }) {
+function transaction(keys) {
   const isUnchanged = ({ key, current }) =>
     ({ key, target: "MOD", result: "EQUAL", mod_revision: current?.revision ?? "0" });
   return { compare: keys.map(isUnchanged), success: keys.map(restoration) };

@@ -11,7 +11,7 @@ use crate::{
     budget::Budget,
     model::{Member, MemberRole, Role},
     mount::Adapter,
-    node::{Alarm, Node, StopPhase},
+    node::{Alarm, AlarmKind, Node, StopPhase},
     peer::PeerError,
     registry::{Outcome, Settings},
     service::{
@@ -68,6 +68,16 @@ pub(in crate::service) fn local_status(node: &Node) -> v1::GetNodeStatusResponse
         mounts_hash: node.mounts().hash(Adapter::Etcd),
         alarms: health.alarms.iter().chain(&pending_stop).map(alarm_to_proto).collect(),
         disk_free_bytes: health.disk_free_bytes.and_then(|bytes| bytes.try_into().ok()),
+    }
+}
+
+/// Only admins see the names of tokens and the paths of files, which follow the colon in these alarms.
+fn hide_details(caller: &Caller, status: &mut v1::GetNodeStatusResponse) {
+    let kinds = [AlarmKind::TokenExpiring, AlarmKind::CertificateInvalid].map(AlarmKind::name);
+    for alarm in status.alarms.iter_mut().filter(|it| kinds.contains(&it.kind.as_str())) {
+        if let Some((summary, _)) = alarm.text.split_once(": ").filter(|_| !caller.is_admin()) {
+            alarm.text = format!("{summary}; an admin sees the details");
+        }
     }
 }
 
@@ -147,9 +157,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::GetNodeStatusRequest>,
     ) -> RpcResult<v1::GetNodeStatusResponse> {
-        Ok(Response::new(local_status(
-            Caller::of(&request).authorize_any(Role::Read)?,
-        )))
+        let caller = Caller::of(&request);
+        let mut status = local_status(caller.authorize_any(Role::Read)?);
+        hide_details(&caller, &mut status);
+        Ok(Response::new(status))
     }
 
     async fn get_cluster_status(
@@ -158,7 +169,10 @@ impl Cluster for ClusterService {
     ) -> RpcResult<v1::GetClusterStatusResponse> {
         let caller = Caller::of(&request);
         let node = caller.authorize_any(Role::Read)?;
-        let members = member_statuses(node).await;
+        let mut members = member_statuses(node).await;
+        for status in members.iter_mut().filter_map(|member| member.status.as_mut()) {
+            hide_details(&caller, status);
+        }
         Ok(Response::new(v1::GetClusterStatusResponse {
             header: Some(stale_header(node)),
             members,

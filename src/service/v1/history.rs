@@ -43,6 +43,9 @@ impl History for HistoryService {
             header: Some(header),
             events: history.of_service(&service).map(|it| event_to_proto(it)).collect(),
             lost: history.loss(&service).is_some(),
+            failures: state
+                .recent_failures(&service)
+                .map_or(0, |(count, _)| count.try_into().unwrap_or(i32::MAX)),
         }))
     }
 

@@ -4,9 +4,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::keep_alive;
 use crate::{
-    model::Role,
+    model::{LeaseInfo, Role},
     node::{Node, RenewalPace},
-    registry::{Outcome, Rejection},
+    registry::{Outcome, Rejection, State},
     service::{
         call::{RpcResult, deadline},
         caller::Caller,
@@ -47,6 +47,14 @@ impl LeasesService {
             LIST_LEASES_METHOD => dispatch_page_request(node, request, |request| self.list_leases(request)).await,
             _ => return None,
         })
+    }
+}
+
+/// Needs the current state, because the one that a list has pinned has no keys.
+fn with_key_count(state: &State, lease: &LeaseInfo) -> v1::Lease {
+    v1::Lease {
+        keys: count_to_proto(state.keys().count_of_lease(lease.lease_id)),
+        ..lease_to_proto(lease)
     }
 }
 
@@ -95,7 +103,7 @@ impl Leases for LeasesService {
             let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
             Ok(v1::GetLeaseResponse {
                 header: Some(header),
-                lease: Some(lease_to_proto(&lease)),
+                lease: Some(with_key_count(&node.state(), &lease)),
                 instances,
                 next_page_token,
             })
@@ -110,32 +118,31 @@ impl Leases for LeasesService {
         let only_late = request.get_ref().late;
         let caller = Caller::of(&request);
         let limits = caller.limits();
-        serve_page(
-            caller.authorize_namespace(Role::Read, None)?,
-            LIST_LEASES_METHOD,
-            &request,
-            page,
-            |header, page| async move {
-                // The extra lease reveals whether there is another page.
-                let (state, after, count) = (page.state.clone(), page.after().copied(), page.size() + 1);
-                let collect = move || -> Vec<_> {
-                    let leases = state.leases(after).filter(|lease| !only_late || lease.is_late());
-                    leases.take(count).collect()
-                };
-                let leases = if only_late {
-                    limits.queues.scan(collect).await?
-                } else {
-                    collect()
-                };
-                let (leases, next_page_token) =
-                    page.fill(leases.iter().map(|lease| (lease.lease_id, lease_to_proto(lease))));
-                Ok(v1::ListLeasesResponse {
-                    header: Some(header),
-                    leases,
-                    next_page_token,
-                })
-            },
-        )
+        let node = caller.authorize_namespace(Role::Read, None)?;
+        serve_page(node, LIST_LEASES_METHOD, &request, page, |header, page| async move {
+            // The extra lease reveals whether there is another page.
+            let (state, after, count) = (page.state.clone(), page.after().copied(), page.size() + 1);
+            let collect = move || -> Vec<_> {
+                let leases = state.leases(after).filter(|lease| !only_late || lease.is_late());
+                leases.take(count).collect()
+            };
+            let leases = if only_late {
+                limits.queues.scan(collect).await?
+            } else {
+                collect()
+            };
+            let current = node.state();
+            let (leases, next_page_token) = page.fill(
+                leases
+                    .iter()
+                    .map(|lease| (lease.lease_id, with_key_count(&current, lease))),
+            );
+            Ok(v1::ListLeasesResponse {
+                header: Some(header),
+                leases,
+                next_page_token,
+            })
+        })
         .await
     }
 

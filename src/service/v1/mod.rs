@@ -24,6 +24,7 @@ pub(super) mod members;
 pub(super) mod registry;
 mod rules;
 mod timeline;
+mod undo;
 mod watch;
 mod watch_feed;
 mod watch_many;

@@ -5,9 +5,13 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::undo;
 use crate::{
     model::{KeyRange, Role, TokenName, limits::KEY_MAX_BYTES},
-    registry::{EarlierKey, KeysPoint, MissingVersions, State, TimelineEntry, TimelineSubject, TimelineTable},
+    registry::{
+        EarlierKey, Format, KeysPoint, MissingVersions, State, TimelineEntry, TimelineQuery, TimelineSubject,
+        TimelineTable,
+    },
     service::{
         caller::{Caller, require_writable_format},
         shared::{
@@ -49,16 +53,32 @@ pub(super) async fn list_timeline(
         let restricted = !tables.iter().all(|table| may_read_all(&caller, &list, *table));
         tables.retain(|table| *table != TimelineTable::Cluster || caller.is_admin());
         let is_shown = |entry: &TimelineEntry| is_selected(&list, entry) && caller.may_read(&entry.change.subject);
-        let page = state.timeline().page(&tables, list.max_id, list.page_size, is_shown);
-        let rows = page.rows.iter().map(row_to_proto);
-        let rows = fill(rows, usize::MAX, PAGE_MAX_BYTES, v1::TimelineRow::encoded_len).elements;
-        let next_id = page.rows.get(rows.len()).map(|row| row[0].id).or(page.next_id);
+        let mut query = TimelineQuery {
+            tables: &tables,
+            ids: list.ids.clone(),
+            size: list.page_size,
+            folds: list.id.is_none(),
+        };
+        let (rows, next_id) = loop {
+            let page = state.timeline().page(&query, is_shown);
+            let rows = page.rows.iter().map(row_to_proto);
+            let rows = fill(rows, usize::MAX, PAGE_MAX_BYTES, v1::TimelineRow::encoded_len);
+            if !rows.has_more {
+                break (rows.elements, page.next_id);
+            }
+            // The rows that fit may have folded entries that belong to the next page.
+            query.size = rows.elements.len();
+        };
         v1::ListTimelineResponse {
             header: Some(header),
             rows,
             next_page_token: next_id.map(|id| id.to_string()).unwrap_or_default(),
             complete_since: state.timeline().complete_since_ms(&tables).map(timestamp_to_proto),
             restricted,
+            cursor: match state.format().number {
+                Format::FIFTH.. => state.timeline().last_readable_id().cast_signed(),
+                _ => 0,
+            },
         }
     };
     queues.scan(respond).await
@@ -92,6 +112,7 @@ fn is_selected(list: &ListTimeline, entry: &TimelineEntry) -> bool {
         TimelineSubject::Service((namespace, service)) => {
             list.namespace.as_ref().is_none_or(|it| it == namespace)
                 && list.service.as_ref().is_none_or(|it| it == service)
+                && list.id.as_ref().is_none_or(|it| entry.ids.contains(it))
         }
         TimelineSubject::Key { key, .. } => list.prefix.as_ref().is_none_or(|prefix| key.starts_with(prefix)),
         TimelineSubject::Cluster(_) => true,
@@ -105,11 +126,19 @@ pub(super) async fn list_keys_at(
     deadline: Instant,
 ) -> Result<v1::ListKeysAtResponse, Status> {
     let (point, options) = request::list_keys_at(&request).map_err(read_error)?;
-    let node = caller.authorize_stored_keys(Role::Write, &KeyRange::with_prefix(&request.prefix))?;
+    let node = if request.undo {
+        caller.authorize_any(Role::Read)?
+    } else {
+        caller.authorize_stored_keys(Role::Write, &KeyRange::with_prefix(&request.prefix))?
+    };
     let (header, state) = read(node, options, deadline).await?;
     require_writable_format(&state).map_err(|error| error.into_status())?;
+    let planner = caller.clone();
     let respond = move || {
-        let response = read_keys_at(&state, &request, point)?;
+        let response = match point {
+            KeysPoint::Revision(revision) if request.undo => undo::plan(&planner, &state, &request, revision)?,
+            _ => read_keys_at(&state, &request, point)?,
+        };
         let header = Some(header);
         Ok::<_, FieldErrors>(v1::ListKeysAtResponse { header, ..response })
     };
@@ -159,11 +188,12 @@ fn read_keys_at(
     })
 }
 
-fn key_to_proto(key: &EarlierKey, with_current: bool) -> v1::KeyAt {
+pub(super) fn key_to_proto(key: &EarlierKey, with_current: bool) -> v1::KeyAt {
     v1::KeyAt {
         key: key.key.to_vec(),
         version: key.earlier.as_deref().map(version_to_proto),
         current: key.current.as_deref().filter(|_| with_current).map(version_to_proto),
+        obstacle: String::new(),
     }
 }
 

@@ -101,7 +101,7 @@ def every_url_needs_a_token(harness, cluster):
             else:
                 response.error(403, "NOT_ALLOWED")
     expected = ["GET /v1/caller", "GET /v1/cluster", "GET /v1/datacenters", "GET /v1/node"]
-    expected += ["GET /v1/timeline", "POST /v1/leases"]
+    expected += ["GET /v1/service-metrics", "GET /v1/timeline", "POST /v1/leases"]
     assert_equal(sorted(allowed), expected, "URLs that any token may use")
     for path in PUBLIC_PATHS:
         response = request(server, "GET", path)

@@ -6,7 +6,7 @@ use proptest::{prelude::*, sample::select};
 use roster_core::{
     model::{
         Author, Incarnation, InstanceKey, InstanceSpec, KeyAttributes, KeyRange, LeaseId, LeaseMode, LeaseTime,
-        LockHolder, RequestId, Revision, RuleKind, RuleSpec, RuleTarget, Status, Ttl,
+        LockHolder, Port, RequestId, Revision, RuleKind, RuleSpec, RuleTarget, Status, Ttl,
     },
     registry::{
         BatchRegister, Command, Compare, CompareTarget, Deregister, Entry, ExpiryGuard, Failure, Format, KeyWrite,
@@ -81,6 +81,15 @@ fn any_spec() -> impl Strategy<Value = InstanceSpec> {
             status,
             weight,
             address: address.into(),
+            ports: (zone == "a")
+                .then(|| Port {
+                    name: "".into(),
+                    number: 80,
+                    protocol: "".into(),
+                    address: "".into(),
+                })
+                .into_iter()
+                .collect(),
             zone: zone.into(),
             version: version.into(),
             ..spec(key)

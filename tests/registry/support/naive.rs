@@ -223,7 +223,10 @@ impl NaiveModel {
                 break;
             }
             if !self.try_keep_lease(id, &mut verdicts) {
+                let before = self.revision;
                 self.remove_lease(id, RemoveReason::Expired);
+                self.record_history(Author::NONE, None);
+                self.record_outages(before, Author::NONE, None);
             }
             (ended, removals) = (ended + 1, removals + more);
         }
@@ -323,10 +326,12 @@ impl NaiveModel {
         }
     }
 
-    /// All records have the same port.
+    /// The records that have a port all have the same.
     fn host_of(&self, key: &InstanceKey) -> Option<Text> {
         match self.records.get(key) {
-            Some(record) => Some(record.spec.address.clone()).filter(|_| self.format >= 5),
+            Some(record) => {
+                Some(record.spec.address.clone()).filter(|_| self.format >= 5 && !record.spec.ports.is_empty())
+            }
             None => self.remembered_drains.get(key)?.1.clone(),
         }
     }
@@ -551,6 +556,7 @@ impl NaiveModel {
         };
         self.record_history(author, Some(command));
         self.record_command(command, author, before);
+        self.record_outages(before, author, Some(command));
         assert!(self.revision.0 <= before.0 + steps(command));
         let alive: BTreeSet<LeaseId> = self.records.values().filter_map(|record| record.lease_id()).collect();
         self.leases.retain(|id, lease| !lease.own || alive.contains(id));
@@ -563,6 +569,9 @@ impl NaiveModel {
     pub fn set_format(&mut self, format: u32) -> Result<Outcome, Rejection> {
         if self.settings.format_max > 0 && format > self.settings.format_max {
             return Err(invalid_field("format"));
+        }
+        if format >= 5 && self.format < 5 {
+            self.migrate_timeline(&self.history.events());
         }
         if format > self.format {
             self.format = format;
@@ -769,7 +778,7 @@ impl NaiveModel {
             Some(before) if before.marks.owner_weight != owner_weight => RegisterEffect::Changed,
             Some(before) => return (Arc::clone(before), RegisterEffect::Unchanged),
         };
-        let covered = self.keys_at(&spec.key, Some(&spec.address));
+        let covered = self.keys_at(&spec.key, Some(&spec.address).filter(|_| !spec.ports.is_empty()));
         let drained = covered.iter().any(|key| self.has_drain(key));
         self.remembered_drains.remove(&spec.key);
         let marks = Marks {

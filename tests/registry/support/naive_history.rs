@@ -41,6 +41,10 @@ fn push_limited<T>(list: &mut Vec<T>, item: T, limit: usize) {
 }
 
 impl NaiveHistory {
+    pub(super) fn events(&self) -> Vec<ServiceEvent> {
+        self.events.values().flatten().cloned().collect()
+    }
+
     fn loss(&self, service: &ServiceKey) -> Option<&ServiceEvent> {
         self.events.get(service)?.last().filter(|event| is_loss(event))
     }

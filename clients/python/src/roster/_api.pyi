@@ -355,7 +355,7 @@ class EtcdRangeRequest(_message.Message):
     MIN_CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
     MAX_CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
     SKIP_COUNT_FIELD_NUMBER: _ClassVar[int]
-    SKIP_SHARED_MOUNTS_FIELD_NUMBER: _ClassVar[int]
+    SKIP_PRESETS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     range_end: bytes
     limit: int
@@ -654,18 +654,20 @@ class InstanceKey(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., service: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
 
 class Lease(_message.Message):
-    __slots__ = ("lease_id", "ttl", "remaining", "instances", "own")
+    __slots__ = ("lease_id", "ttl", "remaining", "instances", "own", "keys")
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     REMAINING_FIELD_NUMBER: _ClassVar[int]
     INSTANCES_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     lease_id: int
     ttl: _duration_pb2.Duration
     remaining: _duration_pb2.Duration
     instances: int
     own: bool
-    def __init__(self, lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., instances: _Optional[int] = ..., own: _Optional[bool] = ...) -> None: ...
+    keys: int
+    def __init__(self, lease_id: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., instances: _Optional[int] = ..., own: _Optional[bool] = ..., keys: _Optional[int] = ...) -> None: ...
 
 class ListMembersRequest(_message.Message):
     __slots__ = ("local", "with_host_addresses")

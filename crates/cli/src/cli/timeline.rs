@@ -19,43 +19,35 @@ pub(super) async fn read(
     mut request: v1::ListTimelineRequest,
     limit: usize,
 ) -> Result<v1::ListTimelineResponse, Error> {
-    let mut rows = Vec::new();
+    let mut response = v1::ListTimelineResponse::default();
     loop {
-        // Once there are enough rows, one more shows whether the rest of the timeline has any.
-        let wanted = limit
-            .saturating_sub(rows.len())
-            .clamp(1, roster_api::limits::PAGE_SIZE_MAX);
+        let wanted = (limit - response.rows.len()).min(roster_api::limits::PAGE_SIZE_MAX);
         request.page_size = wanted.try_into().unwrap_or_default();
         let mut page = client.list_timeline(request.clone()).await?;
-        if rows.len() >= limit && !page.rows.is_empty() {
-            let next_page_token = request.page_token;
-            return Ok(v1::ListTimelineResponse {
-                rows,
-                next_page_token,
-                ..page
-            });
+        request.page_token = std::mem::take(&mut page.next_page_token);
+        if response.header.is_none() {
+            response = page;
+        } else {
+            response.rows.append(&mut page.rows);
         }
-        rows.append(&mut page.rows);
-        if page.next_page_token.is_empty() {
-            return Ok(v1::ListTimelineResponse { rows, ..page });
+        if request.page_token.is_empty() || response.rows.len() >= limit {
+            response.next_page_token = request.page_token;
+            return Ok(response);
         }
-        request.page_token = page.next_page_token;
     }
 }
 
-/// Returns true for a drain, an undrain, an update or the change of a rule.
+/// Returns true for a permanent registration, a drain, an undrain, an update or the change of a rule.
 pub(super) fn is_operator_action(row: &v1::TimelineRow) -> bool {
     matches!(
         row.kind(),
-        Kind::Drained | Kind::Undrained | Kind::Updated | Kind::RuleSet | Kind::RuleCleared
+        Kind::Registered | Kind::Drained | Kind::Undrained | Kind::Updated | Kind::RuleSet | Kind::RuleCleared
     )
 }
 
-/// Returns a table of rows that are given newest first. Each row stands where its last change belongs, so that the last
-/// line of a service is its current state.
+/// Returns a table of rows that are given newest first, oldest first.
 pub(super) fn lines(rows: &[v1::TimelineRow], is_wide: bool) -> Vec<String> {
-    let mut rows = Vec::from_iter(rows.iter().rev());
-    rows.sort_by_key(|row| row.last_revision);
+    let rows = Vec::from_iter(rows.iter().rev());
     Table::new(&rows)
         // A rollback needs the start of a push.
         .column("REVISION", |row| {
@@ -90,13 +82,13 @@ fn subject(row: &v1::TimelineRow) -> String {
 
 fn describe(row: &v1::TimelineRow, is_wide: bool) -> String {
     let action = match row.kind() {
-        Kind::Lost => "lost its last instance",
-        Kind::Returned => "returned with",
+        Kind::Lost => "outage began with",
+        Kind::Returned => "outage ended with",
         Kind::Dismissed => "dismissed after the loss of",
         Kind::Failed => "failed",
         Kind::Expired | Kind::TokenExpired => "expired",
-        Kind::Deregistered => "deregistered",
-        Kind::Deployed => "rolling deployment replaced",
+        Kind::Registered => "registered",
+        Kind::Deregistered | Kind::Deployed => "deregistered",
         Kind::Drained => "drained",
         Kind::Undrained => "undrained",
         Kind::Updated | Kind::TokenUpdated => "updated",
@@ -112,11 +104,17 @@ fn describe(row: &v1::TimelineRow, is_wide: bool) -> String {
         Kind::MemberMoved => "moved",
         Kind::Unspecified => "unknown to this release",
     };
-    let mut line = format!("{action} {}", list(&row.ids, is_wide)).trim_end().to_owned();
+    let mut names = row.ids.clone();
+    if is_wide || names.len() == 1 {
+        for (name, endpoint) in names.iter_mut().zip(&row.endpoints).filter(|(_, it)| !it.is_empty()) {
+            *name += &format!(" ({endpoint})");
+        }
+    }
+    let mut line = format!("{action} {}", list(&names, is_wide)).trim_end().to_owned();
     if !row.detail.is_empty() {
         line += &format!(": {}", escape_control_chars(&row.detail));
     }
-    if matches!(row.kind(), Kind::Deregistered | Kind::Deployed) {
+    if row.kind() == Kind::Deregistered && row.remaining >= 0 {
         line += &format!("; instances left: {}", row.remaining);
     }
     if row.count > 1 {

@@ -84,7 +84,7 @@ impl Keys {
         self.by_lease.get(&id)?.range::<_, [u8]>(bounds).next()
     }
 
-    pub(super) fn count_of_lease(&self, id: LeaseId) -> u32 {
+    pub fn count_of_lease(&self, id: LeaseId) -> u32 {
         let count = self.by_lease.get(&id).map_or(0, OrdSet::len);
         count.try_into().unwrap_or(u32::MAX)
     }

@@ -74,8 +74,8 @@ pub use snapshot::{InvalidSnapshot, RESTORE_GAP, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceCountsView, ServiceSummary};
 pub use timeline::{
-    MemberAnnouncement, Moment, Timeline, TimelineChange, TimelineEntry, TimelineKind, TimelinePage, TimelineRow,
-    TimelineSubject, TimelineTable,
+    MemberAnnouncement, Moment, Timeline, TimelineChange, TimelineEntry, TimelineKind, TimelinePage, TimelineQuery,
+    TimelineRow, TimelineSubject, TimelineTable,
 };
 pub use txn::{Compare, CompareTarget, KeyOrigin, KeyWrite, PutKey, Relation, Txn, TxnPath};
 
@@ -111,6 +111,8 @@ mod tests {
     #[test]
     fn limits_of_format_4_are_unchanged() {
         assert_eq!(timeline::ENTRIES_MAX, [20_000, 10_000, 2_000]);
+        assert_eq!(timeline::EVICTED_AT_ONCE, 1_000);
+        assert_eq!(timeline::ENTRIES_OF_QUIET_SERVICE, 100);
         assert_eq!(timeline::FOLD_GAP_MS, 300_000);
         assert_eq!(timeline::FOLD_SPAN_MS, 3_600_000);
         assert_eq!(timeline::ANNOUNCEMENT_VALID_MS, 60_000);

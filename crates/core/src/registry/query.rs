@@ -134,7 +134,6 @@ impl State {
 
     fn summary(&self, key: &ServiceKey, counts: &ServiceCounts) -> ServiceSummary {
         let (namespace, service) = key;
-        let mut failures = self.service_history.recent_failures(key, self.clock);
         ServiceSummary {
             namespace: namespace.clone(),
             service: service.clone(),
@@ -144,9 +143,7 @@ impl State {
             down: counts.by_status[status_index(Status::Down)],
             kept: counts.kept,
             serving: counts.serving,
-            failures: failures
-                .next()
-                .map(|last| (failures.fold(1, |count, _| count + 1), last.wall_ms)),
+            failures: self.recent_failures(key),
             mod_revision: counts.max_mod_revision.get(|| {
                 let records = self.service_instances(namespace, service);
                 records.map(|record| record.mod_revision).max().unwrap_or_default()

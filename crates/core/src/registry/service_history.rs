@@ -113,6 +113,18 @@ impl ServiceHistory {
         self.of_service(service).filter(move |it| it.is_recent_failure(clock))
     }
 
+    /// Returns the wall-clock time of an hour ago, if the service has had more events since than it keeps.
+    pub(super) fn truncated_hour_ms(&self, service: &ServiceKey, clock: LeaseTime) -> Option<u64> {
+        let events = self.by_service.get(service)?;
+        let oldest = events.front().filter(|_| events.len() == EVENTS_PER_SERVICE_MAX)?;
+        let left_ns = oldest
+            .recorded_at
+            .after(RECENT_FAILURES_PERIOD)
+            .0
+            .checked_sub(clock.0)?;
+        Some(oldest.wall_ms.saturating_sub(left_ns / 1_000_000))
+    }
+
     /// Returns the removal of the last instance, if the service is lost.
     pub fn loss(&self, service: &ServiceKey) -> Option<&Arc<ServiceEvent>> {
         loss(self.by_service.get(service)?)

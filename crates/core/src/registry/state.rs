@@ -10,7 +10,8 @@ use super::{
     summary::InstanceCounts, tombstones::Tombstones,
 };
 use crate::model::{
-    ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Process, Revision, Role, Token,
+    ClusterId, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseOwner, LeaseTime, Process, Revision, Role,
+    ServiceKey, Token,
 };
 
 /// The estimated memory overhead of a record: its structs and its share of the map's nodes.
@@ -270,7 +271,7 @@ impl State {
         Self {
             keys: Keys::default(),
             key_versions: KeyVersions::default(),
-            timeline: Timeline::default(),
+            timeline: self.timeline.into_services(),
             tombstones: Tombstones::default(),
             requests: DedupTable::default(),
             ..self
@@ -389,6 +390,17 @@ impl State {
 
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
+    }
+
+    /// Returns the number of a service's failures and expiries in the last hour, and the wall-clock time of the last.
+    pub fn recent_failures(&self, service: &ServiceKey) -> Option<(u32, u64)> {
+        let mut failures = self.service_history.recent_failures(service, self.clock);
+        let last = failures.next()?;
+        let mut count = failures.fold(1, |count, _| count + 1);
+        if let Some(since_ms) = self.service_history.truncated_hour_ms(service, self.clock) {
+            count = count.max(self.timeline.count_failures(service, since_ms));
+        }
+        Some((count.try_into().unwrap_or(u32::MAX), last.wall_ms))
     }
 
     /// Returns the number of services that have instances, but none that callers can reach.

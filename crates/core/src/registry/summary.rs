@@ -46,6 +46,8 @@ pub(super) struct ServiceCounts {
     pub(super) by_status: [u32; 4],
     pub(super) kept: u32,
     pub(super) serving: u32,
+    /// The number of instances that serve, or would without a split.
+    pub(super) could_serve: u32,
     /// The number of serving instances that have a share of a split.
     pub(super) serving_shares: u32,
     pub(super) max_mod_revision: MaxRevision,
@@ -137,6 +139,7 @@ impl InstanceCounts {
         self.unavailable_services -= u64::from(!is_new && counts.serving == 0);
         if let Some(before) = before {
             counts.serving -= u32::from(before.is_serving());
+            counts.could_serve -= u32::from(before.could_serve());
             counts.serving_shares -= u32::from(before.serves_share());
             counts.by_status[status_index(before.status())] -= 1;
             self.by_status[status_index(before.status())] -= 1;
@@ -144,6 +147,7 @@ impl InstanceCounts {
         }
         if let Some(after) = after {
             counts.serving += u32::from(after.is_serving());
+            counts.could_serve += u32::from(after.could_serve());
             counts.serving_shares += u32::from(after.serves_share());
             counts.by_status[status_index(after.status())] += 1;
             self.by_status[status_index(after.status())] += 1;

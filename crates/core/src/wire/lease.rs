@@ -17,6 +17,7 @@ pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
         remaining: Some(duration_to_proto(lease.remaining)),
         instances: count_to_proto(lease.instances),
         own: lease.own,
+        keys: 0,
     }
 }
 

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-const KINDS: [(TimelineKind, Kind); 21] = [
+const KINDS: [(TimelineKind, Kind); 22] = [
     (TimelineKind::Lost, Kind::Lost),
     (TimelineKind::Returned, Kind::Returned),
     (TimelineKind::Dismissed, Kind::Dismissed),
@@ -40,6 +40,7 @@ const KINDS: [(TimelineKind, Kind); 21] = [
     (TimelineKind::RuleSet, Kind::RuleSet),
     (TimelineKind::RuleCleared, Kind::RuleCleared),
     (TimelineKind::TokenUpdated, Kind::TokenUpdated),
+    (TimelineKind::Registered, Kind::Registered),
 ];
 
 fn kind_to_proto(kind: TimelineKind) -> Kind {
@@ -51,12 +52,7 @@ pub fn row_to_proto(row: &TimelineRow) -> v1::TimelineRow {
     let (newest, oldest) = (&row[0], &row[row.len() - 1]);
     let change = &newest.change;
     let mut message = v1::TimelineRow {
-        kind: if newest.replaced {
-            Kind::Deployed
-        } else {
-            kind_to_proto(change.kind)
-        }
-        .into(),
+        kind: kind_to_proto(change.kind).into(),
         time: Some(timestamp_to_proto(oldest.first.wall_ms)),
         last_time: Some(timestamp_to_proto(newest.last.wall_ms)),
         revision: oldest.push.unwrap_or(oldest.first.revision).as_i64(),
@@ -68,19 +64,32 @@ pub fn row_to_proto(row: &TimelineRow) -> v1::TimelineRow {
             .sum::<u64>()
             .try_into()
             .unwrap_or(i64::MAX),
-        ids: newest.ids.iter().map(ToString::to_string).collect(),
-        remaining: newest.remaining.try_into().unwrap_or(i32::MAX),
+        remaining: newest.remaining.try_into().unwrap_or(-1),
         detail: change.detail.to_string(),
         ..Default::default()
     };
     match &change.subject {
         TimelineSubject::Service((namespace, service)) => {
             (message.namespace, message.name) = (namespace.to_string(), service.to_string());
+            add_instances(&mut message, row);
         }
         TimelineSubject::Cluster(name) => message.name = name.to_string(),
         TimelineSubject::Key { key, .. } => add_keys(&mut message, row, key),
     }
     message
+}
+
+fn add_instances(message: &mut v1::TimelineRow, row: &TimelineRow) {
+    for entry in row.iter().rev() {
+        for id in entry.ids.iter().map(InstanceId::as_str) {
+            if let Some(index) = message.ids.iter().position(|it| it == id) {
+                message.endpoints[index] = entry.endpoint.to_string();
+            } else if message.ids.len() < TIMELINE_NAMES_MAX {
+                message.ids.push(id.into());
+                message.endpoints.push(entry.endpoint.to_string());
+            }
+        }
+    }
 }
 
 fn add_keys(message: &mut v1::TimelineRow, row: &TimelineRow, mut prefix: &[u8]) {
@@ -120,6 +129,7 @@ pub(super) fn entry_to_item(entry: &TimelineEntry) -> internal::TimelineItem {
         last,
         count,
         ids,
+        endpoint,
         remaining,
         replaced,
         push,
@@ -147,6 +157,7 @@ pub(super) fn entry_to_item(entry: &TimelineEntry) -> internal::TimelineItem {
         last: Some(moment_to_item(*last)),
         count: *count,
         ids: ids.iter().map(ToString::to_string).collect(),
+        endpoint: endpoint.to_string(),
         remaining: *remaining,
         replaced: *replaced,
         push: push.map(|revision| revision.0),
@@ -179,6 +190,7 @@ pub(super) fn entry_from_item(item: internal::TimelineItem) -> Result<Arc<Timeli
             last: moment_from_item(item.last),
             count: item.count,
             ids: validator.ok_or_reject(&path.field("ids"), ids)?,
+            endpoint: item.endpoint.into(),
             remaining: item.remaining,
             replaced: item.replaced,
             push: item.push.map(Revision),

@@ -13,7 +13,10 @@ use std::{
 use roster_api::v1::{self, instance::Status};
 use tokio::time::Instant;
 
-use super::{Key, traffic, translate::NAMESPACE_KEY};
+use super::{
+    Key, traffic,
+    translate::{NAMESPACE_KEY, POD_KEY, SERVICE_KEY},
+};
 
 /// The time that a write gets to appear in the watch, before it is tried again.
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
@@ -29,6 +32,8 @@ pub(super) struct Write {
     pub(super) record: Option<v1::Instance>,
     /// The revision of the record that this replaces, or 0 if there is none.
     pub(super) mod_revision: i64,
+    /// True if the instance is removed because its Pod has left without terminating.
+    pub(super) has_vanished: bool,
 }
 
 #[derive(Debug)]
@@ -62,6 +67,8 @@ pub(super) struct Plan {
     actual: BTreeMap<Key, v1::Instance>,
     /// The keys for which the two differ.
     differences: BTreeSet<Key>,
+    /// Those of the differences whose Pods have left without terminating, and left no ready one.
+    vanished: BTreeSet<Key>,
     disputes: BTreeMap<Key, Dispute>,
     attempts: BTreeMap<Key, Attempt>,
     /// The desired instances that Kubernetes no longer lists, by service, and the time at which each is given up.
@@ -106,15 +113,32 @@ impl Plan {
             .collect()
     }
 
-    /// Replaces the desired instances of a service.
-    pub(super) fn set_desired(&mut self, service: &str, mut instances: BTreeMap<String, v1::Instance>) {
+    /// Replaces the desired instances of a service. `is_synced` takes a namespace and a Service's name.
+    pub(super) fn set_desired(
+        &mut self,
+        service: &str,
+        mut instances: BTreeMap<String, v1::Instance>,
+        is_synced: impl Fn(&str, &str) -> bool,
+    ) {
         let known = of_service(&self.desired, service);
         let ids: BTreeSet<_> = known.map(|(key, _)| &key.1).chain(instances.keys()).cloned().collect();
+        // A new selector and a gap in the watch remove running Pods too, but they leave ready ones.
+        let has_ready_pod = instances.values().any(|it| it.status() == Status::Up);
         for id in ids {
             let record = instances.remove(&id);
             let key = (service.to_owned(), id);
             if self.desired.get(&key) == record.as_ref() {
                 continue;
+            }
+            let is_running_pod = |it: &v1::Instance| {
+                it.status() != Status::Draining
+                    && it.metadata.contains_key(POD_KEY)
+                    && is_synced(&it.metadata[NAMESPACE_KEY], &it.metadata[SERVICE_KEY])
+            };
+            if record.is_none() && !has_ready_pod && self.desired.get(&key).is_some_and(is_running_pod) {
+                self.vanished.insert(key.clone());
+            } else {
+                self.vanished.remove(&key);
             }
             store(&mut self.desired, &key, record);
             if self.attempts.get(&key).is_some_and(|it| it.refusal.is_some()) {
@@ -141,6 +165,7 @@ impl Plan {
         self.actual = records;
         self.attempts.clear();
         self.differences.clear();
+        self.vanished.retain(|key| self.actual.contains_key(key));
         let keys: BTreeSet<_> = self.desired.keys().chain(self.actual.keys()).cloned().collect();
         for key in keys {
             if !self.compare(&key) {
@@ -167,6 +192,7 @@ impl Plan {
         };
         if is_equal {
             self.differences.remove(key);
+            self.vanished.remove(key);
         } else {
             self.differences.insert(key.clone());
         }
@@ -212,6 +238,7 @@ impl Plan {
             key: key.clone(),
             record,
             mod_revision: actual.map_or(0, |actual| actual.mod_revision),
+            has_vanished: self.vanished.contains(key),
         }
     }
 
@@ -302,6 +329,31 @@ mod tests {
         }
     }
 
+    #[test]
+    fn pod_has_only_failed_if_it_leaves_a_synced_service_without_terminating() {
+        for (status, is_synced, has_vanished) in [
+            (Up, true, true),
+            (Down, true, true),
+            (Draining, true, false),
+            (Up, false, false),
+        ] {
+            let mut replica = Replica::in_sync();
+            let metadata = [POD_KEY, NAMESPACE_KEY, SERVICE_KEY]
+                .map(|name| (name.into(), "x".into()))
+                .into();
+            let pod = v1::Instance {
+                metadata,
+                ..record(status, 0)
+            };
+            replica.plan.set_desired("web", [(key().1, pod)].into(), |_, _| true);
+            replica.plan.set_desired("web", BTreeMap::new(), |_, _| is_synced);
+            assert_eq!(
+                replica.plan.writes(replica.now).next().unwrap().has_vanished,
+                has_vanished
+            );
+        }
+    }
+
     impl Replica {
         /// The instance is UP on both sides, since revision 1.
         fn in_sync() -> Self {
@@ -314,7 +366,8 @@ mod tests {
 
         fn sees_in_kubernetes(&mut self, status: Option<Status>) {
             let instances = status.map(|status| (key().1, record(status, 0)));
-            self.plan.set_desired("web", BTreeMap::from_iter(instances));
+            self.plan
+                .set_desired("web", BTreeMap::from_iter(instances), |_, _| true);
         }
 
         fn sees_in_roster(&mut self, status: Option<Status>, revision: i64) {

@@ -287,7 +287,15 @@ impl<'a> Syncer<'a> {
         problems.extend(conflicts);
         let may_move = sources.iter().any(|(_, slices)| slices.len() > 1);
         self.plan.add_moving(&service, &mut instances, may_move, Instant::now());
-        self.plan.set_desired(&service, instances);
+        // The deletion of a Service's slices may be seen before that of the Service.
+        let is_synced = |namespace: &str, name: &str| {
+            sources.iter().any(|(source, slices)| {
+                let metadata = &source.metadata;
+                !slices.is_empty()
+                    && (metadata.namespace.as_deref(), metadata.name.as_deref()) == (Some(namespace), Some(name))
+            })
+        };
+        self.plan.set_desired(&service, instances, is_synced);
         for problem in problems.difference(&self.problems.remove(&service).unwrap_or_default()) {
             tracing::warn!(target: "roster::sync", problem, "cannot sync all of a Service");
         }

@@ -138,7 +138,7 @@ impl Target<'_> {
         };
         let result = match &write.record {
             Some(record) => self.register(record, write.mod_revision).await,
-            None => self.deregister(key.clone(), write.mod_revision).await,
+            None => self.deregister(key.clone(), write).await,
         };
         match result {
             Ok(header) => Outcome::Applied {
@@ -180,10 +180,16 @@ impl Target<'_> {
         Ok(self.client.register(request).await?.header)
     }
 
-    async fn deregister(self, key: v1::InstanceKey, mod_revision: i64) -> Result<Option<v1::Header>, Error> {
+    async fn deregister(self, key: v1::InstanceKey, write: &Write) -> Result<Option<v1::Header>, Error> {
         let request = v1::DeregisterRequest {
             key: Some(key),
-            expected_mod_revision: Some(mod_revision),
+            expected_mod_revision: Some(write.mod_revision),
+            failure: if write.has_vanished {
+                "its Pod left without terminating"
+            } else {
+                ""
+            }
+            .into(),
             ..Default::default()
         };
         Ok(self.client.deregister(request).await?.header)

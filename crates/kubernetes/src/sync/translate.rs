@@ -21,8 +21,8 @@ use crate::{
 /// The metadata that says where an instance comes from.
 pub(super) const CLUSTER_KEY: &str = "k8s-cluster";
 pub(super) const NAMESPACE_KEY: &str = "k8s-namespace";
-const SERVICE_KEY: &str = "k8s-service";
-const POD_KEY: &str = "k8s-pod";
+pub(super) const SERVICE_KEY: &str = "k8s-service";
+pub(super) const POD_KEY: &str = "k8s-pod";
 const NODE_KEY: &str = "k8s-node";
 /// A Pod's address in the family that its Service doesn't prefer.
 const SECOND_ADDRESS_KEY: &str = "k8s-second-address";

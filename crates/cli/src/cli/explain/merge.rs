@@ -15,7 +15,7 @@ pub(super) struct History {
     pub(super) has_more: bool,
     /// The removals that the cluster remembers, newest first. They have authors, and outlast the nodes' histories.
     pub(super) removals: Vec<v1::ServiceEvent>,
-    /// The drains, undrains and updates of all instances of the service, newest first.
+    /// The drains, undrains and updates of the instance, newest first.
     pub(super) actions: Vec<v1::TimelineRow>,
 }
 

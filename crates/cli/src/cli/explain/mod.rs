@@ -28,12 +28,12 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum age at which a node's state is considered current. If even the most up-to-date node exceeds this age,
 /// the command warns that its output may be outdated.
 const AGE_WARNING_THRESHOLD: Duration = Duration::from_secs(2);
-/// The number of a service's rows in the timeline that are searched for the changes of operators.
+/// The number of rows of a service or an instance that are read from the timeline.
 const TIMELINE_ROWS_MAX: usize = 1_000;
 
 /// Shows what has happened to a service or an instance, when, and who did it
 ///
-/// For a service, lists its instances, the removals of the last 72 hours, drains, updates and its watchers. For an
+/// For a service, lists its instances, its outages and other changes, and its watchers. For an
 /// instance, shows why it is registered or was removed, and merges its changes from all nodes, or from one if connected
 /// to an admin socket. Each node retains up to 100,000 of the latest changes across all instances. Works without a
 /// quorum.
@@ -91,8 +91,8 @@ impl ExplainArgs {
         history.has_more |= removals.len() > usize::from(self.limit);
         history.removals.extend(removals.into_iter().take(self.limit.into()));
 
-        match read_actions(&newest_client, &key.namespace, &key.service, stale_read()).await {
-            Ok(actions) => history.actions = actions,
+        match read_rows(&newest_client, &key, stale_read()).await {
+            Ok(rows) => history.actions = rows.into_iter().filter(timeline::is_operator_action).collect(),
             Err(error) => notes.push(format!("the authors of drains and updates are missing: {error}")),
         }
         if instance.is_none() && history.events.is_empty() && history.removals.is_empty() {
@@ -196,21 +196,25 @@ async fn read_removals(client: &Client, key: &v1::InstanceKey) -> Result<Vec<v1:
     Ok(events)
 }
 
-/// Reads the newest drains, undrains and updates of a service.
-async fn read_actions(
+/// Reads the newest rows of an instance, or of its service if the id is empty.
+async fn read_rows(
     client: &Client,
-    namespace: &str,
-    service: &str,
+    key: &v1::InstanceKey,
     read: v1::ReadOptions,
 ) -> Result<Vec<v1::TimelineRow>, Error> {
+    let v1::InstanceKey { namespace, service, id } = key.clone();
     let request = v1::ListTimelineRequest {
-        namespace: if namespace.is_empty() { "default" } else { namespace }.into(),
-        service: service.into(),
+        namespace: if namespace.is_empty() {
+            "default".into()
+        } else {
+            namespace
+        },
+        service,
+        id,
         read: Some(read),
         ..Default::default()
     };
-    let response = timeline::read(client, request, TIMELINE_ROWS_MAX).await?;
-    Ok(response.rows.into_iter().filter(timeline::is_operator_action).collect())
+    Ok(timeline::read(client, request, TIMELINE_ROWS_MAX).await?.rows)
 }
 
 fn stale_read() -> v1::ReadOptions {

@@ -10,7 +10,7 @@ use tonic::Code;
 use crate::{
     cli::{
         failure::Failure,
-        history::{author_or_dash, describe_failure, event_endpoint, time_or_dash},
+        history::describe_failure,
         instance::{self, format_service},
         rules,
         session::Session,
@@ -27,8 +27,9 @@ struct Report {
     instances: Vec<v1::Instance>,
     /// The events, newest first.
     events: Vec<v1::ServiceEvent>,
-    /// The drains, undrains and updates, newest first.
-    actions: Vec<v1::TimelineRow>,
+    /// The rows of the timeline, newest first.
+    rows: Vec<v1::TimelineRow>,
+    failures: i32,
     lost: bool,
     /// Each watcher, with the name of its node.
     watchers: Vec<(String, v1::ServiceWatcher)>,
@@ -65,8 +66,7 @@ pub(super) async fn run(session: &mut Session, client: &Client, service: &str, l
     output.print_line(&report.summary(now))?;
     for (title, lines) in [
         ("Instances", report.instance_lines(limit, output.is_wide(), now)),
-        ("History", report.event_lines(limit, output.is_wide())),
-        ("Operators' changes", report.action_lines(limit, output.is_wide())),
+        ("History", report.history_lines(limit, output.is_wide())),
         ("Watchers", report.watcher_lines()),
     ] {
         if !lines.is_empty() {
@@ -97,10 +97,15 @@ impl Report {
             read: Some(read()),
         };
         let response = client.explain_service(request).await?;
-        (report.events, report.lost) = (response.events, response.lost);
-        match super::read_actions(client, namespace, service, read()).await {
-            Ok(actions) => report.actions = actions,
-            Err(error) => report.add_error("drains and updates are missing", error),
+        (report.events, report.lost, report.failures) = (response.events, response.lost, response.failures);
+        let key = v1::InstanceKey {
+            namespace: namespace.into(),
+            service: service.into(),
+            id: String::new(),
+        };
+        match super::read_rows(client, &key, read()).await {
+            Ok(rows) => report.rows = rows,
+            Err(error) => report.add_error("the history is missing", error),
         }
         // A lost service has no instances, and a later read could contradict that.
         if !report.lost {
@@ -160,19 +165,19 @@ impl Report {
             let serving = self.instances.iter().filter(is_serving).count();
             let plural = if count == 1 { "" } else { "s" };
             let availability = if serving == 0 { " It is unavailable." } else { "" };
-            let failures = match self
-                .events
-                .iter()
-                .filter(|it| it.kind() == Kind::Expired || !it.failure.is_empty())
-                .count()
-            {
+            let failures = match self.failures {
                 0 => String::new(),
-                failures => format!(" Failures and expiries in its history: {failures}."),
+                failures => format!(" Failures and expiries in the last hour: {failures}."),
             };
             return format!("{name} has {count} instance{plural} ({serving} serving).{availability}{failures}");
         }
         let Some(event) = self.events.first() else {
-            return format!("{name} has no instances, and no known history.");
+            let history = if self.rows.is_empty() {
+                ", and no known history"
+            } else {
+                ""
+            };
+            return format!("{name} has no instances{history}.");
         };
         let age = age_or_dash(event.time, now);
         match event.kind() {
@@ -198,31 +203,15 @@ impl Report {
         lines
     }
 
-    fn event_lines(&self, limit: usize, wide: bool) -> Vec<String> {
-        if self.events.is_empty() {
+    fn history_lines(&self, limit: usize, wide: bool) -> Vec<String> {
+        if self.rows.is_empty() {
             return Vec::new();
         }
-        let events = Vec::from_iter(self.events.iter().take(limit).rev());
-        let mut lines = Table::new(&events)
-            .column("REVISION", |event| event.revision)
-            .column("TIME", |event| time_or_dash(event.time))
-            .column("ID", |event| &event.id)
-            .column("ENDPOINT", |event| event_endpoint(event))
-            .column_if(wide, "REGISTERED", |event| time_or_dash(event.registered_at))
-            .column("AUTHOR", |event| author_or_dash(event.author.as_ref()))
-            .column("CHANGE", |event| describe(event))
-            .lines();
-        if self.events.len() > limit {
+        let mut lines = timeline::lines(&self.rows[..limit.min(self.rows.len())], wide);
+        if self.rows.len() > limit {
             lines.push("Older changes were omitted: raise --limit to see them.".into());
         }
         lines
-    }
-
-    fn action_lines(&self, limit: usize, wide: bool) -> Vec<String> {
-        if self.actions.is_empty() {
-            return Vec::new();
-        }
-        timeline::lines(&self.actions[..limit.min(self.actions.len())], wide)
     }
 
     fn watcher_lines(&self) -> Vec<String> {
@@ -247,34 +236,17 @@ impl Report {
             object["node"] = node.as_str().into();
             object
         });
+        let actions = self.rows.iter().filter(|row| timeline::is_operator_action(row));
         json!({
             "summary": self.summary(now),
             "lost": self.lost,
             "instances": Vec::from_iter(self.instances.iter().map(Json::new)),
             "events": Vec::from_iter(self.events.iter().take(limit).map(Json::new)),
-            "actions": Vec::from_iter(self.actions.iter().take(limit).map(Json::new)),
-            "more": self.events.len() > limit,
+            "actions": Vec::from_iter(actions.take(limit).map(Json::new)),
+            "history": Vec::from_iter(self.rows.iter().take(limit).map(Json::new)),
+            "more": self.events.len().max(self.rows.len()) > limit,
             "watchers": Vec::from_iter(watchers),
             "notes": self.notes,
         })
     }
-}
-
-fn describe(event: &v1::ServiceEvent) -> String {
-    if let Some(failure) = describe_failure(event) {
-        let consequence = if event.was_last { "; the service was lost" } else { "" };
-        return format!("{failure}{consequence}");
-    }
-    let text = match (event.kind(), event.was_last) {
-        (Kind::Deregistered, false) => "deregistered",
-        (Kind::Deregistered, true) => "deregistered; it was the last instance",
-        (Kind::Revoked, false) => "lease revoked",
-        (Kind::Revoked, true) => "lease revoked; it was the last instance",
-        (Kind::Expired, false) => "expired",
-        (Kind::Expired, true) => "expired; the service was lost",
-        (Kind::Returned, _) => "registered; the service returned",
-        (Kind::Dismissed, _) => "the lost service was dismissed",
-        (Kind::Unspecified, _) => "unknown to this release",
-    };
-    text.into()
 }

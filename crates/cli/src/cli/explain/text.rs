@@ -5,7 +5,7 @@ use std::{
     time::SystemTime,
 };
 
-use roster_api::v1::{self, change::Reason, service_event::Kind, timeline_row::Kind as RowKind};
+use roster_api::v1::{self, change::Reason, service_event::Kind};
 
 use super::{
     super::{
@@ -15,7 +15,6 @@ use super::{
     },
     History,
 };
-use crate::model::limits::TIMELINE_NAMES_MAX;
 
 /// Returns one line that says whether the instance is registered, and why.
 pub(super) fn summary(
@@ -93,7 +92,8 @@ pub(super) fn history_lines(id: &str, history: &History, nodes: &[String], limit
     }
     // A node's event replaces the cluster's of the same revision, because it knows more of the record.
     for event in &history.events {
-        let author = by_author(action_of(event, &history.actions));
+        let is_row = |row: &&v1::TimelineRow| [row.revision, row.last_revision].contains(&event.revision);
+        let author = by_author(history.actions.iter().find(is_row));
         changes.insert(
             event.revision,
             (event.time, describe(event, &history.removals) + &author),
@@ -117,28 +117,6 @@ pub(super) fn history_lines(id: &str, history: &History, nodes: &[String], limit
         ));
     }
     lines
-}
-
-/// Returns the row of the timeline that an event certainly belongs to.
-fn action_of<'a>(event: &v1::InstanceEvent, actions: &'a [v1::TimelineRow]) -> Option<&'a v1::TimelineRow> {
-    let (before, after) = event.before.as_ref().zip(event.after.as_ref())?;
-    let ends = |row: &&v1::TimelineRow| [row.revision, row.last_revision].contains(&event.revision);
-    if let Some(row) = actions.iter().find(ends) {
-        return Some(row);
-    }
-    // An owner's own updates have no row, but each drain and undrain has one.
-    let kind = match (before.drain.is_some(), after.drain.is_some()) {
-        (false, true) => RowKind::Drained,
-        (true, false) => RowKind::Undrained,
-        _ => RowKind::Updated,
-    };
-    let id = &after.key.as_ref()?.id;
-    let mut rows = actions.iter().filter(|row| {
-        let has_instance = row.ids.contains(id) || (kind != RowKind::Updated && row.ids.len() == TIMELINE_NAMES_MAX);
-        row.kind() == kind && (row.revision..row.last_revision).contains(&event.revision) && has_instance
-    });
-    let is_certain = kind != RowKind::Updated || weight(before) != weight(after);
-    rows.next().filter(|_| is_certain && rows.next().is_none())
 }
 
 fn by_author(row: Option<&v1::TimelineRow>) -> String {

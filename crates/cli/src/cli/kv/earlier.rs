@@ -33,6 +33,7 @@ pub(super) async fn read(
         changed,
         read: None,
         start_key,
+        undo: false,
     };
     let mut all = client.list_keys_at(request(at, Vec::new())).await?;
     while !all.next_key.is_empty() {

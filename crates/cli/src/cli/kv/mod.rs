@@ -14,6 +14,7 @@ mod locks;
 mod rollback;
 mod rollback_prefix;
 mod timeline;
+mod undo;
 mod versions;
 mod watch;
 mod write;
@@ -34,6 +35,7 @@ pub enum KvCommand {
     History(history::HistoryArgs),
     Diff(diff::DiffArgs),
     Rollback(rollback::RollbackArgs),
+    Undo(undo::UndoArgs),
     Export(export::ExportArgs),
     Import(import::ImportArgs),
 }
@@ -50,6 +52,7 @@ impl KvCommand {
             Self::History(args) => args.run(session).await,
             Self::Diff(args) => args.run(session).await,
             Self::Rollback(args) => args.run(session).await,
+            Self::Undo(args) => args.run(session).await,
             Self::Export(args) => args.run(session).await,
             Self::Import(args) => args.run(session).await,
         }

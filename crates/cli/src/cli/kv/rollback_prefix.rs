@@ -57,8 +57,7 @@ impl PrefixRollback<'_> {
             let finding = format!("no key without a lease has this prefix, now or at revision {to}");
             return Err(self.refuse(&finding));
         }
-        let counts = ["create", "update", "delete"].map(|it| keys.iter().filter(|key| action(key) == it).count());
-        let counts = format!("created: {}; updated: {}; deleted: {}", counts[0], counts[1], counts[2]);
+        let counts = count_actions(keys);
         let mut revision = plan.header.as_ref().map_or(0, |header| header.revision);
         let line = if keys.is_empty() {
             format!("nothing to roll back: the keys with prefix {prefix} are as at revision {to}")
@@ -66,7 +65,9 @@ impl PrefixRollback<'_> {
             format!("would roll back {prefix} to revision {to} ({counts})")
         } else {
             let txn = self.transaction(&session.client, keys, revision).await?;
-            self.confirm(session, &counts)?;
+            if !self.is_confirmed && !confirm(session, &counts) {
+                return Err(self.refuse("not confirmed"));
+            }
             revision = self.commit(&session.client, txn).await?;
             format!("rolled back {prefix} to revision {to} ({counts}; revision {revision})")
         };
@@ -103,23 +104,11 @@ impl PrefixRollback<'_> {
         if count > count_max || (count > 1 && bytes > VALUE_MAX_BYTES) {
             return Err(self.refuse(&format!(
                 "{count} keys with {bytes} bytes differ, but one transaction takes {count_max} keys and 1.5 MiB; \
-                 use longer prefixes, or `roster kv export --to {}` and `roster kv import`",
+                 use `roster kv undo`, longer prefixes, or `roster kv export --to {}` and `roster kv import`",
                 plan.revision
             )));
         }
         Ok(())
-    }
-
-    fn confirm(&self, session: &mut Session, counts: &str) -> Result<(), Failure> {
-        if self.is_confirmed || session.output.is_json() || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-            return Ok(());
-        }
-        session
-            .output
-            .write_stderr(&format!("Roll back these keys ({counts})? [y/N] "));
-        let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-        let is_yes = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
-        is_yes.then_some(()).ok_or_else(|| self.refuse("not confirmed"))
     }
 
     /// The transaction only succeeds if no key with the prefix has been written after `read_at`.
@@ -159,7 +148,24 @@ impl PrefixRollback<'_> {
     }
 }
 
-async fn restoration(client: &Client, key: &v1::KeyAt) -> Result<RequestOp, Failure> {
+/// Only asks at a terminal.
+pub(super) fn confirm(session: &mut Session, counts: &str) -> bool {
+    if session.output.is_json() || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return true;
+    }
+    session
+        .output
+        .write_stderr(&format!("Roll back these keys ({counts})? [y/N] "));
+    let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+    ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+}
+
+pub(super) fn count_actions(keys: &[v1::KeyAt]) -> String {
+    let counts = ["create", "update", "delete"].map(|it| keys.iter().filter(|key| action(key) == it).count());
+    format!("created: {}; updated: {}; deleted: {}", counts[0], counts[1], counts[2])
+}
+
+pub(super) async fn restoration(client: &Client, key: &v1::KeyAt) -> Result<RequestOp, Failure> {
     let Some(version) = &key.version else {
         let key = key.key.clone();
         return Ok(operation(Request::RequestDeleteRange(DeleteRangeRequest {
@@ -208,7 +214,7 @@ fn hunks(key: &v1::KeyAt) -> Vec<String> {
     lines
 }
 
-fn diff_lines(key: &v1::KeyAt, to: i64) -> Vec<String> {
+pub(super) fn diff_lines(key: &v1::KeyAt, to: i64) -> Vec<String> {
     let label = |version: &Option<_>| if version.is_some() { "" } else { ", missing" };
     let mut lines = vec![
         format!("--- {} (now{})", text(&key.key), label(&key.current)),
@@ -218,6 +224,6 @@ fn diff_lines(key: &v1::KeyAt, to: i64) -> Vec<String> {
     lines
 }
 
-fn key_json(key: &v1::KeyAt) -> Value {
+pub(super) fn key_json(key: &v1::KeyAt) -> Value {
     json!({ "key": text(&key.key), "action": action(key), "lines": hunks(key) })
 }

@@ -83,6 +83,10 @@ impl Applier<'_> {
 
     fn note_access_change(&mut self, change: &AccessChange, after: &AccessRules) {
         let (kind, name) = match change {
+            AccessChange::CreateToken(token) if self.has_outages() => {
+                let detail = describe_update(&[], &token.grants);
+                return self.note_cluster(TimelineKind::TokenCreated, token.name.as_str(), detail.into());
+            }
             AccessChange::CreateToken(token) => (TimelineKind::TokenCreated, &token.name),
             AccessChange::RevokeToken(name) | AccessChange::CutOffToken(name) => (TimelineKind::TokenRevoked, name),
             AccessChange::UpdateToken { name, grants, .. } => {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Applier;
 use crate::{
-    model::{InstanceKey, Text},
+    model::InstanceKey,
     registry::{Outcome, Rejection, TimelineKind},
 };
 
@@ -24,7 +24,7 @@ impl Applier<'_> {
                 None => {
                     (self.state.revision, changed) = (revision, true);
                     self.update_marks(key, |marks| (marks.drained, marks.rule) = (true, None));
-                    self.note_instance(key, TimelineKind::Drained, Text::new());
+                    self.note_drain(key, TimelineKind::Drained);
                 }
                 Some(_) if self.state.instance(key).is_some() => {}
                 // Restart the retention period. Like a lease renewal, this creates no revision.
@@ -40,7 +40,7 @@ impl Applier<'_> {
             if self.state.drains.remove(key) {
                 (self.state.revision, changed) = (revision, true);
                 self.update_marks(key, |marks| marks.drained = false);
-                self.note_instance(key, TimelineKind::Undrained, Text::new());
+                self.note_drain(key, TimelineKind::Undrained);
             }
         }
         Ok(Outcome::DrainChanged { changed })

@@ -2,27 +2,39 @@
 
 use std::sync::Arc;
 
-use super::Applier;
+use super::{Applier, outages::LEASE_EXPIRED};
 use crate::{
-    model::{Instance, InstanceSpec, Revision, ServiceKey, Text},
+    model::{Instance, InstanceSpec, LeaseMode, Revision, ServiceKey, Status, Text},
     registry::{Command, Failure, Format, KeyWrite, Outcome, RemoveReason, ServiceEvent, ServiceEventKind, State},
 };
 
 impl State {
     /// Returns true if the history may name the author of this command. Other commands don't need to carry one.
     pub fn may_record(&self, command: &Command) -> bool {
-        let is_lost = |spec: &InstanceSpec| self.service_history.loss(&spec.key.service_key()).is_some();
+        let has_outages = self.format.number >= Format::FIFTH;
+        let is_notable = |spec: &InstanceSpec, lease_mode: LeaseMode| {
+            let service = spec.key.service_key();
+            self.service_history.loss(&service).is_some()
+                || has_outages
+                    && (lease_mode == LeaseMode::Permanent
+                        || (spec.status != Status::Up || spec.weight == 0)
+                        || self.timeline.has_outage(&service)
+                        || self.instance(&spec.key).is_some_and(|it| it.lease.is_none()))
+        };
         let has_timeline = self.format.number >= Format::FOURTH;
         self.format.number >= Format::THIRD
             && match command {
-                Command::Register(register) => is_lost(&register.instance),
-                Command::BatchRegister(batch) => batch.instances.iter().any(is_lost),
+                Command::Register(register) => is_notable(&register.instance, register.lease_mode),
+                Command::BatchRegister(batch) => batch.instances.iter().any(|it| is_notable(it, batch.lease_mode)),
                 Command::Txn(txn) => self.may_add_version(&txn.success) || self.may_add_version(&txn.failure),
                 Command::Deregister(_)
                 | Command::BatchDeregister(_)
                 | Command::RevokeLease { .. }
                 | Command::Dismiss(_) => true,
-                Command::Update(update) => has_timeline && (update.incarnation.0 == 0 || update.weight.is_some()),
+                Command::Update(update) => {
+                    has_timeline && (update.incarnation.0 == 0 || update.weight.is_some())
+                        || has_outages && update.status.is_some()
+                }
                 Command::Drain(_)
                 | Command::Undrain(_)
                 | Command::SetRule { .. }
@@ -46,7 +58,7 @@ impl State {
 impl Applier<'_> {
     pub(super) fn record_removal(
         &mut self,
-        instance: &Instance,
+        instance: &Arc<Instance>,
         reason: RemoveReason,
         was_last: bool,
         failure: Option<&Failure>,
@@ -57,6 +69,8 @@ impl Applier<'_> {
             None => (reason, Text::new()),
         };
         let kind = ServiceEventKind::Removed { reason, was_last };
+        let expiry = (reason == RemoveReason::Expired).then(|| LEASE_EXPIRED.into());
+        self.note_removal(instance, Some(cause.clone()).filter(|it| !it.is_empty()).or(expiry));
         self.record_event(kind, self.state.revision, instance, cause);
     }
 

@@ -123,7 +123,9 @@ impl Applier<'_> {
             }
             Some(_) => RegisterEffect::Changed,
         };
-        (self.put(revision, spec, lease, marks, before), effect)
+        let instance = self.put(revision, spec, lease, marks, before);
+        self.note_registration(before, &instance);
+        (instance, effect)
     }
 
     /// Moves an instance from its old lease, if any, to the target lease, which is created or renewed. Returns the
@@ -184,7 +186,11 @@ impl Applier<'_> {
             if command.incarnation.0 == 0 || spec.weight != before.spec.weight {
                 self.note_update(&before.spec, &spec);
             }
-            Some(self.put(self.state.revision, spec, before.lease, marks, Some(&before)))
+            let instance = self.put(self.state.revision, spec, before.lease, marks, Some(&before));
+            if command.incarnation < before.spec.incarnation {
+                self.note_operators_status();
+            }
+            Some(instance)
         } else {
             Some(before)
         };

@@ -34,6 +34,7 @@ impl Applier<'_> {
             }
             if !self.defer_expiry(id) {
                 self.remove_lease(id, RemoveReason::Expired);
+                self.settle_outages();
             }
             budget = budget.saturating_sub(removals);
         }

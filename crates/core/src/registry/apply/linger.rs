@@ -41,7 +41,7 @@ impl Applier<'_> {
             kept: false,
             ..before.marks
         };
-        self.note_lingering(before.key());
+        self.note_lingering(&before.spec);
         self.put(self.state.revision, spec, Some((lease_id, ttl)), marks, Some(&before));
         self.changes.last_mut().expect("a put adds a change").before = Some(before);
     }

@@ -5,11 +5,13 @@
 
 mod access;
 mod checks;
+mod differences;
 mod drains;
 mod history;
 mod instances;
 mod leases;
 mod linger;
+mod outages;
 mod requests;
 mod rules;
 mod settings;
@@ -79,6 +81,7 @@ impl Registry {
             wall_ms: entry.wall_ms,
             author: Author::NONE,
             changes: Vec::with_capacity(entry.requests.len()),
+            turns: Vec::new(),
             key_changes: Vec::new(),
             examined_keys: 0,
             mass_expiries: MassExpiryCache::default(),
@@ -86,6 +89,7 @@ impl Registry {
         applier.stop_keeping(&entry.renewals);
         applier.clear_kept_marks();
         applier.expire_leases();
+        applier.settle_outages();
         let replies = entry
             .requests
             .iter()
@@ -142,6 +146,7 @@ pub(super) struct Applier<'a> {
     /// The author of the current command. Leases expire before the first one.
     author: &'a Author,
     changes: Vec<Change>,
+    turns: Vec<outages::Turn>,
     pub(super) key_changes: Vec<KeyChange>,
     /// The number of keys that the entry's transactions have examined in range scans so far.
     pub(super) examined_keys: usize,
@@ -177,6 +182,7 @@ impl<'a> Applier<'a> {
             Command::Dismiss(service) => Ok(self.dismiss(service)),
             Command::AnnounceMemberChange(members) => Ok(self.announce_member_change(members)),
         };
+        self.settle_outages();
         let revision = self.state.revision;
         let reply = CommandReply { revision, result };
         self.cache_reply(request, &reply);
@@ -232,6 +238,7 @@ impl<'a> Applier<'a> {
             reason: None,
             wall_ms: self.wall_ms,
         });
+        self.note_put(before, &instance);
         if self.state.summaries.services.len() > services {
             self.record_first_instance(&instance);
         }

@@ -29,8 +29,8 @@ impl State {
 impl Applier<'_> {
     pub(super) fn set_rule(&mut self, spec: &RuleSpec, is_forced: bool) -> Result<Outcome, Rejection> {
         let (rules, target) = (&self.state.rules, &spec.target);
-        let before = rules.get(target);
-        if self.state.format.number < Format::FIFTH || before.is_some_and(|before| before.spec == *spec) {
+        let before = rules.get(target).cloned();
+        if self.state.format.number < Format::FIFTH || before.as_ref().is_some_and(|before| before.spec == *spec) {
             return Ok(Outcome::DrainChanged { changed: false });
         }
         if let Some(limit) = rules.exceeded_limit(target).filter(|_| before.is_none()) {
@@ -57,7 +57,7 @@ impl Applier<'_> {
             is_ignored: target.kind == RuleKind::Split && !records.iter().any(takes_share),
         }));
         self.mark_again(records);
-        self.note_rule(TimelineKind::RuleSet, spec);
+        self.note_rule(TimelineKind::RuleSet, spec, before.as_ref().map(|it| &it.spec));
         Ok(Outcome::DrainChanged { changed: true })
     }
 
@@ -68,7 +68,7 @@ impl Applier<'_> {
         self.state.revision = self.next_revision();
         Arc::make_mut(&mut self.state.rules).remove(target);
         self.mark_again(self.state.records_around(target));
-        self.note_rule(TimelineKind::RuleCleared, &rule.spec);
+        self.note_rule(TimelineKind::RuleCleared, &rule.spec, None);
         Outcome::DrainChanged { changed: true }
     }
 

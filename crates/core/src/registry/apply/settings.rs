@@ -21,10 +21,13 @@ impl Applier<'_> {
         }
         if format.number > self.state.format.number {
             self.state.revision = self.next_revision();
-            let had_timeline = self.has_timeline();
+            let (had_timeline, had_outages) = (self.has_timeline(), self.has_outages());
             self.state.format = format.clone();
             if self.has_timeline() && !had_timeline {
                 self.start_timeline();
+            }
+            if self.has_outages() && !had_outages {
+                self.migrate_timeline();
             }
         }
         let format = self.state.format.number;

@@ -1,11 +1,15 @@
-//! Records changes in the timeline (docs/design/keys.md). All text in this file is replicated state, and so part of log
-//! format 4.
+//! Records changes in the timeline (docs/design/keys.md). All text in this file is replicated state, and so part of the log
+//! format.
 
 use std::{fmt::Display, sync::Arc};
 
-use super::{Applier, Registry};
+use super::{
+    Applier, Registry,
+    differences::{self, endpoint, status_name},
+    outages::LEASE_EXPIRED,
+};
 use crate::{
-    model::{InstanceKey, InstanceSpec, Member, NodeId, Revision, Role, RuleSpec, Status, Text},
+    model::{Instance, InstanceKey, InstanceSpec, Member, NodeId, Revision, Role, RuleSpec, Text},
     registry::{
         AccessRules, Format, KeyChange, MemberAnnouncement, Moment, Outcome, RemoveReason, ServiceEvent,
         ServiceEventKind, Settings, TimelineChange, TimelineEntry, TimelineKind, TimelineSubject,
@@ -14,7 +18,6 @@ use crate::{
 
 /// The longest pause between two puts of one push.
 pub(in crate::registry) const PUSH_GAP_MS: u64 = 5_000;
-const LEASE_EXPIRED: &str = "lease expired";
 
 impl Registry {
     /// Records the difference between two configurations of Raft. The next log entry gives the changes their time.
@@ -46,10 +49,11 @@ impl Registry {
                 detail,
             };
             let revision = self.state.revision;
-            self.state.timeline.record(TimelineEntry {
+            let entry = TimelineEntry {
                 pending_member: Some(member.node_id),
                 ..TimelineEntry::new(change, Moment { revision, wall_ms: 0 })
-            });
+            };
+            self.state.timeline.record(entry, self.state.format.number);
         }
     }
 }
@@ -72,6 +76,19 @@ impl Applier<'_> {
         self.state.key_versions.start_at(self.now());
     }
 
+    /// Marks the point at which log format 5 became active.
+    pub(super) fn migrate_timeline(&mut self) {
+        let removals = self.state.service_history.iter().map(|event| TimelineEntry {
+            endpoint: endpoint(&event.address, event.port),
+            remaining: match event.kind {
+                ServiceEventKind::Removed { was_last: false, .. } if !event.is_failure() => u32::MAX,
+                _ => 0,
+            },
+            ..entry_of(event, event.is_loss(), true)
+        });
+        self.state.timeline.migrate(removals);
+    }
+
     pub(super) fn announce_member_change(&mut self, members: &[NodeId]) -> Outcome {
         let changed = self.has_timeline();
         if changed {
@@ -85,74 +102,81 @@ impl Applier<'_> {
     }
 
     pub(super) fn note_service_event(&mut self, event: &ServiceEvent) {
-        if !self.has_timeline() {
+        let has_outages = self.has_outages();
+        if has_outages && event.kind == ServiceEventKind::Returned {
             return;
         }
-        let kind = match event.kind {
-            ServiceEventKind::Returned => TimelineKind::Returned,
-            ServiceEventKind::Dismissed => TimelineKind::Dismissed,
-            ServiceEventKind::Removed { .. } if event.is_loss() => TimelineKind::Lost,
-            ServiceEventKind::Removed {
-                reason: RemoveReason::Expired,
-                ..
-            } => TimelineKind::Expired,
-            ServiceEventKind::Removed { .. } if event.is_failure() => TimelineKind::Failed,
-            ServiceEventKind::Removed { .. } => TimelineKind::Deregistered,
-        };
-        let cause = if event.is_failure() && event.failure.is_empty() {
-            LEASE_EXPIRED.into()
-        } else {
-            event.failure.clone()
-        };
-        let mut entry = self.instance_entry(&event.key, kind, cause, event.revision);
-        if kind == TimelineKind::Deregistered {
+        let mut entry = entry_of(event, event.is_loss() && !has_outages, has_outages);
+        if has_outages {
+            entry.endpoint = endpoint(&event.address, event.port);
+        }
+        if entry.change.kind == TimelineKind::Deregistered {
             entry.remaining = self.state.summaries.count_in_service(&event.key);
         }
-        self.state.timeline.record(entry);
+        self.record(entry);
     }
 
     /// Records the end of a lease whose instance stays listed as DOWN.
-    pub(super) fn note_lingering(&mut self, key: &InstanceKey) {
-        self.note_instance(key, TimelineKind::Expired, LEASE_EXPIRED.into());
+    pub(super) fn note_lingering(&mut self, spec: &InstanceSpec) {
+        self.record(self.instance_entry(spec, TimelineKind::Expired, LEASE_EXPIRED.into(), self.state.revision));
     }
 
-    pub(super) fn note_instance(&mut self, key: &InstanceKey, kind: TimelineKind, detail: Text) {
-        if self.has_timeline() {
-            let entry = self.instance_entry(key, kind, detail, self.state.revision);
-            self.state.timeline.record(entry);
+    pub(super) fn note_drain(&mut self, key: &InstanceKey, kind: TimelineKind) {
+        let revision = self.state.revision;
+        self.record(match self.state.instance(key) {
+            Some(record) => self.instance_entry(&record.spec, kind, Text::new(), revision),
+            None => TimelineEntry {
+                ids: vec![key.id.clone()],
+                ..self.entry(TimelineSubject::Service(key.service_key()), kind, Text::new(), revision)
+            },
+        });
+    }
+
+    /// Records the registration of an instance that is or was permanent. Only its operator answers for such a one.
+    pub(super) fn note_registration(&mut self, before: Option<&Arc<Instance>>, after: &Instance) {
+        // A program's record has an incarnation. Between Redis' SET and EXPIRE, it is permanent.
+        let is_operators = |record: &Instance| record.lease.is_none() && record.spec.incarnation.0 == 0;
+        if !self.has_outages() || !(is_operators(after) || before.is_some_and(|it| is_operators(it))) {
+            return;
         }
+        let fields = |record: &Instance| {
+            let mut fields = differences::of_instance(&record.spec);
+            fields.insert("permanent".into(), record.lease.is_none().to_string());
+            fields
+        };
+        let (kind, detail) = match before.map(|before| differences::describe(&fields(before), &fields(after))) {
+            None => (TimelineKind::Registered, Text::new()),
+            Some(Some(detail)) => (TimelineKind::Updated, detail.into()),
+            Some(None) => return,
+        };
+        self.record(self.instance_entry(&after.spec, kind, detail, after.mod_revision));
     }
 
     pub(super) fn note_update(&mut self, before: &InstanceSpec, after: &InstanceSpec) {
-        let status = |spec: &InstanceSpec| match spec.status {
-            Status::Starting => "STARTING",
-            Status::Up => "UP",
-            Status::Draining => "DRAINING",
-            Status::Down => "DOWN",
+        let detail = if self.has_outages() {
+            let [before, after] = [before, after].map(differences::of_instance);
+            join([differences::describe(&before, &after)])
+        } else {
+            join([
+                transition("status", status_name(before.status), status_name(after.status)),
+                transition("weight", before.weight, after.weight),
+                transition("version", or_none(&before.version), or_none(&after.version)),
+                (before.tags != after.tags).then(|| "tags".into()),
+                (before.metadata != after.metadata).then(|| "metadata".into()),
+            ])
         };
-        let detail = join([
-            transition("status", status(before), status(after)),
-            transition("weight", before.weight, after.weight),
-            transition("version", or_none(&before.version), or_none(&after.version)),
-            // Their values would be large, and would keep frequent updates from being folded.
-            (before.tags != after.tags).then(|| "tags".into()),
-            (before.metadata != after.metadata).then(|| "metadata".into()),
-        ]);
-        self.note_instance(&after.key, TimelineKind::Updated, detail);
+        self.record(self.instance_entry(after, TimelineKind::Updated, detail, self.state.revision));
     }
 
-    pub(super) fn note_rule(&mut self, kind: TimelineKind, rule: &RuleSpec) {
+    pub(super) fn note_rule(&mut self, kind: TimelineKind, rule: &RuleSpec, replaced: Option<&RuleSpec>) {
         let service = rule.target.service_key();
         let subject = service.map_or(TimelineSubject::Cluster(Text::new()), TimelineSubject::Service);
-        let entry = self.entry(subject, kind, rule.to_string().into(), self.state.revision);
-        self.state.timeline.record(entry);
+        let detail = replaced.map_or_else(|| rule.to_string(), |old| format!("{rule} (was: {old})"));
+        self.record(self.entry(subject, kind, detail.into(), self.state.revision));
     }
 
     pub(super) fn note_cluster(&mut self, kind: TimelineKind, name: &str, detail: Text) {
-        if self.has_timeline() {
-            let entry = self.entry(TimelineSubject::Cluster(name.into()), kind, detail, self.state.revision);
-            self.state.timeline.record(entry);
-        }
+        self.record(self.entry(TimelineSubject::Cluster(name.into()), kind, detail, self.state.revision));
     }
 
     pub(super) fn note_anonymous_access(&mut self, after: &AccessRules) {
@@ -184,7 +208,17 @@ impl Applier<'_> {
             expiry_guards,
             versioned_keys,
         } = before;
-        let detail = join([
+        let others = if self.has_outages() {
+            let [before, after] = [before, after].map(differences::of_settings);
+            vec![differences::describe(&before, &after)]
+        } else {
+            vec![
+                (*namespace_quotas != after.namespace_quotas).then(|| "namespace quotas".into()),
+                (*expiry_guards != after.expiry_guards).then(|| "expiry guards".into()),
+                (*versioned_keys != after.versioned_keys).then(|| "versioned-keys".into()),
+            ]
+        };
+        let numbers = [
             transition("max-instances", max_instances, &after.max_instances),
             transition("max-leases", max_leases, &after.max_leases),
             transition(
@@ -200,11 +234,12 @@ impl Applier<'_> {
                 &after.max_remembered_requests,
             ),
             transition("max-total-key-bytes", max_total_key_bytes, &after.max_total_key_bytes),
-            (*namespace_quotas != after.namespace_quotas).then(|| "namespace quotas".into()),
-            (*expiry_guards != after.expiry_guards).then(|| "expiry guards".into()),
-            (*versioned_keys != after.versioned_keys).then(|| "versioned-keys".into()),
-        ]);
-        self.note_cluster(TimelineKind::SettingsChanged, "", detail);
+        ];
+        self.note_cluster(
+            TimelineKind::SettingsChanged,
+            "",
+            join(numbers.into_iter().chain(others)),
+        );
     }
 
     /// Records a change that has just become a key's newest version. `is_alone` says that its command changes no other
@@ -219,13 +254,15 @@ impl Applier<'_> {
         if !is_alone || !self.state.key_versions.is_restless(change.key(), self.wall_ms) {
             entry.push = Some(self.current_push(change, is_alone).unwrap_or(change.revision));
         }
-        self.state.timeline.record(entry);
+        self.record(entry);
     }
 
     /// Returns the push that a change continues. Several commands are one push if each changes one key, and no key
     /// changes twice.
     fn current_push(&self, change: &KeyChange, is_alone: bool) -> Option<Revision> {
-        let mut entries = self.state.timeline.key_entries();
+        let is_recent = |it: &TimelineEntry| self.wall_ms.abs_diff(it.last.wall_ms) <= PUSH_GAP_MS;
+        let is_skipped = |it: &&Arc<TimelineEntry>| self.has_outages() && it.push.is_none() && is_recent(it);
+        let mut entries = self.state.timeline.key_entries().skip_while(is_skipped);
         let newest = entries.next()?;
         let push = newest.push?;
         let was_alone = entries
@@ -234,16 +271,30 @@ impl Applier<'_> {
         let continues = is_alone
             && was_alone
             && newest.change.author == *self.author
-            && self.wall_ms.abs_diff(newest.last.wall_ms) <= PUSH_GAP_MS
+            && is_recent(newest)
             && self.state.key_versions.previous_revision(change.key()) < Some(push);
         continues.then_some(push)
     }
 
-    fn instance_entry(&self, key: &InstanceKey, kind: TimelineKind, detail: Text, revision: Revision) -> TimelineEntry {
-        TimelineEntry {
-            ids: vec![key.id.clone()],
-            ..self.entry(TimelineSubject::Service(key.service_key()), kind, detail, revision)
+    pub(super) fn record(&mut self, entry: TimelineEntry) {
+        if self.has_timeline() {
+            self.state.timeline.record(entry, self.state.format.number);
         }
+    }
+
+    pub(super) fn instance_entry(
+        &self,
+        spec: &InstanceSpec,
+        kind: TimelineKind,
+        detail: Text,
+        revision: Revision,
+    ) -> TimelineEntry {
+        let mut entry = self.entry(TimelineSubject::Service(spec.key.service_key()), kind, detail, revision);
+        entry.ids = vec![spec.key.id.clone()];
+        if self.has_outages() {
+            entry.endpoint = endpoint(spec.host(), spec.ports.first().map_or(0, |port| port.number));
+        }
+        entry
     }
 
     fn entry(&self, subject: TimelineSubject, kind: TimelineKind, detail: Text, revision: Revision) -> TimelineEntry {
@@ -254,6 +305,37 @@ impl Applier<'_> {
             detail,
         };
         TimelineEntry::new(change, Moment { revision, ..self.now() })
+    }
+}
+
+fn entry_of(event: &ServiceEvent, is_outage: bool, names_revocation: bool) -> TimelineEntry {
+    let reason = match event.kind {
+        ServiceEventKind::Removed { reason, .. } => Some(reason),
+        ServiceEventKind::Returned | ServiceEventKind::Dismissed => None,
+    };
+    let kind = match event.kind {
+        ServiceEventKind::Returned => TimelineKind::Returned,
+        ServiceEventKind::Dismissed => TimelineKind::Dismissed,
+        _ if is_outage => TimelineKind::Lost,
+        _ if reason == Some(RemoveReason::Expired) => TimelineKind::Expired,
+        _ if event.is_failure() => TimelineKind::Failed,
+        ServiceEventKind::Removed { .. } => TimelineKind::Deregistered,
+    };
+    let detail = match reason {
+        Some(RemoveReason::Expired) if event.failure.is_empty() => LEASE_EXPIRED.into(),
+        Some(RemoveReason::Revoked) if names_revocation => "lease revoked".into(),
+        _ => event.failure.clone(),
+    };
+    let change = TimelineChange {
+        subject: TimelineSubject::Service(event.key.service_key()),
+        kind,
+        author: event.author.clone(),
+        detail,
+    };
+    let (revision, wall_ms) = (event.revision, event.wall_ms);
+    TimelineEntry {
+        ids: vec![event.key.id.clone()],
+        ..TimelineEntry::new(change, Moment { revision, wall_ms })
     }
 }
 

@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::model::{Author, InstanceId, NodeId, Revision, ServiceKey, Text, limits::TIMELINE_NAMES_MAX};
+use super::{FOLD_GAP_MS, FOLD_SPAN_MS};
+use crate::{
+    model::{Author, InstanceId, NodeId, Revision, ServiceKey, Text, limits::TIMELINE_NAMES_MAX},
+    registry::Format,
+};
 
 /// A point in the history of a cluster. The default precedes all changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +39,7 @@ pub enum TimelineKind {
     RuleSet,
     RuleCleared,
     TokenUpdated,
+    Registered,
 }
 
 /// The thing that has changed. It determines who may read the entry.
@@ -60,7 +65,7 @@ pub struct TimelineChange {
     pub detail: Text,
 }
 
-/// One change, or a series of equal ones.
+/// One change, or a series of equal ones. Since log format 5, only the writes of a restless key are such a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimelineEntry {
     /// The position in the timeline. Ids count up from 1.
@@ -71,9 +76,11 @@ pub struct TimelineEntry {
     pub count: u64,
     /// The first instances that have changed.
     pub ids: Vec<InstanceId>,
-    /// The number of instances after the last deregistration.
+    /// The host and first port of the instance. Empty before log format 5.
+    pub endpoint: Text,
+    /// The number of instances after the last deregistration, or `u32::MAX` if it is unknown.
     pub remaining: u32,
-    /// True if an instance has registered between two of the deregistrations.
+    /// True if an instance has registered between two of the deregistrations. Only the state of log format 4 needs it.
     pub replaced: bool,
     /// For a key, the first revision of its push. `None` for the folded writes of a key that changes all the time.
     pub push: Option<Revision>,
@@ -90,6 +97,7 @@ impl TimelineEntry {
             last: at,
             count: 1,
             ids: Vec::new(),
+            endpoint: Text::new(),
             remaining: 0,
             replaced: false,
             push: None,
@@ -98,11 +106,23 @@ impl TimelineEntry {
     }
 
     /// Returns true if equal changes may be folded into this entry.
-    pub(super) fn is_foldable(&self) -> bool {
+    pub(super) fn is_foldable(&self, format: u32) -> bool {
         match self.change.subject {
-            TimelineSubject::Service(_) => true,
+            TimelineSubject::Service(_) => format < Format::FIFTH,
             TimelineSubject::Key { .. } => self.push.is_none(),
             TimelineSubject::Cluster(_) => false,
+        }
+    }
+
+    /// Returns true if a change at `wall_ms` is near enough to be folded with changes from `near_ms` to `far_ms`.
+    pub(super) fn is_in_series(wall_ms: u64, near_ms: u64, far_ms: u64) -> bool {
+        wall_ms.abs_diff(near_ms) <= FOLD_GAP_MS && wall_ms.abs_diff(far_ms) <= FOLD_SPAN_MS
+    }
+
+    pub(super) fn service(&self) -> Option<&ServiceKey> {
+        match &self.change.subject {
+            TimelineSubject::Service(service) => Some(service),
+            TimelineSubject::Key { .. } | TimelineSubject::Cluster(_) => None,
         }
     }
 

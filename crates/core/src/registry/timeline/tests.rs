@@ -1,6 +1,6 @@
 //! The limits, pushes and pages of the timeline. `tests/registry` compares its other rules with a model.
 
-use super::{rows::EXAMINED_PER_PAGE, *};
+use super::*;
 use crate::{
     model::{KeyRange, LeaseMode, Member, Revision},
     registry::{
@@ -44,13 +44,13 @@ fn timeline(harness: &RegistryHarness) -> &Timeline {
 
 /// Returns the number of changes in each row, oldest first.
 fn counts(harness: &RegistryHarness) -> Vec<u64> {
-    let page = timeline(harness).page(&TimelineTable::ALL, u64::MAX, usize::MAX, |_| true);
+    let page = timeline(harness).page(&TimelineQuery::ALL, |_| true);
     let count = |row: &TimelineRow| row.iter().map(|entry| entry.count).sum();
     page.rows.iter().rev().map(count).collect()
 }
 
 #[test]
-fn rolling_deployment_is_one_entry() {
+fn deregistrations_are_one_entry_in_format_4() {
     let mut harness = upgraded();
     for number in 0..40 {
         harness
@@ -113,9 +113,13 @@ fn full_table_evicts_only_its_own_entries() {
     assert_eq!(timeline.complete_since_ms(&[TimelineTable::Keys]), Some(since));
     assert_eq!(timeline.complete_since_ms(&TimelineTable::ALL), Some(since + 7));
 
-    let page = timeline.page(&TimelineTable::ALL, u64::MAX, 100, |_| false);
-    assert_eq!(page.next_id, Some(2_002 - EXAMINED_PER_PAGE as u64));
-    let last_page = timeline.page(&TimelineTable::ALL, 3, 100, |_| true);
+    let last_page = timeline.page(
+        &TimelineQuery {
+            ids: 1..=3,
+            ..TimelineQuery::ALL
+        },
+        |_| true,
+    );
     assert_eq!((last_page.rows.len(), last_page.next_id), (2, None));
 }
 
@@ -135,7 +139,14 @@ fn page_does_not_split_a_push() {
     );
     let (mut next_id, mut sizes) = (Some(u64::MAX), Vec::new());
     while let Some(max_id) = next_id {
-        let page = timeline(&harness).page(&TimelineTable::ALL, max_id, 1, |_| true);
+        let page = timeline(&harness).page(
+            &TimelineQuery {
+                ids: 1..=max_id,
+                size: 1,
+                ..TimelineQuery::ALL
+            },
+            |_| true,
+        );
         sizes.extend(page.rows.iter().map(Vec::len));
         next_id = page.next_id;
     }

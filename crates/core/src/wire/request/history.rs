@@ -1,11 +1,11 @@
 //! Validates the reads of the History service.
 
-use std::{fmt::Display, str::FromStr};
+use std::{fmt::Display, ops::RangeInclusive, str::FromStr};
 
 use super::ReadOptions;
 use crate::{
     model::{
-        Namespace, Revision, ServiceKey, ServiceName, TokenName,
+        InstanceId, Namespace, Revision, ServiceKey, ServiceName, TokenName,
         limits::{KEY_MAX_BYTES, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX},
     },
     registry::KeysPoint,
@@ -93,6 +93,7 @@ pub fn list_keys_at(request: &v1::ListKeysAtRequest) -> Result<(KeysPoint, ReadO
                 let revision = validator.non_negative(&Path::Root.field("revision"), revision);
                 revision.map(|it| KeysPoint::Revision(Revision(it)))
             }
+            Some(At::Time(_)) if request.undo => validator.reject(&Path::Root.field("undo"), "needs a revision"),
             Some(At::Time(time)) => validator.wall_ms("time", time).map(KeysPoint::WallMs),
             None => validator.reject(&Path::Root.field("at"), "must be revision or time"),
         };
@@ -106,11 +107,12 @@ pub struct ListTimeline {
     pub author: Option<TokenName>,
     pub namespace: Option<Namespace>,
     pub service: Option<ServiceName>,
+    pub id: Option<InstanceId>,
     pub prefix: Option<Vec<u8>>,
     pub read: ReadOptions,
     pub page_size: usize,
-    /// The id of the newest entry on the page, which is also the page token.
-    pub max_id: u64,
+    /// The ids of the entries. The start follows the cursor, and the end is the page token.
+    pub ids: RangeInclusive<u64>,
 }
 
 pub fn list_timeline(request: v1::ListTimelineRequest) -> Result<ListTimeline, FieldErrors> {
@@ -119,6 +121,11 @@ pub fn list_timeline(request: v1::ListTimelineRequest) -> Result<ListTimeline, F
         let author = validator.optional_name("author", &request.author);
         let namespace = validator.optional_name("namespace", &request.namespace);
         let service = validator.optional_name("service", &request.service);
+        let id = validator.optional_name("id", &request.id);
+        if !request.id.is_empty() && request.service.is_empty() {
+            validator.reject::<()>(&Path::Root.field("id"), "needs a service");
+        }
+        let after = validator.non_negative(&Path::Root.field("after"), request.after);
         validator.key_prefix("prefix", request.prefix.as_deref().unwrap_or_default());
         let read = validator.read_options(request.read);
         let page_size = validator.count("page_size", request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
@@ -133,10 +140,11 @@ pub fn list_timeline(request: v1::ListTimelineRequest) -> Result<ListTimeline, F
             author: author?,
             namespace: namespace?,
             service: service?,
+            id: id?,
             prefix: request.prefix,
             read: read?,
             page_size: page_size?,
-            max_id: max_id?,
+            ids: after? + 1..=max_id?,
         })
     })
 }

@@ -46,7 +46,7 @@ impl StateBuilder {
         ensure!(state.format.number >= Format::FOURTH, "the timeline needs log format 4");
         let is_past = [entry.first.revision, entry.last.revision, state.revision].is_sorted();
         ensure!(is_past, "entry {id} of the timeline has invalid revisions");
-        let is_next = state.timeline.restore(entry);
+        let is_next = state.timeline.restore(entry, state.format.number);
         ensure!(
             is_next,
             "entry {id} of the timeline is out of order, or exceeds a limit"
