@@ -22,6 +22,10 @@ use crate::{
 /// if one of the keys can't be returned, and names each such key. More than 128 keys or 1.5 MiB take several
 /// transactions; after an interruption, run the command again.
 #[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster kv undo 96 --dry-run    # the row that `roster changes` lists at revision 96
+  roster kv undo 96")]
 pub struct UndoArgs {
     /// The revision that `roster changes` lists for the row
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
