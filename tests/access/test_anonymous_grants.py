@@ -25,7 +25,7 @@ def test_grants_open_only_their_services_and_outlast_a_restore(harness, tmp_path
     for denied in ("resolve", "db"), ("kv", "get", "config/a"), ("drain", "web/a"), ("auth", "status"):
         assert "its grants are: read default/web" in nobody.error(*denied)
     assert "none -> read default/web" in "".join(admin.lines("changes"))
-    admin.run("backup", "save", tmp_path / "backup")
+    admin.run("snapshot", "save", tmp_path / "backup")
     restored = harness.new_cluster("restored", size=1)
     restored["n1"].flags["restore"] = tmp_path / "backup"
     restored.token = cluster.token

@@ -30,8 +30,9 @@ export function followInstances(sources, selector) {
 function reduce(instance) {
   const { key, status, weight, kept, tags, address } = instance;
   const all = endpoints(instance);
-  const own = ["", key.id, address, ...all, ...tags, ""].join(" ").toLowerCase();
-  return { key, status, weight, kept, tags, addresses: all.join(", "), own, text: ` ${keyOf(instance).toLowerCase()}${own}` };
+  const own = ["", address, ...all, ...tags, ""].join(" ").toLowerCase();
+  const text = ` ${keyOf(instance)} ${key.id}${own}`.toLowerCase();
+  return { key, status, weight, kept, tags, addresses: all.join(", "), own, text };
 }
 
 /**
@@ -55,13 +56,13 @@ export function instanceSearch(sources, selector, source) {
   };
 }
 
-/** Leaves out instances that only match as part of their service. 10.0.0.1 finds itself before 10.0.0.12. */
+/** Leaves out instances that only match by their service's name. 10.0.0.1 finds itself before 10.0.0.12. */
 function findMatches(instances, query, namespace) {
   const found = search([...instances.values()], ({ text }) => text);
   const byService = new Set(search(found, serviceOf));
   const isExact = ({ text }) => text.includes(` ${query} `);
   const byItself = new Set(search(found, ({ own }) => own));
-  const isWanted = (it) => !byService.has(it) || byItself.has(it);
+  const isWanted = (it) => !byService.has(it) || byItself.has(it) || isExact(it);
   return found
     .filter((it) => (!namespace || it.key.namespace === namespace) && isWanted(it))
     .sort((a, b) => isExact(b) - isExact(a) || compareText(a.text, b.text));
