@@ -9,7 +9,7 @@ from clients.support import request
 from clients.ui_browser import new_page, rows, visit
 from history.cli_support import Cli
 from prove.checks import poll
-from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
+from prove.logs import REJECTED_CALL_LOGS
 
 from .api_support import TIMEOUT_S
 from .ui_support import Team, button, confirm, edit
@@ -17,9 +17,7 @@ from .ui_support import Team, button, confirm, edit
 pytestmark = [
     pytest.mark.full,
     pytest.mark.expected_logs(
-        REJECTED_CALL_LOGS
-        | NO_QUORUM_LOGS
-        | {"kind=TOKEN_EXPIRING": "some tokens last for seconds"}
+        REJECTED_CALL_LOGS | {"kind=TOKEN_EXPIRING": "some tokens last for seconds"}
     ),
 ]
 
@@ -118,7 +116,7 @@ def test_open_cluster_refuses_a_wrong_token_and_returns_to_the_page(module_harne
         expect(button(page, "Drain")).to_be_visible()
 
 
-def test_expiring_tokens_are_only_named_to_admins_and_end_without_a_quorum(
+def test_expiring_tokens_are_only_named_to_admins(
     module_harness,
 ):
     team = Team(module_harness, size=3, name="trio")
@@ -145,18 +143,6 @@ def test_expiring_tokens_are_only_named_to_admins_and_end_without_a_quorum(
             "tokens that are still needed expire soon; an admin sees the details"
         }
         expect(page.locator(".alarms li")).to_contain_text(["first", "second"])
-    for name in ("n1", "n3"):
-        team.cluster[name].kill()
-    poll(
-        "the token is refused",
-        lambda: (
-            request(
-                team.cluster["n2"], "GET", "/v1/caller", None, team.headers("first")
-            ).status
-            == 401
-        ),
-        TIMEOUT_S,
-    )
 
 
 def test_names_of_pods_are_whole(team, tmp_path):

@@ -147,16 +147,7 @@ impl Caller {
         if !must_catch_up {
             return Ok(self);
         }
-        if let Err(error) = Box::pin(node.read(ReadOptions::default(), deadline())).await {
-            // A token's end is fixed at its creation, so the node needs no quorum to know of it.
-            let view = node.hub().view();
-            let rules = view.state.access();
-            let token = Credential::find(&head.headers, rules).and_then(|it| rules.token(&it.hash));
-            let has_expired = node.is_loaded() && token.is_some_and(|it| node.is_token_expired(it));
-            if !has_expired {
-                return Err(error);
-            }
-        }
+        Box::pin(node.read(ReadOptions::default(), deadline())).await?;
         Ok(Self::identify(node, &self.0.connection, head))
     }
 
