@@ -204,7 +204,7 @@ impl Api {
             leases: LeasesServer::new(LeasesService)
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
-            xds: XdsServer::new(XdsService { failover }).max_decoding_message_size(MESSAGE_MAX_BYTES),
+            xds: XdsServer::new(XdsService::new(failover)).max_decoding_message_size(MESSAGE_MAX_BYTES),
             etcd_kv,
             etcd_others,
             history: HistoryServer::new(HistoryService).max_decoding_message_size(MESSAGE_MAX_BYTES),

@@ -2,11 +2,13 @@
 //!
 //! Each stream has a [`Session`] with the client's subscriptions, and one watch for the services that they name. When
 //! a request or a change arrives, the session rebuilds the affected resources from the current state, and the stream
-//! sends those that differ from what the client has. A busy node therefore skips intermediate states.
+//! sends those that differ from what the client has. A busy node therefore skips intermediate states. Streams
+//! share the endpoints, which are the only large resources, through [`cache`].
 //!
 //! Without a quorum, a stream serves the last known state until [`failover`] ends it. `docs/use/xds.md` is the guide
 //! for users.
 
+mod cache;
 mod endpoints;
 mod failover;
 mod layers;
@@ -24,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Status, Streaming};
 
 use self::{
+    cache::EndpointCache,
     layers::Remotes,
     session::{ChangedServices, Session},
 };
@@ -58,7 +61,17 @@ const UPDATE_PAUSE: Duration = Duration::from_millis(10);
 const REMOTE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct XdsService {
-    pub(super) failover: Arc<Failover>,
+    failover: Arc<Failover>,
+    cache: Arc<EndpointCache>,
+}
+
+impl XdsService {
+    pub(super) fn new(failover: Arc<Failover>) -> Self {
+        Self {
+            failover,
+            cache: Arc::default(),
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -72,6 +85,7 @@ impl AggregatedDiscoveryService for XdsService {
         let caller = Caller::of(&requests);
         let node = caller.authorize_any(Role::Read)?.clone();
         let failover = Arc::clone(&self.failover);
+        let cache = Arc::clone(&self.cache);
         Ok(respond(
             caller.clone(),
             spawn_stream(caller.clone(), 1, |tx| async move {
@@ -80,7 +94,7 @@ impl AggregatedDiscoveryService for XdsService {
                     biased;
                     () = stop.cancelled() => return Err(read_error(NodeError::ShuttingDown)),
                     status = failover::wait_until_stale(&node) => Err(status),
-                    result = serve(&node, &caller, requests.into_inner(), &tx) => result,
+                    result = serve(&node, &caller, cache, requests.into_inner(), &tx) => result,
                 };
                 result.inspect_err(|status| failover.on_error(caller.connection(), status))
             }),
@@ -99,6 +113,7 @@ impl AggregatedDiscoveryService for XdsService {
 async fn serve(
     node: &Node,
     caller: &Caller,
+    cache: Arc<EndpointCache>,
     mut requests: Streaming<DiscoveryRequest>,
     tx: &Sender<DiscoveryResponse>,
 ) -> Result<(), Status> {
@@ -109,7 +124,7 @@ async fn serve(
         .await
         .is_ok();
     let _share = caller.reserve_watch().map_err(|error| error.into_status())?;
-    let mut session = Session::new(Arc::clone(node.datacenters()));
+    let mut session = Session::new(Arc::clone(node.datacenters()), cache);
     let (mut watches, mut memory, mut check_at) = (Vec::new(), None, None);
     let may_end_at = Instant::now() + failover::STREAM_MIN_DURATION;
     loop {

@@ -5,6 +5,7 @@
 
 use prost::Message;
 use prost_types::Any;
+use sha2::{Digest as _, Sha256};
 
 use super::{endpoints::load_assignment, layers::Layer, target::Target};
 use crate::{
@@ -27,6 +28,15 @@ pub(super) enum ResourceType {
     Route,
 }
 
+/// An encoded resource.
+#[derive(Debug)]
+pub(super) struct Resource {
+    pub(super) bytes: Vec<u8>,
+    /// The value by which a session remembers that it has sent the resource. For the types whose responses must be
+    /// complete, it is the encoded resource. For the others, it is a hash.
+    pub(super) fingerprint: Vec<u8>,
+}
+
 impl ResourceType {
     pub(super) const ALL: [Self; 4] = [Self::Cluster, Self::Endpoints, Self::Listener, Self::Route];
 
@@ -46,13 +56,19 @@ impl ResourceType {
     }
 
     /// Builds and encodes the resource of this type that is named `name`.
-    pub(super) fn build(self, name: &str, target: &Target, layers: &[Layer], preferred_zone: Option<&str>) -> Vec<u8> {
-        match self {
+    pub(super) fn build(self, name: &str, target: &Target, layers: &[Layer], preferred_zone: Option<&str>) -> Resource {
+        let bytes = match self {
             Self::Cluster => cluster(name, uses_http2(target, layers)).encode_to_vec(),
             Self::Endpoints => load_assignment(name, target, layers, preferred_zone).encode_to_vec(),
             Self::Listener => listener(name).encode_to_vec(),
             Self::Route => route(name).encode_to_vec(),
-        }
+        };
+        let fingerprint = if self.needs_complete_responses() {
+            bytes.clone()
+        } else {
+            Sha256::digest(&bytes).to_vec()
+        };
+        Resource { bytes, fingerprint }
     }
 }
 

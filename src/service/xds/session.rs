@@ -10,12 +10,16 @@ use std::{
 };
 
 use prost_types::{Any, value::Kind};
-use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
-use super::{layers::Remotes, resources::ResourceType, target::Target};
+use super::{
+    cache::{EndpointCache, Handle},
+    layers::Remotes,
+    resources::ResourceType,
+    target::Target,
+};
 use crate::{
-    model::{Scope, Selector, ServiceKey, datacenter::Datacenter},
+    model::{Scope, Selector, ServiceKey, datacenter::Datacenter, limits::LABEL_MAX_BYTES},
     node::Datacenters,
     registry::State,
     wire::{
@@ -52,6 +56,7 @@ pub(super) struct Session {
     subscriptions: BTreeMap<ResourceType, Subscription>,
     last_nonce: u64,
     datacenters: Arc<Datacenters>,
+    cache: Arc<EndpointCache>,
     /// The mirrors that the stream watches.
     pub(super) remotes: Remotes,
 }
@@ -66,9 +71,10 @@ struct Subscription {
     /// True once the client has requested at least one resource by name. Until then, an empty list of names is a
     /// wildcard.
     has_subscribed_by_name: bool,
-    /// The resources that have been sent to the client, keyed by name. For resource types whose responses must contain
-    /// all subscribed resources, the value is the encoded resource. For other types, it is the resource's hash.
+    /// The fingerprints of the resources that have been sent to the client, keyed by name.
     sent: BTreeMap<String, Vec<u8>>,
+    /// The cache entries of endpoint resources, keyed by name.
+    cached: BTreeMap<String, Handle>,
     /// The resources that remain to be built in later batches.
     backlog: BTreeMap<String, Target>,
     /// True if the client is waiting for a response, even if no resource has changed.
@@ -76,9 +82,10 @@ struct Subscription {
 }
 
 impl Session {
-    pub(super) fn new(datacenters: Arc<Datacenters>) -> Self {
+    pub(super) fn new(datacenters: Arc<Datacenters>, cache: Arc<EndpointCache>) -> Self {
         Self {
             datacenters,
+            cache,
             ..Self::default()
         }
     }
@@ -165,7 +172,13 @@ impl Session {
         let sent = subscriptions()
             .flat_map(|it| &it.sent)
             .map(|(name, sent)| name.len() + sent.len());
-        let entries = names.chain(sent).map(|bytes| bytes + ENTRY_OVERHEAD_BYTES);
+        let cached = subscriptions()
+            .flat_map(|it| &it.cached)
+            .map(|(name, handle)| name.len() + handle.estimated_bytes());
+        let entries = names
+            .chain(sent)
+            .chain(cached)
+            .map(|bytes| bytes + ENTRY_OVERHEAD_BYTES);
         self.client_id.capacity() + self.preferred_zone.as_ref().map_or(0, String::len) + entries.sum::<usize>()
     }
 
@@ -197,7 +210,8 @@ impl Session {
                     subscription.sent.remove(name);
                 }
             }
-            let updates = subscription.update(kind, state, &self.remotes, changed, self.preferred_zone.as_deref());
+            let zone = self.preferred_zone.as_deref();
+            let updates = subscription.update(kind, state, &self.remotes, changed, zone, &self.cache);
             if kind == ResourceType::Cluster {
                 changed_clusters.extend(updates.iter().map(|(name, _)| name.clone()));
             }
@@ -240,6 +254,7 @@ impl Subscription {
         self.needs_response |= is_wildcard || names.iter().any(|name| !self.names.contains_key(name));
         self.sent
             .retain(|name, _| names.contains(name) || (is_wildcard && !self.names.contains_key(name)));
+        self.cached.retain(|name, _| names.contains(name));
         self.is_wildcard = is_wildcard;
         self.names = names
             .into_iter()
@@ -265,6 +280,7 @@ impl Subscription {
         remotes: &Remotes,
         changed: &ChangedServices,
         preferred_zone: Option<&str>,
+        cache: &Arc<EndpointCache>,
     ) -> Vec<(String, Option<Vec<u8>>)> {
         let (mut updates, mut bytes) = (Vec::new(), 0);
         self.backlog.extend(self.candidates(kind, state, changed));
@@ -280,16 +296,19 @@ impl Subscription {
             if layers.is_none() && (kind == ResourceType::Endpoints || was_sent) {
                 continue;
             }
-            let resource = kind.build(&name, &target, &layers.unwrap_or_default(), preferred_zone);
-            bytes += resource.len();
-            let fingerprint = if kind.needs_complete_responses() {
-                resource.clone()
+            let layers = layers.unwrap_or_default();
+            let build = || kind.build(&name, &target, &layers, preferred_zone);
+            let resource = if kind == ResourceType::Endpoints {
+                let entry = self.cached.entry(name.clone());
+                let handle = entry.or_insert_with(|| Handle::new(cache, &name, preferred_zone));
+                handle.get_or_build(&target, &layers, build)
             } else {
-                Sha256::digest(&resource).to_vec()
+                Arc::new(build())
             };
-            if self.sent.get(&name) != Some(&fingerprint) {
-                self.sent.insert(name.clone(), fingerprint);
-                updates.push((name, Some(resource)));
+            bytes += resource.bytes.len();
+            if self.sent.get(&name) != Some(&resource.fingerprint) {
+                self.sent.insert(name.clone(), resource.fingerprint.clone());
+                updates.push((name, Some(resource.bytes.clone())));
             }
         }
         updates
@@ -353,7 +372,8 @@ fn parse_known_target(name: &str, datacenters: &Datacenters) -> Result<Target, S
 fn preferred_zone(node: &xds::Node) -> Option<String> {
     let is_enabled = node.metadata.as_ref()?.fields.get(PREFER_ZONE_KEY)?.kind == Some(Kind::BoolValue(true));
     let zone = &node.locality.as_ref()?.zone;
-    (is_enabled && !zone.is_empty()).then(|| zone.clone())
+    // No instance has a longer zone, and the cache would store it for each name.
+    (is_enabled && (1..=LABEL_MAX_BYTES).contains(&zone.len())).then(|| zone.clone())
 }
 
 /// Groups resources into batches of about [`RESPONSE_TARGET_BYTES`]. Returns at least one batch.

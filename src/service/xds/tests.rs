@@ -1,20 +1,22 @@
 //! Tests of the xDS protocol state and resources, against a real state machine.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use proptest::prelude::*;
 use prost::Message;
 use prost_types::{Struct, value::Kind};
 
 use super::{
+    cache::{EndpointCache, Handle},
     changed_services,
+    layers::Layer,
     resources::ResourceType::{self, Cluster, Endpoints, Listener},
     session::{ChangedServices, Session},
     take_deliveries,
     target::Target,
 };
 use crate::{
-    model::{LeaseTime, LogIndex, Scope, Selector, ServiceKey},
+    model::{Instance, LeaseTime, LogIndex, Scope, Selector, ServiceKey, datacenter::DatacenterName},
     registry::{Change, Format, Registry, State},
     watch::{Hub, HubLimits, Start},
     wire::{
@@ -94,6 +96,10 @@ impl Fixture {
         self.session.build_responses(self.registry.state(), &changed)
     }
 
+    fn layers(&self) -> Vec<Layer> {
+        vec![(None, self.registry.state().clone())]
+    }
+
     /// Subscribes to the endpoints of `web`, and returns one line for each locality.
     fn localities(&mut self) -> Vec<String> {
         let responses = self.request(Endpoints, &["web"]);
@@ -133,6 +139,48 @@ fn request(kind: ResourceType, names: &[&str]) -> DiscoveryRequest {
         resource_names: names.iter().map(|&name| name.into()).collect(),
         ..Default::default()
     }
+}
+
+fn node_that_prefers(zone: &str) -> xds::Node {
+    xds::Node {
+        metadata: Some(Struct {
+            fields: [("roster_prefer_zone".into(), Kind::BoolValue(true).into())].into(),
+        }),
+        locality: Some(xds::Locality {
+            zone: zone.into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+fn endpoints_session(cache: &Arc<EndpointCache>, name: &str, zone: &str) -> Session {
+    let mut session = Session::new(Arc::default(), Arc::clone(cache));
+    let first = DiscoveryRequest {
+        node: Some(node_that_prefers(zone)),
+        ..request(Endpoints, &[name])
+    };
+    session.subscribe(first).unwrap();
+    session
+}
+
+fn web_handles(cache: &Arc<EndpointCache>, count: usize) -> Vec<Handle> {
+    (0..count).map(|_| Handle::new(cache, "web", None)).collect()
+}
+
+/// Gets the endpoints of `web` through each handle, and returns how often they were built.
+fn count_builds(handles: &[Handle], layers: &[Layer]) -> usize {
+    let target = Target::parse("web").unwrap();
+    let expected = Endpoints.build("web", &target, layers, None);
+    let mut builds = 0;
+    for handle in handles {
+        let resource = handle.get_or_build(&target, layers, || {
+            builds += 1;
+            Endpoints.build("web", &target, layers, None)
+        });
+        assert_eq!(resource.bytes, expected.bytes);
+    }
+    builds
 }
 
 /// Summarizes each response as a string that contains its resource type and resource names.
@@ -229,20 +277,10 @@ fn large_weights_are_scaled_down() {
 #[test]
 fn preferred_zone_has_priority_while_it_serves() {
     let mut fixture = Fixture::new();
-    let node = xds::Node {
-        metadata: Some(Struct {
-            fields: [("roster_prefer_zone".into(), Kind::BoolValue(true).into())].into(),
-        }),
-        locality: Some(xds::Locality {
-            zone: "a".into(),
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
     fixture
         .session
         .subscribe(DiscoveryRequest {
-            node: Some(node),
+            node: Some(node_that_prefers("a")),
             ..request(Endpoints, &["web"])
         })
         .unwrap();
@@ -372,7 +410,96 @@ fn lagged_stream_notices_a_short_lived_instance() {
     assert_eq!(summary(&responses), ["Endpoints: web"]);
 }
 
+#[test]
+fn endpoints_are_built_once_for_each_change() {
+    let mut fixture = Fixture::new();
+    let handles = web_handles(&Arc::default(), 20);
+    fixture.put("web/a 10.0.0.1 grpc up 1 z");
+    assert_eq!(count_builds(&handles, &fixture.layers()), 1);
+    fixture.put("other/a 10.0.0.1 grpc up 1 z");
+    assert_eq!(count_builds(&handles, &fixture.layers()), 0);
+    fixture.put("web/a 10.0.0.1 grpc draining 1 z");
+    assert_eq!(count_builds(&handles, &fixture.layers()), 1);
+    fixture.remove("web/a");
+    assert_eq!(count_builds(&handles, &fixture.layers()), 1);
+}
+
+#[test]
+fn cache_tells_datacenters_and_histories_apart() {
+    let [first, second] = ["web/a 10.0.0.1 grpc up 1 z", "web/a 10.0.0.2 grpc up 1 z"].map(|description| {
+        let mut fixture = Fixture::new();
+        fixture.put(description);
+        fixture.registry.state().clone()
+    });
+    assert_eq!(first.revision(), second.revision());
+    let west = Some(DatacenterName::parse("west").unwrap());
+    let handles = web_handles(&Arc::default(), 2);
+    for layers in [
+        vec![(None, first.clone())],
+        vec![(None, first.clone()), (west.clone(), second.clone())],
+        vec![(None, first.clone())],
+        vec![(west.clone(), first)],
+        vec![(west, second)],
+    ] {
+        assert_eq!(count_builds(&handles, &layers), 1);
+    }
+}
+
+#[test]
+fn full_cache_has_room_after_its_streams_leave() {
+    let mut fixture = Fixture::new();
+    fixture.put("web/a 10.0.0.1 grpc up 1 z");
+    let layers = fixture.layers();
+    // One resource with one record fits, but two don't.
+    let cache = Arc::new(EndpointCache::new(2 * size_of::<Instance>()));
+    let first = ["a", "a"].map(|zone| Handle::new(&cache, "web", Some(zone)));
+    let second = web_handles(&cache, 3);
+    assert_eq!(count_builds(&first, &layers), 1);
+    assert_eq!(count_builds(&second, &layers), 3);
+    drop(first);
+    assert_eq!(count_builds(&second, &layers), 1);
+}
+
+#[test]
+fn sessions_share_endpoints_until_they_unsubscribe() {
+    let mut fixture = Fixture::new();
+    fixture.put("web/a 10.0.0.1 grpc up 1 z");
+    let cache = Arc::default();
+    let mut sessions = ["web", "web"].map(|name| endpoints_session(&cache, name, ""));
+    for session in &mut sessions {
+        session.build_responses(fixture.registry.state(), &ChangedServices::All);
+    }
+    assert_eq!(count_builds(&web_handles(&cache, 1), &fixture.layers()), 0);
+    for session in &mut sessions {
+        session.subscribe(request(Endpoints, &[])).unwrap();
+    }
+    assert_eq!(count_builds(&web_handles(&cache, 1), &fixture.layers()), 1);
+}
+
 proptest! {
+    /// A stream that shares its cache gets the same responses as one that doesn't.
+    #[test]
+    fn sharing_changes_no_response(steps in prop::collection::vec((0..4_usize, 0..3_usize, 0..2_usize), 1..20)) {
+        let mut fixture = Fixture::new();
+        let cache = Arc::default();
+        let mut pairs = Vec::new();
+        for (name, zone) in [("web", ""), ("web", "a"), ("web", "b"), ("web:http", "a")].repeat(2) {
+            pairs.push((endpoints_session(&cache, name, zone), endpoints_session(&Arc::default(), name, zone)));
+        }
+        for (action, id, zone) in steps {
+            let zone = ["a", "b"][zone];
+            match ["grpc up", "http up", "grpc draining"].get(action) {
+                Some(fields) => fixture.put(&format!("web/{id} 10.0.0.{id} {fields} 1 {zone}")),
+                None => fixture.remove(&format!("web/{id}")),
+            }
+            let state = fixture.registry.state();
+            for (shared, alone) in &mut pairs {
+                let expected = alone.build_responses(state, &ChangedServices::All);
+                prop_assert_eq!(shared.build_responses(state, &ChangedServices::All), expected);
+            }
+        }
+    }
+
     /// Regardless of its earlier requests, a client ends up with the same clusters that a new client would receive.
     #[test]
     fn client_converges_to_the_current_clusters(steps in prop::collection::vec((0..3, 0..16_usize), 1..30)) {
