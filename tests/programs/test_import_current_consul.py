@@ -10,9 +10,10 @@ from urllib.request import urlopen
 import pytest
 
 from clients.agent import Agent
-from programs.importing import EtcdClient, Import, until
+from programs.importing import EtcdClient, Import, repeating, until
 from programs.outside import start_consul
 from programs.test_import_consul import call
+from prove.client import list_all
 
 pytestmark = pytest.mark.full
 
@@ -23,12 +24,19 @@ def consul(harness):
 
 
 @pytest.fixture
-def relay(consul):
+def relayed():
+    """The path and query of each request that the relay has received."""
+    return []
+
+
+@pytest.fixture
+def relay(consul, relayed):
     """Adds two rules to a real Consul. A prefix's index leaves out deletions, which Consul forgets after 15 minutes.
     A service has either Port or Ports, as since 1.22."""
 
     class Relay(BaseHTTPRequestHandler):
         def respond(self):
+            relayed.append(self.path)
             body = self.rfile.read(int(self.headers["Content-Length"] or 0))
             path = unquote(self.path.split("?")[0])
             service = json.loads(body).get("Service", {}) if path == "/v1/catalog/register" else {}
@@ -72,6 +80,40 @@ def test_forgotten_deletion_is_copied(harness, cluster, consul, relay):
     call(consul, "DELETE", "kv/config/new")
     job.run()
     assert EtcdClient(cluster["n1"].client_address).values("config/") == {"config/old": "x"}
+
+
+def test_following_only_reads_the_changed_part(harness, cluster, consul, relay, relayed):
+    def register(name):
+        service = {"Service": name, "Port": 80}
+        call(consul, "PUT", "catalog/register", {"Node": "db1", "Address": "10.0.0.1", "Service": service})
+
+    def has_service(name):
+        return any(it.key.service == name for it in list_all(cluster.leader().node)[1].values())
+
+    def count(text):
+        return sum(text in path for path in relayed)
+
+    roster = EtcdClient(cluster["n1"].client_address)
+    call(consul, "PUT", "kv/first")
+    register("db")
+    job = Import(harness, cluster, "consul", relay).follow().wait_for("caught up")
+
+    relayed.clear()
+    call(consul, "PUT", "kv/second")
+    until("the key is copied", lambda: roster.get("second"))
+    assert (count("&recurse"), count("/health/service/")) == (1, 0)
+
+    relayed.clear()
+    register("cache")
+    until("the service is copied", lambda: has_service("cache"))
+    assert (count("&recurse"), count("/health/service/db")) == (0, 1)
+    assert roster.get("first") and has_service("db")
+
+    with repeating(lambda: call(consul, "PUT", "kv/busy", harness.rng.randbytes(8)), 0.05):
+        register("queue")
+        until("busy keys don't hold up a service", lambda: has_service("queue"))
+    report = job.finish()
+    assert (report["keys"], report["instances"]) == ({"equal": 3}, {"equal": 3})
 
 
 @pytest.mark.parametrize("knows_ports", [False, True])

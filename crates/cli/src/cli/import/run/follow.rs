@@ -2,7 +2,10 @@
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::{TryStreamExt as _, stream};
+use futures_util::{
+    TryStreamExt as _,
+    stream::{self, FuturesUnordered},
+};
 use roster_client::{WatchEvent, Watcher};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep_until};
@@ -13,7 +16,7 @@ use crate::{
         failure::Failure,
         import::{
             copy_back::CopyBack,
-            source::{Change, Snapshot},
+            source::{Change, Part, Snapshot},
             target::{ALL_NAMESPACES, all_services},
         },
     },
@@ -43,7 +46,7 @@ impl Import<'_> {
         let mut in_roster = watch_roster();
         loop {
             snapshot.keys = Vec::new();
-            if let Err(failure) = self.follow_changes(&snapshot, &mut in_roster).await {
+            if let Err(failure) = self.follow_changes(&mut snapshot, &mut in_roster).await {
                 if matches!(failure, Failure::Call(_)) {
                     in_roster = watch_roster();
                 }
@@ -51,14 +54,16 @@ impl Import<'_> {
             }
             let started_at = Instant::now();
             snapshot = self.retry(Duration::MAX, Self::synchronize).await?;
-            self.print_position(&format!("{:.1} s behind", started_at.elapsed().as_secs_f64()));
+            self.print_lag(started_at);
         }
     }
 
-    /// Copies changes as they happen, until a new snapshot is needed.
-    async fn follow_changes(&mut self, snapshot: &Snapshot, in_roster: &mut Watcher) -> Result<(), Failure> {
+    /// Copies changes as they happen, until a whole snapshot is needed.
+    async fn follow_changes(&mut self, snapshot: &mut Snapshot, in_roster: &mut Watcher) -> Result<(), Failure> {
         let source = Arc::clone(&self.source);
         let mut updates = pin!(stream::once(source.watch(self.copier.journal.position())).try_flatten());
+        // Each wait continues while the other part is copied, so that a busy part can't starve the other.
+        let mut changed_parts = FuturesUnordered::from_iter(Part::ALL.map(|part| source.wait_for_part(part)));
         let has_instances = self.options.copy_back || self.options.namespace.is_some();
         let started_at = Instant::now();
         let (mut tick_at, mut exchange_at, mut saved_at) = (started_at + TICK, started_at, started_at);
@@ -69,6 +74,16 @@ impl Import<'_> {
                     let Some(update) = update? else { break };
                     self.advance(&update.changes, update.revision).await?;
                     needs_exchange |= self.concerns_copies(&update.changes);
+                }
+                part = changed_parts.try_next() => {
+                    let Some(part) = part? else { break };
+                    let start = Instant::now();
+                    if !self.synchronize_part(part, snapshot).await? {
+                        break;
+                    }
+                    self.print_lag(start);
+                    changed_parts.push(source.wait_for_part(part));
+                    ticks = 0;
                 }
                 event = in_roster.next(), if has_instances => needs_exchange |= matches!(event?, WatchEvent::Step(_)),
                 () = sleep_until(exchange_at), if needs_exchange => {
@@ -131,6 +146,10 @@ impl Import<'_> {
     fn note_caught_up(&mut self, at: Instant) {
         self.current_at = Some(at);
         self.print_position("caught up");
+    }
+
+    fn print_lag(&mut self, read_at: Instant) {
+        self.print_position(&format!("{:.1} s behind", read_at.elapsed().as_secs_f64()));
     }
 
     fn print_position(&mut self, lag: &str) {

@@ -20,7 +20,7 @@ use super::{
     journal::{Journal, Kind},
     leases::Leases,
     report::{Progress, Report},
-    source::{Change, Snapshot, Source, copy_host::ImportId},
+    source::{Change, Part, Snapshot, Source, copy_host::ImportId},
     target::{ALL_NAMESPACES, Target},
     verdict::Verdict,
 };
@@ -235,14 +235,44 @@ impl<'a> Import<'a> {
             self.record_gap(snapshot.revision).await?;
         }
         self.copier.copy_keys(&snapshot).await?;
-        if let Some(copy_back) = &mut self.copy_back {
-            copy_back.observe(&snapshot);
-        }
-        self.exchange_instances(&snapshot).await?;
+        self.copy_services(&snapshot).await?;
         self.copier.leases.save(&mut self.copier.journal);
         self.copier.journal.save_position(snapshot.revision)?;
         self.current_at = Some(started_at);
         Ok(snapshot)
+    }
+
+    /// Like [`Self::synchronize`], for one part. Keeps the latest services in `services`. Returns false if a whole
+    /// snapshot is needed instead.
+    async fn synchronize_part(&mut self, part: Part, services: &mut Snapshot) -> Result<bool, Failure> {
+        let started_at = Instant::now();
+        let position = self.copier.journal.position();
+        let max_bytes = self.copier.target.key_bytes_max;
+        let Some(snapshot) = self.source.snapshot_of(part, position, max_bytes).await? else {
+            return Ok(false);
+        };
+        let revision = snapshot.revision;
+        self.copier.target.raise_above(revision).await?;
+        match part {
+            Part::Keys => {
+                self.copy_leases(&snapshot.keys).await?;
+                self.copier.copy_keys(&snapshot).await?;
+            }
+            Part::Services => {
+                *services = snapshot;
+                self.copy_services(services).await?;
+            }
+        }
+        self.copier.journal.save_position(revision)?;
+        self.current_at = Some(started_at);
+        Ok(true)
+    }
+
+    async fn copy_services(&mut self, snapshot: &Snapshot) -> Result<(), Failure> {
+        if let Some(copy_back) = &mut self.copy_back {
+            copy_back.observe(snapshot);
+        }
+        self.exchange_instances(snapshot).await
     }
 
     async fn exchange_instances(&mut self, snapshot: &Snapshot) -> Result<(), Failure> {

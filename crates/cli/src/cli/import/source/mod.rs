@@ -15,6 +15,7 @@ pub(super) mod zookeeper;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future,
     time::Duration,
 };
 
@@ -92,6 +93,17 @@ pub(super) trait Source: CopyHost {
     /// Returns the changes after `revision`. The stream ends when only a new snapshot can tell what has changed.
     async fn watch(&self, revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure>;
 
+    /// Returns `part` once it has changed since it was last read. Never returns if [`Source::watch`] covers the part.
+    async fn wait_for_part(&self, _part: Part) -> Result<Part, Failure> {
+        future::pending().await
+    }
+
+    /// Like [`Source::snapshot`], but leaves the other part empty. Returns `None` if only a whole snapshot can follow
+    /// the one with the revision `after`.
+    async fn snapshot_of(&self, _part: Part, _after: i64, _max_bytes: usize) -> Result<Option<Snapshot>, Failure> {
+        Ok(None)
+    }
+
     /// Returns the leases to copy even if no key uses them.
     async fn lease_ids(&self) -> Result<Vec<i64>, Failure> {
         Ok(Vec::new())
@@ -101,6 +113,17 @@ pub(super) trait Source: CopyHost {
     async fn lease(&self, _id: i64) -> Result<Option<Lease>, Failure> {
         Ok(None)
     }
+}
+
+/// A part of a source's data that can be read and copied without the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Keys,
+    Services,
+}
+
+impl Part {
+    pub(super) const ALL: [Self; 2] = [Self::Keys, Self::Services];
 }
 
 pub(super) struct Identity {

@@ -1,6 +1,7 @@
 //! Reads keys and services through Consul's HTTP API.
 //!
-//! Consul has no history. Blocking queries only tell that something has changed, and a new snapshot tells what.
+//! Consul has no history. Blocking queries only tell that the keys or the services have changed, and a new snapshot
+//! of that part tells how.
 
 mod copies;
 mod keys;
@@ -8,6 +9,7 @@ mod obstacles;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future,
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
@@ -22,10 +24,10 @@ use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{
-    Changes, Identity, Lease, Snapshot, Source,
+    Changes, Identity, Lease, Part, Snapshot, Source,
     connection::{Connections, Protocol},
     copy_host::COPY_TTL,
     http_client::{HttpClient, token_header},
@@ -38,22 +40,25 @@ const TOKEN_VARIABLE: &str = "CONSUL_HTTP_TOKEN";
 const SERVICES_PATH: &str = "/v1/catalog/services?consistent";
 const NODES_PATH: &str = "/v1/catalog/nodes?consistent";
 const CHECKS_PATH: &str = "/v1/health/state/any?consistent";
-/// The shortest pause between two snapshots, which limits the load on Consul.
+/// The shortest pause between two snapshots of a part, which limits the load on Consul.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The longest wait of one query. Its response is as large when nothing has changed.
 const WAIT: &str = "45s";
-/// The longest time between two snapshots, in case that a change wakes none of the queries.
+/// The longest time between two whole snapshots, in case that a change wakes none of the queries.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
 const AGENT_CHECK: &str = "serfHealth";
 const CONCURRENT_READS: usize = 8;
+
+/// The index of each path that is watched.
+type Indexes = BTreeMap<String, i64>;
 
 pub(in crate::cli::import) struct Consul {
     http: HttpClient,
     keys_path: String,
     /// The namespace of the instances, or `None` to skip the services.
     namespace: Option<String>,
-    /// The paths to watch, each with its index from before the last snapshot.
-    indexes: Mutex<Vec<(String, i64)>>,
+    /// The indexes from before the last snapshot of each part.
+    indexes: Mutex<Indexes>,
     shows_locks: AtomicBool,
     /// The leases that stand for the holders of locks in the last snapshot.
     session_leases: Mutex<BTreeSet<i64>>,
@@ -114,16 +119,47 @@ impl Consul {
         Ok((body.unwrap_or_default(), index.unwrap_or(0)))
     }
 
-    async fn read_indexes(&self) -> Result<Vec<(String, i64)>, Failure> {
-        // The separator shortens the response. The index still covers all keys under the prefix.
-        let mut indexes = vec![(format!("{}&keys&separator=/", self.keys_path), 0)];
-        if self.namespace.is_some() {
-            indexes.extend([SERVICES_PATH, NODES_PATH, CHECKS_PATH].map(|path| (path.into(), 0)));
+    fn watched_paths(&self, part: Part) -> Vec<String> {
+        match part {
+            // The separator shortens the response. The index still covers all keys under the prefix.
+            Part::Keys => vec![format!("{}&keys&separator=/", self.keys_path)],
+            Part::Services if self.namespace.is_none() => Vec::new(),
+            Part::Services => vec![SERVICES_PATH.into(), NODES_PATH.into(), CHECKS_PATH.into()],
         }
-        for (path, index) in &mut indexes {
-            (IgnoredAny, *index) = self.get(path).await?;
+    }
+
+    async fn read_indexes(&self, parts: &[Part]) -> Result<Indexes, Failure> {
+        let mut indexes = Indexes::new();
+        for part in parts {
+            for path in self.watched_paths(*part) {
+                let (_, index) = self.get::<IgnoredAny>(&path).await?;
+                indexes.insert(path, index);
+            }
         }
         Ok(indexes)
+    }
+
+    async fn have_keys_changed(&self) -> Result<bool, Failure> {
+        let current = self.read_indexes(&[Part::Keys]).await?;
+        let known = self.indexes.lock();
+        Ok(current.iter().any(|(path, index)| known.get(path) != Some(index)))
+    }
+
+    /// `indexes` must have been read before, so that a change during the snapshot wakes the next query.
+    async fn read_parts(&self, parts: &[Part], indexes: Indexes, max_bytes: usize) -> Result<Snapshot, Failure> {
+        let mut snapshot = Snapshot {
+            revision: highest(&indexes),
+            ..Snapshot::default()
+        };
+        for part in parts {
+            match (part, &self.namespace) {
+                (Part::Keys, _) => self.read_keys(&mut snapshot, max_bytes).await?,
+                (Part::Services, Some(namespace)) => self.read_services(&mut snapshot, namespace).await?,
+                (Part::Services, None) => {}
+            }
+        }
+        self.indexes.lock().extend(indexes);
+        Ok(snapshot)
     }
 
     async fn read_services(&self, snapshot: &mut Snapshot, namespace: &str) -> Result<(), Failure> {
@@ -151,7 +187,8 @@ impl Consul {
         Ok(())
     }
 
-    async fn wait_for_change(&self, path: String, index: i64) -> Result<(), Failure> {
+    async fn wait_for_change(&self, path: String) -> Result<(), Failure> {
+        let index = self.indexes.lock().get(&path).copied().unwrap_or(0);
         loop {
             sleep(PAUSE).await;
             let response = self.http.get(&format!("{path}&index={index}&wait={WAIT}")).await?;
@@ -214,21 +251,25 @@ impl Source for Consul {
     }
 
     async fn revision(&self) -> Result<i64, Failure> {
-        Ok(highest(&self.read_indexes().await?))
+        Ok(highest(&self.read_indexes(&Part::ALL).await?))
     }
 
     async fn snapshot(&self, max_bytes: usize) -> Result<Snapshot, Failure> {
-        let indexes = self.read_indexes().await?;
-        let mut snapshot = Snapshot {
-            revision: highest(&indexes),
-            ..Snapshot::default()
-        };
-        self.read_keys(&mut snapshot, max_bytes).await?;
-        if let Some(namespace) = &self.namespace {
-            self.read_services(&mut snapshot, namespace).await?;
+        let indexes = self.read_indexes(&Part::ALL).await?;
+        self.read_parts(&Part::ALL, indexes, max_bytes).await
+    }
+
+    async fn snapshot_of(&self, part: Part, after: i64, max_bytes: usize) -> Result<Option<Snapshot>, Failure> {
+        let indexes = self.read_indexes(&[part]).await?;
+        // Either both parts have changed, or Consul has gone back, which only a whole snapshot can tell.
+        if highest(&indexes) <= after {
+            return Ok(None);
         }
-        *self.indexes.lock() = indexes;
-        Ok(snapshot)
+        // Operators move a key's writer once the import has passed its revision, so the services must not overtake it.
+        if part == Part::Services && self.have_keys_changed().await? {
+            return Ok(None);
+        }
+        self.read_parts(&[part], indexes, max_bytes).await.map(Some)
     }
 
     /// The index of a prefix falls when Consul forgets a deletion. A missing key has the index of the whole store.
@@ -243,18 +284,18 @@ impl Source for Consul {
     }
 
     async fn watch(&self, _revision: i64) -> Result<BoxStream<'static, Result<Changes, Failure>>, Failure> {
-        let indexes = self.indexes.lock().clone();
-        let queries = Vec::from_iter(
-            indexes
-                .into_iter()
-                .map(|(path, index)| Box::pin(self.wait_for_change(path, index))),
-        );
-        if !queries.is_empty()
-            && let Ok((result, ..)) = timeout(SNAPSHOT_INTERVAL, select_all(queries)).await
-        {
-            result?;
-        }
+        sleep(SNAPSHOT_INTERVAL).await;
         Ok(stream::empty().boxed())
+    }
+
+    async fn wait_for_part(&self, part: Part) -> Result<Part, Failure> {
+        let paths = self.watched_paths(part);
+        if paths.is_empty() {
+            return future::pending().await;
+        }
+        let queries = Vec::from_iter(paths.into_iter().map(|path| Box::pin(self.wait_for_change(path))));
+        let (result, ..) = select_all(queries).await;
+        result.map(|()| part)
     }
 
     async fn obstacles(&self, datacenter: &str) -> Result<Vec<String>, Failure> {
@@ -273,6 +314,6 @@ impl Source for Consul {
     }
 }
 
-fn highest(indexes: &[(String, i64)]) -> i64 {
-    indexes.iter().map(|(_, index)| *index).max().unwrap_or(0)
+fn highest(indexes: &Indexes) -> i64 {
+    indexes.values().copied().max().unwrap_or(0)
 }
