@@ -100,9 +100,37 @@ impl Output {
         response: &v1::ListResponse,
         render: impl FnOnce() -> Vec<String>,
     ) -> Result<(), Failure> {
-        self.print_response(response, render)?;
+        if self.is_json() {
+            return self.print_list_json(response);
+        }
+        self.print_lines(render())?;
         self.note_staleness(response.header.as_ref(), &response.datacenter);
         Ok(())
+    }
+
+    /// Prints the same line as [`Self::print_json`], but converts one instance at a time. The intermediate form of a
+    /// message takes many times as much memory as its JSON.
+    fn print_list_json(&mut self, response: &v1::ListResponse) -> Result<(), Failure> {
+        const LIST_START: &str = r#""instances":["#;
+        let envelope = serde_json::to_string(&Json::new(&v1::ListResponse {
+            header: response.header.clone(),
+            instances: Vec::new(),
+            next_page_token: response.next_page_token.clone(),
+            position: response.position.clone(),
+            datacenter: response.datacenter.clone(),
+            restricted: response.restricted,
+        }))?;
+        // No value can match, because the quotes in a string are escaped.
+        let start = envelope.find(LIST_START).expect("the JSON of a message has all fields");
+        let (head, tail) = envelope.split_at(start + LIST_START.len());
+        self.print_bytes(head.as_bytes())?;
+        for (index, instance) in response.instances.iter().enumerate() {
+            if index > 0 {
+                self.print_bytes(b",")?;
+            }
+            self.print_bytes(&serde_json::to_vec(&Json::new(instance))?)?;
+        }
+        self.print_line(tail)
     }
 
     fn note_staleness(&mut self, header: Option<&v1::Header>, datacenter: &str) {
@@ -234,6 +262,57 @@ pub(super) mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    /// A writer that fails the test if a single write has more bytes than this.
+    struct SmallWrites(usize);
+
+    impl Write for SmallWrites {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            assert!(bytes.len() <= self.0, "a write has {} bytes", bytes.len());
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn list_of(count: usize) -> v1::ListResponse {
+        let instance = |number: usize| v1::Instance {
+            address: format!("host-{number}"),
+            ..Default::default()
+        };
+        v1::ListResponse {
+            header: Some(v1::Header {
+                node: r#""instances":["#.into(),
+                ..Default::default()
+            }),
+            instances: (0..count).map(instance).collect(),
+            next_page_token: "next".into(),
+            position: Some(v1::Position::default()),
+            datacenter: "west".into(),
+            restricted: true,
+        }
+    }
+
+    #[test]
+    fn json_list_equals_the_whole_message() {
+        for count in 0..3 {
+            let response = list_of(count);
+            let stdout = SharedBuffer::default();
+            let mut output = Output::new(Format::Json, stdout.clone(), io::sink());
+            output.print_instances(&response, Vec::new).unwrap();
+            let whole = serde_json::to_string(&Json::new(&response)).unwrap();
+            assert_eq!(stdout.text(), format!("{whole}\n"));
+        }
+    }
+
+    #[test]
+    fn json_list_is_written_by_instance() {
+        let list_of_one = serde_json::to_string(&Json::new(&list_of(1))).unwrap();
+        let mut output = Output::new(Format::Json, SmallWrites(list_of_one.len()), io::sink());
+        output.print_instances(&list_of(100), Vec::new).unwrap();
     }
 
     #[test]
