@@ -1,6 +1,6 @@
 """Chooses an instance for each call. Does no I/O, and may be used from any thread.
 
-The candidates are computed when the instances or the skipped addresses change, so that a pick only indexes or bisects.
+The candidates are updated when an instance or a skipped address changes, so that a pick only indexes or bisects.
 Refusals and calls in flight are counted by address, because the workers of one server have separate records.
 """
 
@@ -10,10 +10,9 @@ import random
 import sys
 import threading
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
-from itertools import accumulate
+from heapq import heappop, heappush
 from types import TracebackType
 from typing import Literal, Self
 
@@ -23,7 +22,8 @@ from ._connect_errors import is_call_failure, is_connect_error
 from ._endpoints import host_port
 from ._errors import NoInstanceError
 from ._failures import Failures
-from ._instance import Instance
+from ._instance import Changes, Instance
+from ._pool import Pool, Target
 
 Policy = Literal["weighted", "round_robin", "least_load"]
 
@@ -54,22 +54,6 @@ def _draw(sums: list[int]) -> int:
     return bisect_right(sums, _random.randrange(sums[-1]))
 
 
-@dataclass(frozen=True, slots=True)
-class _Target:
-    instance: Instance
-    host: str
-    port: int | None
-    address: str
-
-
-@dataclass(slots=True)
-class _Group:
-    """The candidates of one version of a split, or all that have no share."""
-
-    targets: list[_Target]
-    weight_sums: list[int]
-
-
 class Pick:
     """The instance chosen for a call. It formats as `HOST:PORT`.
 
@@ -78,7 +62,7 @@ class Pick:
 
     __slots__ = ("_balancer", "_earlier_error", "_has_failed", "address", "host", "instance", "port")
 
-    def __init__(self, balancer: "Balancer", target: _Target) -> None:
+    def __init__(self, balancer: "Balancer", target: Target) -> None:
         self._balancer = balancer
         self._earlier_error: BaseException | None = None
         self._has_failed = False
@@ -127,36 +111,38 @@ class Balancer:
         self._policy = policy
         self._zone = zone
         self._port_name = port_name
-        self._targets: dict[str, _Target] = {}
+        self._targets: dict[str, Target] = {}
+        self._ids_at: dict[str, set[str]] = {}
         self._skipped_until: dict[str, float] = {}
+        # A heap, which also has the ends of skips that have since been extended or lifted.
+        self._skip_ends: list[tuple[float, str]] = []
         self._load: Counter[str] = Counter()
         self._failures = Failures()
-        self._address_count = 0
-        self._groups: list[_Group] = []
-        self._share_sums: list[int] = []
-        self._rebuild_at = math.inf
+        self._pool = Pool(zone)
+        self._split = self._pool.split()
+        # The ids whose changes haven't reached the pool yet.
+        self._outdated: deque[str] = deque()
+        self._is_refreshing = False
         # Processes that start together shouldn't all begin with the same instance.
         self._turn = _random.getrandbits(32)
 
     def set_instances(self, instances: Sequence[Instance]) -> None:
-        targets = {it.id: target for it in instances if (target := self._target(it))}
         with _lock:
-            addresses, streaks = {target.address for target in targets.values()}, self._failures.streaks
-            for address in streaks.keys() - addresses:
-                del streaks[address]
-            for instance_id, target in targets.items():
-                is_noted = target.address in self._skipped_until or target.address in streaks
-                if is_noted and target != self._targets.get(instance_id):
-                    self._skipped_until.pop(target.address, None)
-                    streaks.pop(target.address, None)
-            self._targets, self._address_count = targets, len(addresses)
-            self._rebuild()
+            removals: dict[str, Instance | None] = dict.fromkeys(self._targets)
+            self.apply(removals | {instance.id: instance for instance in instances})
+
+    def apply(self, changes: Changes) -> None:
+        with _lock:
+            for instance_id, instance in changes.items():
+                self._set_target(instance_id, None if instance is None else self._target(instance))
+            self._outdated.extend(changes)
+            self._refresh()
 
     def pick(self) -> Pick:
         with _lock:
-            if self._skipped_until and now() >= self._rebuild_at:
-                self._rebuild()
-            if not self._groups:
+            if self._outdated or (self._skip_ends and self._skip_ends[0][0] <= now()):
+                self._refresh()
+            if not self._split.groups:
                 port = "" if self._port_name is None else f" with a port named {self._port_name!r}"
                 raise NoInstanceError(f"service {self._service!r} has no serving instance{port}")
             return Pick(self, self._choose())
@@ -164,10 +150,11 @@ class Balancer:
     def pick_other(self, tried: Collection[str]) -> Pick | None:
         """Picks an address for a retry, even a skipped one. Returns `None` if all have been tried."""
         with _lock:
-            if self._groups and (pick := self.pick()).address not in tried:
+            if self._split.groups and (pick := self.pick()).address not in tried:
                 return pick
             untried = [target for target in self._targets.values() if target.address not in tried]
-            return Pick(self, min(untried, key=lambda it: it.address in self._skipped_until)) if untried else None
+            best = min(untried, key=lambda it: (it.address in self._skipped_until, it.instance.id), default=None)
+            return None if best is None else Pick(self, best)
 
     def has_other(self, tried: Collection[str]) -> bool:
         """Returns True if `pick_other` would find an address."""
@@ -178,13 +165,16 @@ class Balancer:
         with _lock:
             if self._has(instance):
                 earlier = self._skipped_until.get(address)
-                self._skipped_until[address] = max(now() + skip_s, earlier or -math.inf)
+                until = max(now() + skip_s, earlier or -math.inf)
+                heappush(self._skip_ends, (until, address))
+                self._skipped_until[address] = until
                 if earlier is None:
-                    self._rebuild()
+                    self._outdated.extend(self._ids_at.get(address, ()))
+                    self._refresh()
 
     def fail(self, address: str, instance: Instance) -> None:
         with _lock:
-            if self._has(instance) and (skip_s := self._failures.fail(address, self._address_count, now())):
+            if self._has(instance) and (skip_s := self._failures.fail(address, len(self._ids_at), now())):
                 self.skip(address, instance, skip_s)
 
     def succeed(self, address: str) -> None:
@@ -203,36 +193,74 @@ class Balancer:
             if not self._load[address]:
                 del self._load[address]
 
-    def _choose(self) -> _Target:
-        group = self._groups[_draw(self._share_sums) if len(self._groups) > 1 else 0]
-        candidates = group.targets
-        if self._policy == "round_robin" or len(candidates) == 1:
+    def _choose(self) -> Target:
+        split = self._split
+        group = split.groups[_draw(split.share_sums) if len(split.groups) > 1 else 0]
+        if self._policy == "round_robin" or group.size == 1:
             self._turn += 1
-            return candidates[self._turn % len(candidates)]
+            return group.at(self._turn % group.size)
         if self._policy == "least_load":
-            return min(_random.sample(candidates, 2), key=lambda target: self._load[target.address])
-        return candidates[_draw(group.weight_sums)]
+            first = _random.randrange(group.size)
+            second = (first + 1 + _random.randrange(group.size - 1)) % group.size
+            return min(group.at(first), group.at(second), key=lambda target: self._load[target.address])
+        return group.covering(_random.randrange(group.weight))
 
-    def _rebuild(self) -> None:
-        time = now()
-        self._skipped_until = {address: until for address, until in self._skipped_until.items() if until > time}
-        self._rebuild_at = min(self._skipped_until.values(), default=math.inf)
-        usable = [target for target in self._targets.values() if target.address not in self._skipped_until]
-        versions: dict[str | None, list[_Target]] = {}
-        for target in usable or self._targets.values():
-            versions.setdefault(target.instance.version if target.instance.share else None, []).append(target)
-        groups = []
-        for targets in versions.values():
-            best = [target for target in targets if usable and target.instance.zone == self._zone] or targets
-            groups.append(_Group(best, list(accumulate(target.instance.weight for target in best))))
-        self._groups = groups
-        self._share_sums = list(accumulate(group.targets[0].instance.share or 100 for group in groups))
+    def _set_target(self, instance_id: str, target: Target | None) -> None:
+        previous = self._targets.get(instance_id)
+        if target is None:
+            self._targets.pop(instance_id, None)
+        else:
+            self._targets[instance_id] = target
+        if target == previous:
+            return
+        if previous is not None:
+            self._ids_at[previous.address].remove(instance_id)
+            if not self._ids_at[previous.address]:
+                del self._ids_at[previous.address]
+                self._failures.streaks.pop(previous.address, None)
+        if target is not None:
+            self._ids_at.setdefault(target.address, set()).add(instance_id)
+            self._failures.streaks.pop(target.address, None)
+            self._restore(target.address)
 
-    def _target(self, instance: Instance) -> _Target | None:
+    def _restore(self, address: str) -> None:
+        if self._skipped_until.pop(address, None) is not None:
+            self._outdated.extend(self._ids_at.get(address, ()))
+
+    def _refresh(self) -> None:
+        """Updates the candidates. A signal handler that interrupts this picks among the previous ones."""
+        if self._is_refreshing:
+            return
+        try:
+            self._is_refreshing = True
+            self._end_skips(now())
+            while self._outdated:
+                instance_id = self._outdated.popleft()
+                if target := self._targets.get(instance_id):
+                    self._pool.put(target, target.address in self._skipped_until)
+                else:
+                    self._pool.remove(instance_id)
+            self._split = self._pool.split()
+        except BaseException:
+            # An exception from a signal handler may have left the pool half changed.
+            self._pool = Pool(self._zone)
+            self._outdated.extend(self._targets)
+            raise
+        finally:
+            self._is_refreshing = False
+
+    def _end_skips(self, time: float) -> None:
+        while self._skip_ends and self._skip_ends[0][0] <= time:
+            until, address = self._skip_ends[0]
+            if self._skipped_until.get(address) == until:
+                self._restore(address)
+            heappop(self._skip_ends)
+
+    def _target(self, instance: Instance) -> Target | None:
         for port in instance.ports:
             if self._port_name in (None, port.name):
                 host = port.address or instance.address
-                return _Target(instance, host, port.number, host_port(host, port.number))
+                return Target(instance, host, port.number, host_port(host, port.number))
         if self._port_name is None:
-            return _Target(instance, instance.address, None, host_port(instance.address, None))
+            return Target(instance, instance.address, None, host_port(instance.address, None))
         return None

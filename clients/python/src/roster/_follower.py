@@ -143,15 +143,19 @@ class Follower:
 
     def _apply_step(self) -> None:
         step, self._step = self._step, []
-        if step[0].kind == pb.WatchResponse.SNAPSHOT:
+        is_snapshot = step[0].kind == pb.WatchResponse.SNAPSHOT
+        if is_snapshot:
             self._instances = {}
+        changes: dict[str, Instance | None] = {}
         for message in step:
             for change in message.changes:
                 if change.kind == pb.Change.PUT:
-                    self._instances[change.instance.key.id] = from_record(change.instance)
+                    instance = from_record(change.instance)
+                    self._instances[instance.id] = changes[instance.id] = instance
                 elif change.kind == pb.Change.REMOVE:
                     self._instances.pop(change.removed.id, None)
-        self._view.replace(self._instances)
+                    changes[change.removed.id] = None
+        self._view.replace(self._instances, None if is_snapshot else changes)
 
     def _check_health(self, header: pb.Header) -> None:
         time, patience, age_s = now(), self._age_patience, reported_age(header)

@@ -36,6 +36,10 @@ class Instance:
     """The percentage of the calls that a split gives this version, or 0 without a split."""
 
 
+Changes = Mapping[str, Instance | None]
+"""The new record for each id that has changed, or `None` for one that has been removed."""
+
+
 def from_record(record: pb.Instance) -> Instance:
     return Instance(
         id=record.key.id,
