@@ -87,57 +87,67 @@ func isConnectFailure(err error) bool {
 	return errors.As(err, &operation) && operation.Op == "dial" && !errors.Is(err, context.Canceled)
 }
 
-// balancer computes the candidates whenever the instances or the skipped addresses change, so that a pick takes no
-// lock. Failures and calls are counted by address, because the workers of one server may have separate records.
+// balancer updates the candidates whenever an instance or a skipped address changes, so that a pick takes no lock.
+// Failures and calls are counted by address, because the workers of one server may have separate records.
 type balancer struct {
 	policy         Policy
 	zone, portName string
 	turn           atomic.Uint64
-	candidates     atomic.Pointer[candidates]
+	candidates     atomic.Pointer[choose.Split[Pick]]
 	hasFailures    atomic.Bool // Lets a success take no lock.
 
 	mu           sync.Mutex
-	targets      []Pick
-	byID         map[string]*Instance
-	loads        map[string]*atomic.Int32
+	targets      map[string]Pick         // By id.
+	destinations map[string]*destination // By address.
+	pool         *choose.Pool[string, Pick]
 	skipped      map[string]*time.Timer
 	failures     choose.Failures
-	addressCount int
 }
 
-type candidates struct {
-	picks []Pick
-	split choose.Split
+// destination holds what the instances at one address share.
+type destination struct {
+	ids  map[string]struct{}
+	load atomic.Int32
 }
 
 func newBalancer(policy Policy, zone, portName string) *balancer {
-	b := &balancer{policy: policy, zone: zone, portName: portName, skipped: map[string]*time.Timer{}}
-	b.failures = choose.Failures{}
+	b := &balancer{
+		policy:       policy,
+		zone:         zone,
+		portName:     portName,
+		targets:      map[string]Pick{},
+		destinations: map[string]*destination{},
+		pool:         choose.NewPool[string, Pick](),
+		skipped:      map[string]*time.Timer{},
+		failures:     choose.Failures{},
+	}
 	// Processes that start together shouldn't all begin with the same instance.
 	b.turn.Store(uint64(choose.Below(1 << 30)))
-	b.rebuild()
 	return b
 }
 
 func (b *balancer) pick() (Pick, bool) {
-	c := b.candidates.Load()
-	if len(c.picks) == 0 {
+	split := b.candidates.Load()
+	if split == nil {
 		return Pick{}, false
 	}
-	group := c.split.Group()
-	i := group.Indexes[0]
+	group := split.Group()
+	var chosen *Pick
 	switch {
 	case b.policy == Weighted:
-		i = group.Index()
+		chosen = group.Draw()
 	case b.policy == RoundRobin:
-		i = group.Indexes[b.turn.Add(1)%uint64(len(group.Indexes))]
-	case len(group.Indexes) > 1:
-		first, second := choose.Two(len(group.Indexes))
-		if i = group.Indexes[first]; c.picks[group.Indexes[second]].load.Load() < c.picks[i].load.Load() {
-			i = group.Indexes[second]
+		chosen = group.At(int(b.turn.Add(1) % uint64(group.Len())))
+	case group.Len() == 1:
+		chosen = group.At(0)
+	default:
+		first, second := choose.Two(group.Len())
+		chosen = group.At(first)
+		if other := group.At(second); other.load.Load() < chosen.load.Load() {
+			chosen = other
 		}
 	}
-	return c.picks[i].begin(), true
+	return chosen.begin(), true
 }
 
 // pickOther picks an address for a retry, even a skipped one.
@@ -149,48 +159,68 @@ func (b *balancer) pickOther(tried []string) (Pick, bool) {
 	pick.end()
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for _, target := range b.targets {
-		if !contains(tried, target.Address) {
-			return target.begin(), true
+	var first Pick
+	for id, target := range b.targets {
+		if (first.Instance == nil || id < first.Instance.ID) && !contains(tried, target.Address) {
+			first = target
 		}
 	}
-	return Pick{}, false
+	return first.begin(), first.Instance != nil
 }
 
-func (b *balancer) setInstances(instances []*Instance) {
+// apply changes some instances. Picks see all of the changes or none.
+func (b *balancer) apply(step changes) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	targets := make([]Pick, 0, len(instances))
-	byID := make(map[string]*Instance, len(instances))
-	loads, isChanged := map[string]*atomic.Int32{}, map[string]bool{}
-	for _, instance := range instances {
-		address, ok := instance.HostPort(b.portName)
-		if !ok {
-			continue
+	var vacated []string
+	for _, id := range sortedKeys(step) {
+		if previous, ok := b.targets[id]; ok {
+			delete(b.destinations[previous.Address].ids, id)
+			vacated = append(vacated, previous.Address)
 		}
-		isChanged[address] = isChanged[address] || !b.has(instance)
-		if timer := b.skipped[address]; timer != nil && !b.has(instance) {
-			timer.Stop()
-			delete(b.skipped, address)
+		if step[id] == nil || !b.put(step[id]) {
+			delete(b.targets, id)
+			b.pool.Remove(id)
 		}
-		if b.policy == LeastLoad && loads[address] == nil {
-			loads[address] = orDefault(b.loads[address], new(atomic.Int32))
-		}
-		byID[instance.ID] = instance
-		targets = append(targets, Pick{address, instance, b, loads[address]})
 	}
-	for address := range b.failures {
-		if changed, isListed := isChanged[address]; changed || !isListed {
+	// This comes last, so that an address keeps its calls in flight if it passes from one id to another.
+	for _, address := range vacated {
+		if d := b.destinations[address]; d != nil && len(d.ids) == 0 {
+			delete(b.destinations, address)
 			delete(b.failures, address)
 		}
 	}
-	b.targets, b.byID, b.loads, b.addressCount = targets, byID, loads, len(isChanged)
-	b.rebuild()
+	b.publish()
+}
+
+// put adds or replaces an instance, unless it lacks the port.
+func (b *balancer) put(instance *Instance) bool {
+	address, ok := instance.HostPort(b.portName)
+	if !ok {
+		return false
+	}
+	if !b.has(instance) {
+		delete(b.failures, address)
+		b.restore(address)
+	}
+	d := b.destinations[address]
+	if d == nil {
+		d = &destination{ids: map[string]struct{}{}}
+		b.destinations[address] = d
+	}
+	d.ids[instance.ID] = struct{}{}
+	target := Pick{Address: address, Instance: instance, balancer: b}
+	if b.policy == LeastLoad {
+		target.load = &d.load
+	}
+	b.targets[instance.ID] = target
+	b.classify(target)
+	return true
 }
 
 // has reports whether the balancer has this version of an instance.
 func (b *balancer) has(instance *Instance) bool {
-	known := b.byID[instance.ID]
+	known := b.targets[instance.ID].Instance
 	return known != nil && known.ModRevision == instance.ModRevision
 }
 
@@ -199,7 +229,7 @@ func (b *balancer) fail(p Pick) {
 	defer b.mu.Unlock()
 	if b.has(p.Instance) {
 		b.hasFailures.Store(true)
-		if duration := b.failures.Fail(p.Address, b.addressCount, time.Now()); duration > 0 {
+		if duration := b.failures.Fail(p.Address, len(b.destinations), time.Now()); duration > 0 {
 			b.skip(p, duration)
 		}
 	}
@@ -224,38 +254,45 @@ func (b *balancer) skip(p Pick, duration time.Duration) {
 		timer.Reset(duration)
 		return
 	}
-	b.skipped[p.Address] = time.AfterFunc(duration, func() { b.restore(p.Address) })
-	b.rebuild()
+	b.skipped[p.Address] = time.AfterFunc(duration, func() { b.endSkip(p.Address) })
+	b.classifyAll(p.Address)
+	b.publish()
+}
+
+func (b *balancer) endSkip(address string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.restore(address)
+	b.publish()
 }
 
 func (b *balancer) restore(address string) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	delete(b.skipped, address)
-	b.rebuild()
-}
-
-func (b *balancer) rebuild() {
-	picks := prefer(b.targets, func(p Pick) bool { return b.skipped[p.Address] == nil })
-	described := make([]choose.Candidate, len(picks))
-	for i, p := range picks {
-		it := p.Instance
-		isPreferred := b.zone != "" && it.Zone == b.zone && b.skipped[p.Address] == nil
-		described[i] = choose.Candidate{Version: it.Version, Share: it.Share, Weight: it.Weight, IsPreferred: isPreferred}
+	if timer := b.skipped[address]; timer != nil {
+		timer.Stop()
+		delete(b.skipped, address)
+		b.classifyAll(address)
 	}
-	b.candidates.Store(&candidates{picks, choose.NewSplit(described)})
 }
 
-// prefer returns the picks that meet a condition, or all if none does.
-func prefer(picks []Pick, condition func(Pick) bool) []Pick {
-	preferred := make([]Pick, 0, len(picks))
-	for _, p := range picks {
-		if condition(p) {
-			preferred = append(preferred, p)
+func (b *balancer) classifyAll(address string) {
+	if d := b.destinations[address]; d != nil {
+		for id := range d.ids {
+			b.classify(b.targets[id])
 		}
 	}
-	if len(preferred) == 0 {
-		return picks
-	}
-	return preferred
 }
+
+// classify tells the pool the current state of a target.
+func (b *balancer) classify(target Pick) {
+	instance := target.Instance
+	isSkipped := b.skipped[target.Address] != nil
+	b.pool.Put(instance.ID, target, choose.Candidate{
+		Version:     instance.Version,
+		Share:       instance.Share,
+		Weight:      instance.Weight,
+		IsPreferred: b.zone != "" && instance.Zone == b.zone && !isSkipped,
+		IsSkipped:   isSkipped,
+	})
+}
+
+func (b *balancer) publish() { b.candidates.Store(b.pool.Split()) }

@@ -13,11 +13,12 @@ func filledDiscovery(tb testing.TB, policy Policy, count int) *Discovery {
 	if err != nil {
 		tb.Fatal(err)
 	}
-	instances := make([]*Instance, count)
-	for i := range instances {
-		instances[i] = &Instance{ID: fmt.Sprint(i), Address: "127.0.0.1", Ports: []Port{{Number: i + 1}}, Weight: 1 + i%10}
+	list := &listing{instances: map[string]*Instance{}}
+	for i := 0; i < count; i++ {
+		id := fmt.Sprint(i)
+		list.instances[id] = &Instance{ID: id, Address: "127.0.0.1", Ports: []Port{{Number: i + 1}}, Weight: 1 + i%10}
 	}
-	d.view.replace(snapshot{instances: instances})
+	d.view.replace(list, nil, false)
 	return d
 }
 

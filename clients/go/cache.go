@@ -31,7 +31,7 @@ type cacheContent struct {
 }
 
 // openCache also returns the list in the file, or nil if it has none that is usable.
-func openCache(path string, s selector, logf func(string, ...any)) (*cacheFile, *snapshot, error) {
+func openCache(path string, s selector, logf func(string, ...any)) (*cacheFile, *listing, error) {
 	encoded, err := json.Marshal(s)
 	if err != nil {
 		return nil, nil, err
@@ -55,7 +55,7 @@ func openCache(path string, s selector, logf func(string, ...any)) (*cacheFile, 
 	return c, cached, nil
 }
 
-func (c *cacheFile) parse(data []byte) (*snapshot, error) {
+func (c *cacheFile) parse(data []byte) (*listing, error) {
 	var content cacheContent
 	if err := json.Unmarshal(data, &content); err != nil {
 		return nil, err
@@ -63,12 +63,14 @@ func (c *cacheFile) parse(data []byte) (*snapshot, error) {
 	if !bytes.Equal(content.Selector, c.selector) {
 		return nil, errors.New("it belongs to another service, namespace, datacenter or filter")
 	}
+	instances := make(map[string]*Instance, len(content.Instances))
 	for _, it := range content.Instances {
 		if it == nil || it.ID == "" || it.Address == "" || it.Weight < 1 || it.Weight > 65535 {
 			return nil, errors.New("an instance is invalid")
 		}
+		instances[it.ID] = it
 	}
-	return &snapshot{instances: content.Instances}, nil
+	return &listing{instances: instances}, nil
 }
 
 // follow writes the list whenever it has changed, and signals each write. It ends with the last change written.
@@ -76,7 +78,7 @@ func (c *cacheFile) follow(ctx context.Context, v *view, written chan<- struct{}
 	for {
 		list, changed := v.read()
 		if list.isFollowed {
-			err := c.write(list.instances)
+			err := c.write(v.instances())
 			if err != nil && !c.isFailing {
 				c.logf("roster: cannot write the cache file %s: %v", c.path, err)
 			}

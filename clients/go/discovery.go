@@ -124,8 +124,7 @@ func (d *Discovery) Pick() (Pick, error) {
 
 // Instances returns the serving instances, ordered by id.
 func (d *Discovery) Instances() []*Instance {
-	list, _ := d.view.read()
-	return cloneSlice(list.instances)
+	return cloneSlice(d.view.instances())
 }
 
 // Changed returns a channel that is closed when the list may have changed. To miss nothing, call it before Instances.

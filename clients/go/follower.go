@@ -113,7 +113,7 @@ func (f *follower) load(ctx context.Context, n *node) error {
 		}
 	}
 	f.list, f.positionedAt = list, now()
-	f.view.replace(newSnapshot(list, true))
+	f.view.replace(list, nil, true)
 	return nil
 }
 
@@ -169,18 +169,24 @@ func (s *stream) applyStep() {
 	if first.Kind == "SNAPSHOT" {
 		s.list.instances = map[string]*Instance{}
 	}
+	changed := changes{}
 	for _, message := range s.step {
 		for _, change := range message.Changes {
 			switch change.Kind {
 			case "REMOVE":
 				delete(s.list.instances, change.Removed.ID)
+				changed[change.Removed.ID] = nil
 			case "PUT":
-				s.list.instances[change.Instance.Key.ID] = change.Instance.instance()
+				instance := change.Instance.instance()
+				s.list.instances[instance.ID], changed[instance.ID] = instance, instance
 			}
 		}
 	}
+	if first.Kind == "SNAPSHOT" {
+		changed = nil
+	}
 	s.step = nil
-	s.view.replace(newSnapshot(s.list, true))
+	s.view.replace(s.list, changed, true)
 }
 
 func (s *stream) checkAge(h header) error {

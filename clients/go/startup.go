@@ -21,7 +21,7 @@ const (
 type startup struct {
 	*Discovery
 	observer  observe.Func
-	cached    *snapshot
+	cached    *listing
 	cachedAt  time.Time
 	rejection chan error
 	outage    chan struct{} // With a cached list, signals that the follower has failed on each node.
@@ -98,10 +98,10 @@ func (s *startup) wait(ctx context.Context, listed, stopped <-chan struct{}) err
 	case shown.isFollowed:
 	case stale != nil:
 		s.client.logf("roster: using a stale list of %s: %v", s.selector.Service, lastErr)
-		s.view.replace(newSnapshot(stale, false))
+		s.view.replace(stale, nil, false)
 	case s.cached != nil && ctx.Err() != context.Canceled:
 		s.client.logf("roster: using the cached list of %s: %v", s.selector.Service, lastErr)
-		s.view.replace(*s.cached)
+		s.view.replace(s.cached, nil, false)
 	default:
 		return gaveUp(ctx.Err(), lastErr)
 	}

@@ -11,43 +11,46 @@ type view struct {
 	emptyGrace time.Duration
 
 	mu      sync.Mutex
-	latest  snapshot
-	shown   snapshot // Differs from latest during the grace period.
+	list    orderedList // The shown instances.
+	latest  listState
+	shown   listState // Differs from latest during the grace period.
 	grace   *time.Timer
 	changed chan struct{}
 }
 
-type snapshot struct {
-	instances  []*Instance
+// listState describes a list, without its instances.
+type listState struct {
+	size       int
 	datacenter string
 	currentAt  time.Time
 	isFollowed bool // False for a list that only bridges the start.
 }
 
-func newSnapshot(from *listing, isFollowed bool) snapshot {
-	instances := make([]*Instance, 0, len(from.instances))
-	for _, id := range sortedKeys(from.instances) {
-		instances = append(instances, from.instances[id])
-	}
-	return snapshot{instances, from.datacenter, from.currentAt, isFollowed}
-}
-
-// read returns the list, and a channel that is closed when it changes.
-func (v *view) read() (snapshot, <-chan struct{}) {
+// read returns the state of the list, and a channel that is closed when the list changes.
+func (v *view) read() (listState, <-chan struct{}) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.shown, v.changed
 }
 
-func (v *view) replace(next snapshot) {
+// instances returns the list, which the caller must not change.
+func (v *view) instances() []*Instance {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.latest.isFollowed && !next.isFollowed {
+	return v.list.read()
+}
+
+// replace takes the latest list. Unless step is nil, it holds all changes since the previous call, and the other
+// instances aren't visited.
+func (v *view) replace(next *listing, step changes, isFollowed bool) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.latest.isFollowed && !isFollowed {
 		return
 	}
-	v.latest = next
-	if len(next.instances) > 0 || len(v.shown.instances) == 0 || v.emptyGrace == 0 {
-		v.show()
+	v.latest = listState{len(next.instances), next.datacenter, next.currentAt, isFollowed}
+	if v.latest.size > 0 || v.shown.size == 0 || v.emptyGrace == 0 {
+		v.show(next.instances, step)
 	} else if v.grace == nil {
 		changed := v.changed
 		v.grace = time.AfterFunc(v.emptyGrace, func() { v.endGrace(changed) })
@@ -58,7 +61,7 @@ func (v *view) endGrace(changed <-chan struct{}) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if !isClosed(changed) {
-		v.show()
+		v.show(nil, nil)
 	}
 }
 
@@ -72,11 +75,22 @@ func (v *view) confirm(currentAt time.Time) {
 	}
 }
 
-func (v *view) show() {
+func (v *view) show(instances map[string]*Instance, step changes) {
 	if v.grace != nil {
 		v.grace.Stop()
 	}
-	v.balancer.setInstances(v.latest.instances)
+	// During the grace period, the step doesn't refer to the shown list.
+	if step == nil || v.grace != nil {
+		step = make(changes, len(instances))
+		for _, shown := range v.list.read() {
+			step[shown.ID] = nil
+		}
+		for id, instance := range instances {
+			step[id] = instance
+		}
+	}
+	v.balancer.apply(step)
+	v.list.apply(step)
 	close(v.changed)
 	v.shown, v.grace, v.changed = v.latest, nil, make(chan struct{})
 }

@@ -1,74 +1,88 @@
 package choose
 
-// Candidate describes a usable instance.
+// Candidate describes an instance.
 type Candidate struct {
-	Version       string
-	Share, Weight int // Share is 0 without a split.
-	IsPreferred   bool
+	Version                string
+	Share, Weight          int // Share is 0 without a split.
+	IsPreferred, IsSkipped bool
 }
 
-// Group holds the best candidates of one version of a split, or of all that have no share.
-type Group struct {
-	Indexes []int
-	weights Table
+type tier struct {
+	version                          string
+	hasShare, isPreferred, isSkipped bool
 }
 
-// Index returns the index of a candidate, in proportion to the weights.
-func (g *Group) Index() int { return g.Indexes[g.weights.Index()] }
+// Pool keeps each candidate in one tier, so that a change touches at most two. It isn't safe for concurrent use, but
+// its splits are.
+type Pool[K comparable, T any] struct {
+	tierOf map[K]tier
+	tiers  map[tier]*set[K, T]
+}
 
-// Split divides calls among versions.
-type Split struct {
-	groups []Group
+// NewPool returns an empty pool.
+func NewPool[K comparable, T any]() *Pool[K, T] {
+	return &Pool[K, T]{map[K]tier{}, map[tier]*set[K, T]{}}
+}
+
+// Put adds or replaces the candidate with a key. The value is the result of choosing it.
+func (p *Pool[K, T]) Put(key K, value T, c Candidate) {
+	t, share := tier{isPreferred: c.IsPreferred, isSkipped: c.IsSkipped}, 100
+	if c.Share > 0 {
+		t.version, t.hasShare, share = c.Version, true, c.Share
+	}
+	if p.tierOf[key] != t {
+		p.Remove(key)
+	}
+	if p.tiers[t] == nil {
+		p.tiers[t] = &set[K, T]{positions: map[K]int{}}
+	}
+	p.tierOf[key] = t
+	p.tiers[t].put(entry[K, T]{key, value, share, c.Weight})
+}
+
+// Remove removes the candidate with a key, if there is one.
+func (p *Pool[K, T]) Remove(key K) {
+	if t, ok := p.tierOf[key]; ok {
+		delete(p.tierOf, key)
+		p.tiers[t].remove(key)
+		if len(p.tiers[t].entries) == 0 {
+			delete(p.tiers, t)
+		}
+	}
+}
+
+// Split returns the best candidates, or nil if the pool is empty. A version keeps its share even if none of its
+// candidates is preferred. Skipped candidates only count if all are skipped.
+func (p *Pool[K, T]) Split() *Split[T] {
+	if len(p.tiers) == 0 {
+		return nil
+	}
+	areAllSkipped := true
+	for t := range p.tiers {
+		areAllSkipped = areAllSkipped && t.isSkipped
+	}
+	var groups []*Group[T]
+	var shares []int
+	for t, members := range p.tiers {
+		preferred := t
+		preferred.isPreferred = true
+		if t.isSkipped == areAllSkipped && (t.isPreferred || p.tiers[preferred] == nil) {
+			groups, shares = append(groups, members.group()), append(shares, members.entries[0].share)
+		}
+	}
+	return &Split[T]{groups, NewTable(shares)}
+}
+
+// Split divides calls among versions. It has a group for each version with a share, and one for all others.
+type Split[T any] struct {
+	groups []*Group[T]
 	shares Table
 }
 
-// NewSplit groups the candidates. A version keeps its share even if none of its candidates is preferred.
-func NewSplit(candidates []Candidate) Split {
-	type version struct {
-		name     string
-		hasShare bool
-	}
-	members := map[version][]int{}
-	for i, c := range candidates {
-		key := version{}
-		if c.Share > 0 {
-			key = version{c.Version, true}
-		}
-		members[key] = append(members[key], i)
-	}
-	var split Split
-	var shares []int
-	for key, indexes := range members {
-		share := 100
-		if key.hasShare {
-			share = candidates[indexes[0]].Share
-		}
-		split.groups, shares = append(split.groups, newGroup(candidates, indexes)), append(shares, share)
-	}
-	split.shares = NewTable(shares)
-	return split
-}
-
-func newGroup(candidates []Candidate, indexes []int) Group {
-	var best, weights []int
-	for _, i := range indexes {
-		if candidates[i].IsPreferred {
-			best = append(best, i)
-		}
-	}
-	if best == nil {
-		best = indexes
-	}
-	for _, i := range best {
-		weights = append(weights, candidates[i].Weight)
-	}
-	return Group{best, NewTable(weights)}
-}
-
-// Group chooses a version, in proportion to the shares. There must be a candidate.
-func (s Split) Group() *Group {
+// Group chooses a version, in proportion to the shares.
+func (s *Split[T]) Group() *Group[T] {
 	if len(s.groups) == 1 {
-		return &s.groups[0]
+		return s.groups[0]
 	}
-	return &s.groups[s.shares.Index()]
+	return s.groups[s.shares.Index()]
 }
