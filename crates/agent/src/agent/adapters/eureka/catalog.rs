@@ -16,7 +16,7 @@ use imbl::ordmap::DiffItem;
 use super::{
     encoding::Encoding,
     instance_info::{InstanceStatus, Name, SECURE_VIP, VIP},
-    output::{self, Format, Item},
+    output::{self, Element, Format, Item},
     record,
 };
 use crate::{
@@ -51,7 +51,7 @@ impl Query {
 }
 
 struct Entry {
-    record: Arc<Instance>,
+    element: Element,
     status: InstanceStatus,
     vips: String,
     secure_vips: String,
@@ -61,7 +61,7 @@ impl Entry {
     fn new(record: &Arc<Instance>) -> Self {
         let mut info = record::visible(record);
         Self {
-            record: Arc::clone(record),
+            element: Element::new(Arc::clone(record)),
             status: info.status,
             vips: info.texts.remove(VIP).unwrap_or_default(),
             secure_vips: info.texts.remove(SECURE_VIP).unwrap_or_default(),
@@ -88,10 +88,10 @@ pub(super) struct Catalog {
     hasher: RandomState,
     status_counts: BTreeMap<InstanceStatus, usize>,
     written: BTreeMap<Name, Instant>,
-    removed: BTreeMap<Name, (Instant, Arc<Instance>)>,
+    removed: BTreeMap<Name, (Instant, Element)>,
     /// The responses to the queries that all clients repeat.
     cache: BTreeMap<(Query, Format, Encoding), Vec<u8>>,
-    /// True if the cached responses leave out foreign VIPs.
+    /// True if the cached responses and the elements' texts leave out foreign VIPs.
     restricts_vips: bool,
 }
 
@@ -109,7 +109,7 @@ impl Catalog {
             } else if let Some(entry) = previous {
                 self.written.remove(&name);
                 if self.removed.len() < REMOVALS_MAX {
-                    self.removed.insert(name, (now, entry.record));
+                    self.removed.insert(name, (now, entry.element.into_deleted()));
                 }
             }
             self.version = version;
@@ -170,6 +170,8 @@ impl Catalog {
         if self.restricts_vips != policy.restricts_vips() {
             self.restricts_vips = !self.restricts_vips;
             self.cache.clear();
+            self.entries.values_mut().for_each(|entry| entry.element.clear());
+            self.removed.values_mut().for_each(|(_, element)| element.clear());
         }
         let key = (query.clone(), format, encoding);
         if let Some(response) = self.cache.get(&key) {
@@ -186,9 +188,11 @@ impl Catalog {
     }
 
     fn render(&self, query: &Query, format: Format, policy: &Policy, access: &Access) -> Result<Option<String>> {
-        let may_read = |entry: &Entry| access.allows_instance(Role::Read, entry.record.key());
+        let may_read = |entry: &Entry| access.allows_instance(Role::Read, entry.element.record.key());
         let has_vip = |entry: &Entry, list: &str, vip: &str| {
-            list.split(',').any(|other| other == vip) && policy.allows_vip(vip, entry.record.key()) && may_read(entry)
+            list.split(',').any(|other| other == vip)
+                && policy.allows_vip(vip, entry.element.record.key())
+                && may_read(entry)
         };
         let response = match query {
             Query::All => self.list(format, policy, self.entries.iter())?,
@@ -209,7 +213,7 @@ impl Catalog {
                 let found = self
                     .candidates(query)
                     .find(|(name, entry)| name.id == *id && may_read(entry));
-                return Ok(found.map(|(_, entry)| output::instance(format, policy, &entry.record)));
+                return Ok(found.map(|(_, entry)| output::instance(format, policy, &entry.element.record)));
             }
         };
         Ok(Some(response))
@@ -222,7 +226,7 @@ impl Catalog {
                 .range(&start..)
                 .map(item)
                 .take_while(|it| it.app == start.app)
-                .filter(|it| access.allows_instance(Role::Read, it.record.key())),
+                .filter(|it| access.allows_instance(Role::Read, it.element.record.key())),
         );
         (!items.is_empty())
             .then(|| output::application(format, policy, &start.app, &items))
@@ -250,15 +254,14 @@ impl Catalog {
 
     fn delta(&self, format: Format, policy: &Policy) -> Result<String> {
         let written = self.written.keys().filter_map(|name| self.entries.get_key_value(name));
-        let removed = self.removed.iter().map(|(name, (_, record))| Item {
+        let removed = self.removed.iter().map(|(name, (_, element))| Item {
             app: &name.app,
-            record,
-            is_deleted: true,
+            element,
         });
         // Removals come last, because Java's client adopts an unknown application with all that the delta lists in it.
         // But eureka-js-client matches instances by their address, so it would remove a successor at the same one.
-        let addresses = BTreeSet::from_iter(written.clone().map(|(_, entry)| address(&entry.record)));
-        let (replaced, removed): (Vec<_>, Vec<_>) = removed.partition(|it| addresses.contains(&address(it.record)));
+        let addresses = BTreeSet::from_iter(written.clone().map(|(_, entry)| address(&entry.element)));
+        let (replaced, removed): (Vec<_>, Vec<_>) = removed.partition(|it| addresses.contains(&address(it.element)));
         let mut items = Vec::from_iter(replaced.into_iter().chain(written.map(item)).chain(removed));
         items.sort_by_key(|item| item.app);
         output::applications(format, policy, self.version, &hash_code(&self.status_counts), &items)
@@ -268,13 +271,13 @@ impl Catalog {
 fn item<'a>((name, entry): (&'a Name, &'a Entry)) -> Item<'a> {
     Item {
         app: &name.app,
-        record: &entry.record,
-        is_deleted: false,
+        element: &entry.element,
     }
 }
 
-fn address(record: &Instance) -> (&str, Option<u16>) {
-    (record.spec.host(), record.spec.ports.first().map(|port| port.number))
+fn address(element: &Element) -> (&str, Option<u16>) {
+    let spec = &element.record.spec;
+    (spec.host(), spec.ports.first().map(|port| port.number))
 }
 
 /// Formats the numbers of instances by status, as in `DOWN_1_UP_5_`.
@@ -332,6 +335,74 @@ mod tests {
         let mut snapshot = Snapshot::clone(&catalog.snapshot);
         snapshot.apply(&[change], snapshot.revision.next());
         catalog.advance(snapshot.into(), &Namespace::default(), now);
+    }
+
+    /// Returns the responses to all kinds of lists, in both formats.
+    fn lists(catalog: &mut Catalog, policy: &Policy) -> Vec<Vec<u8>> {
+        let queries = [
+            Query::All,
+            Query::Delta,
+            Query::Application("web".into()),
+            Query::Vip("web".into()),
+        ];
+        let mut responses = Vec::new();
+        for query in &queries {
+            for format in [Format::Json, Format::Xml] {
+                let response = catalog.answer(query, format, Encoding::Identity, policy, &Access::OF_AGENT);
+                responses.push(response.unwrap().unwrap());
+            }
+        }
+        responses
+    }
+
+    fn renderings_for_lists(catalog: &mut Catalog, policy: &Policy) -> usize {
+        output::RENDERINGS.set(0);
+        lists(catalog, policy);
+        output::RENDERINGS.get()
+    }
+
+    #[test]
+    fn lists_only_render_changed_instances() {
+        let mut catalog = Catalog::default();
+        for id in ["a", "b", "c"] {
+            change(&mut catalog, id, true, Instant::now());
+        }
+        assert_eq!(renderings_for_lists(&mut catalog, &OPEN), 6);
+        assert_eq!(renderings_for_lists(&mut catalog, &OPEN), 0);
+        for (id, exists) in [("d", true), ("a", false), ("e", true)] {
+            change(&mut catalog, id, exists, Instant::now());
+            assert_eq!(renderings_for_lists(&mut catalog, &OPEN), 2, "{id}");
+        }
+    }
+
+    #[test]
+    fn earlier_reads_do_not_change_a_list() {
+        let mut read = Catalog::default();
+        let mut unread = Catalog::default();
+        for (id, exists) in [
+            ("a", true),
+            ("b", true),
+            ("c", true),
+            ("b", false),
+            ("c", false),
+            ("b", true),
+        ] {
+            change(&mut read, id, exists, Instant::now());
+            change(&mut unread, id, exists, Instant::now());
+            lists(&mut read, &OPEN);
+        }
+        assert_eq!(lists(&mut read, &OPEN), lists(&mut unread, &OPEN));
+    }
+
+    #[test]
+    fn restricting_vips_renders_all_instances_again() {
+        let mut catalog = Catalog::default();
+        for (id, exists) in [("a", true), ("b", true), ("b", false)] {
+            change(&mut catalog, id, exists, Instant::now());
+        }
+        lists(&mut catalog, &OPEN);
+        let closed = Policy::parse(Some("read"), &[], &[]).unwrap();
+        assert_eq!(renderings_for_lists(&mut catalog, &closed), 4);
     }
 
     #[test]

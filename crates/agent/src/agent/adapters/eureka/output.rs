@@ -1,5 +1,7 @@
 //! Encodes responses. Lists are encoded one instance at a time, so that they fail as soon as they are too large.
 
+use std::{cell::OnceCell, sync::Arc};
+
 use serde_json::{Value as Json, json};
 
 use super::{
@@ -14,6 +16,12 @@ use crate::{
     },
     model::Instance,
 };
+
+#[cfg(test)]
+thread_local! {
+    /// The number of instances that this thread has rendered.
+    pub(super) static RENDERINGS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Format {
@@ -34,11 +42,59 @@ impl Format {
     }
 }
 
+/// An instance with its text for lists. Each format is rendered when a list first needs it.
+pub(super) struct Element {
+    pub(super) record: Arc<Instance>,
+    is_deleted: bool,
+    json: OnceCell<Box<str>>,
+    xml: OnceCell<Box<str>>,
+}
+
+impl Element {
+    pub(super) fn new(record: Arc<Instance>) -> Self {
+        Self {
+            record,
+            is_deleted: false,
+            json: OnceCell::new(),
+            xml: OnceCell::new(),
+        }
+    }
+
+    /// Returns the element that reports the instance's removal in a delta.
+    pub(super) fn into_deleted(self) -> Self {
+        Self {
+            is_deleted: true,
+            ..Self::new(self.record)
+        }
+    }
+
+    /// Drops the texts. Call it when the policy has changed.
+    pub(super) fn clear(&mut self) {
+        self.json.take();
+        self.xml.take();
+    }
+
+    fn text(&self, format: Format, policy: &Policy) -> &str {
+        let cell = format.choose(&self.json, &self.xml);
+        cell.get_or_init(|| self.render(format, policy).into_boxed_str())
+            .as_ref()
+    }
+
+    fn render(&self, format: Format, policy: &Policy) -> String {
+        let mut instance = describe(format, policy, &self.record);
+        if self.is_deleted {
+            instance["actionType"] = "DELETED".into();
+        }
+        let mut text = String::new();
+        write_value(&mut text, format, "instance", &instance);
+        text
+    }
+}
+
 /// An instance in a list.
 pub(super) struct Item<'a> {
     pub(super) app: &'a str,
-    pub(super) record: &'a Instance,
-    pub(super) is_deleted: bool,
+    pub(super) element: &'a Element,
 }
 
 /// Encodes a list that is sorted by application.
@@ -90,12 +146,8 @@ fn write_application(
     write_value(output, format, "name", &app.into());
     output.push_str(format.choose(r#","instance":["#, ""));
     for (index, item) in items.iter().enumerate() {
-        let mut instance = describe(format, policy, item.record);
-        if item.is_deleted {
-            instance["actionType"] = "DELETED".into();
-        }
         output.extend((index > 0).then(|| format.choose(",", "")));
-        write_value(output, format, "instance", &instance);
+        output.push_str(item.element.text(format, policy));
         if output.len() >= RESPONSE_MAX_BYTES {
             let limit = RESPONSE_MAX_BYTES >> 20;
             return Err(Error::Invalid(format!(
@@ -116,6 +168,8 @@ fn write_value(output: &mut String, format: Format, element: &str, value: &Json)
 
 /// Returns the fields of an instance. Some numbers and booleans are text, as in Eureka's responses.
 fn describe(format: Format, policy: &Policy, record: &Instance) -> Json {
+    #[cfg(test)]
+    RENDERINGS.set(RENDERINGS.get() + 1);
     let InstanceInfo {
         name,
         host_name,
