@@ -51,7 +51,7 @@ stage_compose() { scripts/compose-test --quick; }
 define_stage simulation default,behaviour idle 2 "three simulated clusters, one of them with membership changes"
 stage_simulation() { scripts/simulate --first 1 --seeds 2 && scripts/simulate --first 1 --seeds 1 --members; }
 
-define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy and shellcheck"
+define_stage lints default,behaviour idle 1 "rustfmt, clippy, ruff, mypy, shellcheck and Biome"
 stage_lints() { scripts/check --lints; }
 
 define_stage other-builds shipping idle 2 "rustdoc, the library without the server, the benchmarks and the fuzzers"

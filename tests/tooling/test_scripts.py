@@ -1,6 +1,7 @@
 """Tests the scripts that decide what is tested and linted."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 UNDEFINED_NAME = "print(REPO_ROOT)\n"
+DEBUGGER = "debugger;\n"
 UNTYPED = "def double(number):\n    return 2 * number\n"
 
 
@@ -37,7 +39,17 @@ def test_new_files_are_linted(tmp_path, name, text, finding):
     assert finding in result.stdout
 
 
-@pytest.mark.parametrize(("name", "text"), [("tests/clients/dns.py", UNDEFINED_NAME), ("tests/new.py", UNTYPED)])
+@pytest.mark.skipif(not shutil.which("micromamba") and not shutil.which("biome"), reason="Biome is missing")
+def test_new_javascript_is_linted(tmp_path):
+    result = lint(tmp_path, "src/http/ui/new.js", DEBUGGER)
+    assert result.returncode == 1
+    assert "noDebugger" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("tests/clients/dns.py", UNDEFINED_NAME), ("tests/new.py", UNTYPED), ("src/http/ui/app.js", DEBUGGER)],
+)
 def test_old_files_are_exempt_and_tests_need_no_types(tmp_path, name, text):
     result = lint(tmp_path, name, text)
     assert result.returncode == 0, result.stdout
