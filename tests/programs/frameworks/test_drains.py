@@ -72,6 +72,17 @@ def test_one_drain_covers_a_dubbo_provider_across_restarts(cluster, agent, servi
             eventually(lambda: called_hosts(consumer, application), ["10.0.0.1"] * 3 + ["10.0.0.2"] * 3)
 
 
+def test_rule_that_covers_part_of_a_dubbo_provider_fails(cluster, agent):
+    cli = Cli(cluster)
+    with connect(agent) as provider:
+        start_provider(provider, "mail", "10.0.0.3", 1)
+        for target in ["--address", "10.0.0.3:20880"], ["mail", "--address", "10.0.0.3"]:
+            assert "the same process as default/mail.Greeter/10.0.0.3" in cli.error("drain", *target, "--force")
+            cli.run("undrain", *target)
+        cli.run("drain", "--address", "10.0.0.3", "--force")
+        eventually(lambda: called_hosts(provider, "mail"), [])
+
+
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)
 def test_record_cannot_lend_its_token_the_drain_of_another_team(harness):
     with Teams(harness) as teams:

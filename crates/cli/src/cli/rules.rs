@@ -42,6 +42,9 @@ pub(super) async fn set(session: &mut Session, rule: v1::Rule, force: bool, wait
         ))
     })?;
     coverage::require_hidden(&covered.instances)?;
+    if condition(&target).is_some() {
+        coverage::require_whole_providers(&session.client, &covered.instances).await?;
+    }
     wait_for_watchers(session, &covered, wait).await
 }
 

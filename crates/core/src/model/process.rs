@@ -1,5 +1,7 @@
 //! Identifies the process behind a record, whatever the record's id (docs/design/leases.md).
 
+use std::collections::BTreeSet;
+
 use serde::Deserialize;
 
 use super::{InstanceSpec, Text, annotations::DUBBO_URL, canonical_host};
@@ -53,7 +55,18 @@ impl Process {
         canonical_host(spec.host()) == self.host.as_str()
     }
 
-    pub fn ports(&self) -> impl Iterator<Item = u16> {
+    /// Keeps the records of this process: those of its application, on any port of the application's protocols.
+    pub fn retain_own<K>(&self, records: &mut Vec<(K, Self)>) {
+        records.retain(|(_, it)| (&it.host, &it.application) == (&self.host, &self.application));
+        // Only the record of the application knows the ports of all protocols.
+        let linked = records
+            .iter()
+            .filter(|(_, it)| it.ports().any(|port| port == self.port));
+        let ports = BTreeSet::from_iter(linked.flat_map(|(_, it)| it.ports()));
+        records.retain(|(_, it)| ports.contains(&it.port));
+    }
+
+    fn ports(&self) -> impl Iterator<Item = u16> {
         self.other_ports.iter().copied().chain([self.port])
     }
 }

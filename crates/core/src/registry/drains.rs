@@ -264,11 +264,8 @@ impl State {
             .filter(|(it, ..)| it.namespace == key.namespace);
         let removed = removed.filter_map(|(key, process, _)| Some((key, process.clone()?)));
         let mut found = Vec::from_iter(records.chain(removed));
-        found.retain(|(_, it)| (&it.host, &it.application) == (&own.host, &own.application));
-        // Only the record of the application knows the ports of all protocols.
-        let linked = found.iter().filter(|(_, it)| it.ports().any(|port| port == own.port));
-        let ports = BTreeSet::from_iter(linked.flat_map(|(_, it)| it.ports()));
-        found.retain(|(other, it)| (&other.service, it.port) != (&key.service, own.port) && ports.contains(&it.port));
+        own.retain_own(&mut found);
+        found.retain(|(other, it)| (&other.service, it.port) != (&key.service, own.port));
         found.into_iter().map(|(key, _)| key.clone()).collect()
     }
 }
