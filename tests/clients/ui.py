@@ -283,7 +283,7 @@ def no_quorum(harness):
         survivor = cluster.leader()
         request(survivor, "PUT", "/v1/services/web/a?ttl=600s", RECORD).ok()
         keys = Keys(survivor)
-        keys.put("claimed", "by me", keys.grant())
+        keys.put("claimed/owner", "by me", keys.grant())
         with new_page(harness) as page:
             visit(page, survivor, "/services", "web")
             expect(page.get_by_role("alert")).to_have_count(0)
@@ -297,7 +297,7 @@ def no_quorum(harness):
             visit(page, survivor, "/services/default/web", "1 of 1 instance up")
             visit(page, survivor, "/services/default/web/a", "On time")
             visit(page, survivor, "/leases", "web/a")
-            for route in ("/keys", "/keys/claimed", "/locks", "/locks/claimed"):
+            for route in ("/keys", "/keys/claimed/owner", "/locks", "/locks/claimed/owner"):
                 visit(page, survivor, route, "by me")
             visit(page, survivor, *SCREENS["cluster"])
             expect(page.locator(".warning")).to_contain_text(re.compile(r"No quorum.* for \d+\ss"))

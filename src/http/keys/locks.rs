@@ -1,8 +1,4 @@
-//! Lists locks and elections. The registry has no concept of either, so this module infers them from the stored keys:
-//!
-//! - Each contender creates the key `NAME/LEASE`, where `LEASE` is the hex id of the key's lease. The contender with
-//!   the oldest key holds the lock.
-//! - Any other key that is attached to a lease is listed as having a single holder and no known waiters.
+//! Lists the locks and elections that [`crate::wire::locks`] recognizes, and the single keys of some other recipes.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -28,6 +24,7 @@ use crate::{
     wire::{
         Reason,
         etcd::KeyValue,
+        locks::{competes, is_held_by_session, queue_name},
         v1::{self, read_options::Consistency},
     },
 };
@@ -39,6 +36,9 @@ const LISTED_WAITERS_MAX: usize = 100;
 /// The maximum number of contenders on a page. Each contender requires up to two calls, to read its value and its
 /// lease.
 const PAGE_MAX_CONTENDERS: usize = 1_000;
+/// The prefix of the locks of Python's `etcd3` and `etcd3gw`.
+const SINGLE_LOCKS: &[u8] = b"/locks/";
+const CLAIM: &[u8] = b"/owner";
 
 pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     let prefix = key_param(&call, params::KEY_PREFIX)?;
@@ -55,14 +55,17 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
         // Skip locks whose names sort before `start`. The scan begins at `start`, so it may have missed some keys of
         // those locks, including the holder's key.
         let is_contender =
-            |kv: &KeyValue| kv.lease != 0 && !call.mounts.is_mounted_key(&kv.key) && lock_name(kv) >= start.as_slice();
+            |kv: &KeyValue| is_lock(kv) && !call.mounts.is_mounted_key(&kv.key) && lock_name(kv) >= start.as_slice();
         chunk.into_iter().filter(is_contender).for_each(|kv| page.add(kv));
     }
     let (mut locks, mut previews, mut leases) = (Vec::new(), Previews::new(&reader), BTreeMap::new());
     for (name, queue) in &page.queues {
         let keys = previews.read(&queue.oldest).await?;
         let blocker = match queue.oldest.first().filter(|first| first.key != *name) {
-            Some(first) => reader.key_older_than(name, first.create_revision).await?,
+            Some(first) => reader
+                .key_older_than(name, first.create_revision)
+                .await?
+                .filter(|key| competes(key)),
             None => None,
         };
         locks.push(Lock {
@@ -81,22 +84,25 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     respond(&call, list).await
 }
 
-/// Returns `NAME/` for a key of the form `NAME/LEASE`. Returns any other key unchanged.
+/// Returns the name of the key's queue, or else the key.
 fn lock_name(kv: &KeyValue) -> &[u8] {
-    let name = kv.key.strip_suffix(format!("{:x}", kv.lease).as_bytes());
-    name.filter(|name| name.ends_with(b"/")).unwrap_or(&kv.key)
+    queue_name(kv).unwrap_or(&kv.key)
+}
+
+/// A lease alone makes no lock.
+fn is_lock(kv: &KeyValue) -> bool {
+    let is_single = kv.lease != 0 && (kv.key.starts_with(SINGLE_LOCKS) || kv.key.ends_with(CLAIM));
+    is_single || is_held_by_session(kv) || queue_name(kv).is_some()
 }
 
 fn kind(name: &[u8], keys: &[StoredKey]) -> Kind {
     let has_value = |key: &StoredKey| key.value.as_ref().is_some_and(|value| value.size > 0);
     if name.ends_with(b"/") && keys.iter().any(has_value) {
         Kind::LockOrElection
-    } else if name.ends_with(b"/") || name.starts_with(b"/locks/") {
-        Kind::Lock
-    } else if name.ends_with(b"/owner") {
+    } else if name.ends_with(CLAIM) && !name.starts_with(SINGLE_LOCKS) {
         Kind::Claim
     } else {
-        Kind::LeasedKey
+        Kind::Lock
     }
 }
 

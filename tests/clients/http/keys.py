@@ -145,7 +145,6 @@ def locks_have_holders_and_waiters(harness):
     expected = [
         ("k/e/", "LOCK_OR_ELECTION", queue),
         ("k/e/0/", "LOCK", [nested]),
-        ("k/plain", "LEASED_KEY", single["k/plain"]),
         ("k/q/7/owner", "CLAIM", single["k/q/7/owner"]),
     ]
 

@@ -13,7 +13,7 @@
 //! | [`codec`], `element_count` | the server's gRPC codecs, and their limit on nested messages |
 //! | [`page_token`] | opaque page tokens |
 //! | [`command`], [`reply`], `rejection` | validation and encoding of writes; encoding of their outcomes |
-//! | [`txn`] | validation of transactions; stored keys |
+//! | [`txn`], [`locks`] | validation of transactions; stored keys, and the locks among them |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`], [`access`] | replicated settings; tokens |
 //! | [`json`], [`json_input`] | messages as JSON, and from JSON |
@@ -36,6 +36,7 @@ pub mod instance;
 pub mod json;
 pub mod json_input;
 pub mod lease;
+pub mod locks;
 pub mod log;
 pub mod member;
 pub mod output_fields;
