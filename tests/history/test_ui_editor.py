@@ -9,7 +9,7 @@ from clients.ui_browser import rows, visit
 from programs.consul_support import start_agent
 from prove.logs import REJECTED_CALL_LOGS
 
-from .ui_support import Team, button, confirm, edit, expect_diff, require_usable, value_box
+from .ui_support import EDITS, Team, button, confirm, edit, expect_diff, require_usable, value_box
 
 pytestmark = [pytest.mark.full, pytest.mark.expected_logs(REJECTED_CALL_LOGS)]
 
@@ -80,14 +80,7 @@ def test_rollback_skips_versions_with_the_current_value(team, page):
 
 
 def test_edits_keep_the_other_bytes(team, page):
-    cases = [
-        (b"a\r\nb\r\n", "a\nnew\nb\nend\n", b"a\r\nnew\r\nb\r\nend\r\n"),
-        (b"a\r\nb\nc\rd\r\ne", "a\nB\nc\ne\nf", b"a\r\nB\nc\re\rf"),
-        (b"\xef\xbb\xbfa\r\n\xe2\x80\xae", "ä\n\u202e", "\ufeffä\r\n\u202e".encode()),
-        (b"\0\xff\r\n", "00 FE 0x0d,0a", b"\0\xfe\r\n"),
-        (b"\n", "", b""),
-    ]
-    for number, (before, typed, after) in enumerate(cases):
+    for number, (before, typed, after) in enumerate(EDITS):
         key = f"config/bytes-{number}"
         team.put(key, before)
         open_key(team, page, key)

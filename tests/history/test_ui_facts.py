@@ -9,7 +9,7 @@ from clients.support import request
 from clients.ui_browser import new_page, rows, visit
 from history.cli_support import Cli
 from prove.checks import poll
-from prove.logs import REJECTED_CALL_LOGS
+from prove.logs import NO_QUORUM_LOGS, REJECTED_CALL_LOGS
 
 from .api_support import TIMEOUT_S
 from .ui_support import Team, button, confirm, edit
@@ -143,6 +143,31 @@ def test_expiring_tokens_are_only_named_to_admins(
             "tokens that are still needed expire soon; an admin sees the details"
         }
         expect(page.locator(".alarms li")).to_contain_text(["first", "second"])
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | NO_QUORUM_LOGS | {"kind=TOKEN_EXPIRING": "the token lasts for seconds"})
+def test_token_that_expires_without_a_quorum_takes_its_data_along(module_harness):
+    team = Team(module_harness, size=3, name="cut-off")
+    team.put("config/secret", "hunter2")
+    with team.page("reader", "/keys/config/secret") as page:
+        page.get_by_role("button", name="Sign out").click()
+        sign_in(page, team.cluster.create_token("brief", "--read-keys", "*", "--valid-for", "15s"))
+        expect(page.locator("main")).to_contain_text("hunter2")
+        for name in ("n2", "n3"):
+            team.cluster[name].kill()
+        expect(page.locator("main")).to_contain_text("Your token has expired", timeout=45_000)
+        expect(page.locator("body")).not_to_contain_text(re.compile("hunter2|failed"))
+        sign_in(page, team.tokens["reader"])
+        expect(page.get_by_role("alert")).to_have_text("No quorum.")
+        expect(page.get_by_role("link", name="Try n2")).to_have_count(0)
+
+
+def test_key_blocks_a_lock_that_nobody_has_asked_for(team):
+    team.put("migrate/version", "3")
+    with team.page("reader", "/locks/migrate") as page:
+        expect(page.locator("main")).to_contain_text("until the key migrate/version is deleted")
+        team.delete("migrate/version")
+        expect(page.locator(".heading .status")).to_have_text("Free")
 
 
 def test_names_of_pods_are_whole(team, tmp_path):

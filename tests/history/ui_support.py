@@ -13,6 +13,15 @@ GRANTS = {
     "deployer": ("--write", "*", "--write-keys", "*"),
     "reader": ("--read", "*", "--read-keys", "*"),
 }
+# A value, the text that replaces it in the editor, and the value after the edit.
+EDITS = [
+    (b"a\r\nb\r\n", "a\nnew\nb\nend\n", b"a\r\nnew\r\nb\r\nend\r\n"),
+    (b"a\r\nb\nc\rd\r\ne", "a\nB\nc\ne\nf", b"a\r\nB\nc\re\rf"),
+    (b"\xef\xbb\xbfa\r\n\xe2\x80\xae", "ä\n\u202e", "\ufeffä\r\n\u202e".encode()),
+    ("\ufeff\ufeffa".encode(), "\ufeffb", "\ufeff\ufeffb".encode()),
+    (b"\0\xff\r\n", "00 FE 0x0d,0a", b"\0\xfe\r\n"),
+    (b"\n", "", b""),
+]
 
 
 def encode(data):

@@ -15,6 +15,7 @@ DIRECTORIES = {
     "consul": "consul/bin",
     "coredns": "coredns/bin",
     "etcd": "etcd-server/usr/bin",
+    "geckodriver": "geckodriver/bin",
     "helm": "kubernetes-helm/bin",
     "kube-apiserver": "kubernetes-server/bin",
     "kube-controller-manager": "kubernetes-server/bin",

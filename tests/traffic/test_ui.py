@@ -47,3 +47,22 @@ def test_writer_splits_a_service_and_drains_a_host(harness):
     with team.page("reader", "/services/default/shop") as page:
         expect(page.get_by_text("Host 10.0.0.1")).to_be_visible()
         expect(button(page, "End drain")).to_have_count(0)
+
+
+def test_split_does_not_replace_one_that_the_page_did_not_show(harness):
+    team = Team(harness)
+    for number in (1, 2):
+        team.register(f"shop/{number}", f"10.0.0.{number}", version=f"v{number}")
+    with team.page("alice", "/services/default/shop") as page:
+        for version in ("v1", "v2"):
+            page.get_by_label(f"Share of {version}").fill("50")
+        team.cluster.cli("split", "shop", "v1=100")
+        button(page, "Set split").click()
+        expect(page.get_by_role("alert")).to_contain_text("somebody else has changed the rule")
+        expect(page.get_by_label("Share of v1")).to_have_value("100")
+        page.route("**/ListRules", lambda route: route.abort())
+        team.cluster.cli("split", "shop", "v2=100")
+        with page.expect_response("**/ClearRule") as cleared:
+            button(page, "End split").click()
+        assert cleared.value.status == 400
+    assert team.call("GET", "/v1/services/shop/2")["instance"]["share"] == 100

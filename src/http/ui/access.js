@@ -27,7 +27,7 @@ export function followCaller(sources, onSignIn) {
 
 export function needsToken(cluster) {
   const isIgnored = Boolean(sessionStorage.getItem(TOKEN_KEY)) && caller.data?.token === "";
-  return isIgnored || cluster.error?.reason === "TOKEN_INVALID";
+  return isIgnored || cluster.error?.reason === "TOKEN_INVALID" || cluster.isTokenUnconfirmed;
 }
 
 /** Returns true if the user has signed in with a token that may write a service. */
@@ -66,12 +66,16 @@ export function account() {
 /** Returns what to show in place of a screen whose data the node has refused, or null. */
 export function refusalView(cluster, screen) {
   const { refusal } = screen.sources;
+  if (cluster.isTokenUnconfirmed) {
+    return signInView("Your token has expired, or this node doesn't know it",
+      "Without a quorum, the node can't check whether the cluster has renewed it.");
+  }
   if (needsToken(cluster) || refusal?.reason === "TOKEN_INVALID") {
     return sessionStorage.getItem(TOKEN_KEY)
       ? signInView("Your token is no longer valid", "It has expired, was revoked, or belongs to another cluster.")
       : signInView("This cluster requires a token", "Ask an administrator for one.");
   }
-  if (!refusal || screen.isForEveryToken) return null;
+  if (!refusal || screen.isForEveryToken || screen.hasFilter?.()) return null;
   return /^\/?(services)?$/.test(screen.path) && !screen.datacenter ? startView() : notAllowedView();
 }
 

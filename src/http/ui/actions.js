@@ -29,7 +29,9 @@ export function instanceActions(sources, key, rules) {
       setState({ failure, seen: !isOutdated && seen });
     }
   };
-  const button = (selector, text, onclick) => h(selector, { onclick, disabled: state.isBusy && "" }, text);
+  // A button with `disabled` would lose the focus.
+  const button = (selector, text, action) =>
+    h(selector, { onclick: () => void (state.isBusy || action()), "aria-disabled": state.isBusy && "true" }, text);
 
   return (instance) => {
     // A question is about one process, and a failure about one record.

@@ -12,6 +12,7 @@ const PAGE_SIZE = 200;
 const RETRY_DELAY_MS = 1000;
 /** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
 const STREAM_TIMEOUT_MS = 7000;
+const CATCH_UP_MS = 300;
 /** A node pins its state for each list that has more pages, and can pin only a few. Poll such lists rarely. */
 const PARTIAL_LIST_INTERVAL_MS = 10_000;
 const WRITE_TIMEOUT_MS = 10_000;
@@ -124,12 +125,19 @@ export class Sources {
   /**
    * Returns a source whose data is a map that follows a stream of events. `apply(map, event)` applies one event.
    * The events of a step are applied together, as watch.proto requires.
+   *
+   * All windows share six connections to a host. So only the first source of the focused window keeps its stream, and
+   * the others catch up at intervals.
    */
   watch(path, params, apply) {
+    const isFirst = this.#sources.length === 0;
+    const mayStay = () => isFirst && document.hasFocus();
     let position = null;
     return this.#add(() => sleep(RETRY_DELAY_MS), async (publish, map, signal) => {
+      const query = { ...params, "max-age": "0s", ...(!mayStay() && { "progress-interval": `${CATCH_UP_MS}ms` }) };
+      const end = performance.now() + CATCH_UP_MS;
       let step = [];
-      for await (const { id, data } of stream(path, { ...params, "max-age": "0s" }, position, signal)) {
+      for await (const { id, data } of stream(path, query, position, signal)) {
         if (data.kind !== "PROGRESS") step.push(data);
         if (data.more) continue;
         if (step[0]?.kind === "SNAPSHOT") map = new Map();
@@ -137,6 +145,7 @@ export class Sources {
         publish(map, step.length > 0);
         step = [];
         position = id ?? position;
+        if (!mayStay() && performance.now() > end) return;
       }
     });
   }
@@ -216,7 +225,7 @@ function sleep(durationMs) {
   return new Promise((resolve) => setTimeout(resolve, durationMs));
 }
 
-// Browsers open only six connections to a host, so a hidden tab must close its streams.
+// A hidden tab makes no requests.
 let tabHidden = new AbortController();
 
 document.addEventListener("visibilitychange", () => {

@@ -9,7 +9,7 @@ import { Sources } from "./api.js";
 import { account, followCaller, needsToken, openSignIn, refusalView } from "./access.js";
 import { openChanges } from "./changes.js";
 import { followCluster, nodeList, openCluster, warning } from "./cluster.js";
-import { followDatacenters, inDatacenter } from "./datacenters.js";
+import { followDatacenters, inDatacenter, mirrorState } from "./datacenters.js";
 import { currentRoute, escapeBidiControls, h, param, renderer, setParam } from "./dom.js";
 import { number } from "./format.js";
 import { openInstance, openRemoteInstance } from "./instance.js";
@@ -90,6 +90,7 @@ function navigate() {
   if (isFirstScreen) return;
   document.querySelector("main").focus();
   scrollTo(0, 0);
+  screen.scrollTop = history.state?.scrollTop;
 }
 
 function withDecodedName(open) {
@@ -125,13 +126,19 @@ function scheduleDraw() {
 
 function draw() {
   const cluster = clusterState();
-  const isOutdated = Boolean(cluster.error || screen.sources.failed);
+  const failed = mirrorState() !== "EXPIRED" && screen.sources.failed;
+  const isOutdated = Boolean(cluster.error || failed) || mirrorState() !== "CURRENT";
   render(
-    h("header", topBar(cluster), warning(cluster, screen.sources.failed),
+    h("header", topBar(cluster), warning(cluster, failed),
       alarmNotice(cluster, screen.path === "/cluster")),
     h("main", { key: screen.path, tabindex: -1, "data-outdated": isOutdated && "" },
       failedSaves(), refusalView(cluster, screen) ?? screen.view(cluster)),
     footer(cluster));
+  // The browser would restore the position before the list has loaded.
+  if (screen.scrollTop && document.documentElement.scrollHeight - innerHeight >= screen.scrollTop) {
+    scrollTo(0, screen.scrollTop);
+    screen.scrollTop = 0;
+  }
 }
 
 function topBar(cluster) {
@@ -211,6 +218,7 @@ function goBack() {
 }
 
 addEventListener("hashchange", navigate);
+addEventListener("click", ({ target }) => target.closest("a") && history.replaceState({ scrollTop: Math.floor(scrollY) }, ""));
 addEventListener("keydown", handleKey);
 start();
 applyTheme();

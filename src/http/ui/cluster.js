@@ -28,6 +28,8 @@ export function followCluster(sources) {
     return {
       node: node.data,
       error: node.error,
+      // A node only needs a quorum for its status if it would otherwise refuse the token.
+      isTokenUnconfirmed: ["NO_LEADER", "NO_QUORUM"].includes(node.error?.reason),
       updatedAt: node.updatedAt,
       hasQuorum: Boolean(witness),
       leader: witness?.leader ?? "",
@@ -73,7 +75,7 @@ export function nodeList(cluster) {
 
 /** Returns a warning if the page may be out of date. `failed` is a source of the screen whose update has failed. */
 export function warning(cluster, failed) {
-  const problem = !isRefusal(cluster.error) && problemOf(cluster, failed);
+  const problem = !isRefusal(cluster.error) && !cluster.isTokenUnconfirmed && problemOf(cluster, failed);
   return problem && h("section.warning", { "data-tone": problem.tone, "aria-label": "Warning" },
     icon("alert"),
     // Only the title is announced, because the text changes every second.
@@ -90,7 +92,8 @@ function problemOf({ node, error, updatedAt, hasQuorum }, failed) {
   if (node && !hasQuorum) {
     const period = node.sinceQuorum ? `for ${duration(seconds(node.sinceQuorum))}` : "since it started";
     const text = `${name} hasn't heard from a majority of the cluster ${period}. ` +
-      "You are seeing its last known state, and writes through it fail. The other nodes may still have a quorum.";
+      "You are seeing its last known state, and writes through it fail. If the other nodes are only cut off, they may " +
+      "still have a quorum. Cluster has their addresses.";
     return { tone: "down", title: "No quorum.", text, tryOthers: true };
   }
   if (failed) {
@@ -110,7 +113,7 @@ function lastUpdate(updatedAt) {
 }
 
 function otherNodes({ node, members }) {
-  const others = members.map(({ member }) => member)
+  const others = members.filter(({ status }) => status).map(({ member }) => member)
     .filter((member) => member.clientAddress && member.name !== node?.header.node);
   return h("div.actions", others.map((member) => h("a.button", { href: hrefOn(member) }, `Try ${member.name}`)));
 }

@@ -26,11 +26,18 @@ export function inDatacenter(openLocal, openRemote) {
       if (!datacenters.data) return [heading({ title: name }), loading()];
       const remote = datacenters.data.remotes.find((it) => it.name === name);
       if (!remote) return unknownRemote(name);
+      if (mirrorState() === "EXPIRED") return [mirrorNote(remote), expiredMirror(name)];
       screen ??= openRemote(sources, remote, ...names);
       return [mirrorNote(remote), screen.view()];
     };
     return { title: `${names.at(-1) ?? "Services"} in ${name}`, view };
   };
+}
+
+/** Returns the state of the mirror that the route names. The local datacenter is always current. */
+export function mirrorState() {
+  if (!param("dc")) return "CURRENT";
+  return datacenters.error ? "UNKNOWN" : datacenters.data?.remotes.find((it) => it.name === param("dc"))?.state;
 }
 
 /** Returns the parameters that select a mirror's instances, because a selector must not exceed the import. */
@@ -57,13 +64,20 @@ export function datacenterPicker() {
     icon("chevron"));
 }
 
-function mirrorNote({ name, state, age, importedServices }) {
-  const word = datacenters.error ? "UNKNOWN" : String(state);
+function mirrorNote({ name, age, importedServices }) {
+  const word = String(mirrorState());
   return h("p.mirror.muted",
     status(MIRROR_TONES[word] ?? "unknown", capitalize(word)),
     ` · A read-only mirror of ${importedServices === "*" ? name : `${importedServices} in ${name}`}`,
     !datacenters.error && age && `, about ${duration(Math.ceil(seconds(age)))} old`,
     ". It has no history, and no lost services.");
+}
+
+function expiredMirror(name) {
+  return [
+    heading({ title: name, actions: h("div.actions", datacenterPicker()) }),
+    h("div.card", emptyState("alert", "The mirror has expired", "The node no longer answers from it.")),
+  ];
 }
 
 function unknownRemote(name) {

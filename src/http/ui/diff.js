@@ -1,6 +1,6 @@
 // Compares two lists of lines.
 
-/** The maximum edit distance, because the search is quadratic in it. Beyond this, all lines count as changed. */
+/** The maximum edit distance, because the search is quadratic in it. Beyond this, lines are compared in pairs. */
 const MAX_EDITS = 1000;
 const CONTEXT_LINES = 3;
 
@@ -13,8 +13,7 @@ export function diffLines(before, after) {
   const [head, tail] = commonEnds(before, after);
   const [removed, added] = [before, after].map((lines) => lines.slice(head, lines.length - tail));
   const repeat = (kind, count) => Array(count).fill(kind);
-  const middle = shortestEdit(removed, added) ??
-    repeat("removed", removed.length).concat(repeat("added", added.length));
+  const middle = shortestEdit(removed, added) ?? pairwiseEdit(removed, added);
   let [old, current] = [0, 0];
   const lines = repeat("same", head).concat(middle, repeat("same", tail)).map((kind) => ({
     kind,
@@ -66,6 +65,11 @@ function shortestEdit(a, b) {
     }
   }
   return null;
+}
+
+function pairwiseEdit(a, b) {
+  return (a.length > b.length ? a : b).flatMap((_, index) => a[index] === b[index] ? "same"
+    : [index < a.length && "removed", index < b.length && "added"].filter(Boolean));
 }
 
 function kindsOf(path) {

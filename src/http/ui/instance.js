@@ -61,7 +61,7 @@ function view(key, details, lease, { history, rules }, actions) {
       h("div.stack",
         instance ? [recordCard(instance), metadataCard(instance)] : goneCard(key, removal(changes.events, history?.rows))),
       h("div.stack",
-        instance && rules.drainsCard([instance]), instance && leaseCard(instance, lease),
+        rules.drainsCard(instance ? [instance] : []), instance && leaseCard(instance, lease),
         historyCard(key, history, changes.events))),
   ];
 }
@@ -138,7 +138,7 @@ function removal([change], rows = []) {
   const row = rows.find(({ kind }) => ["DEREGISTERED", "FAILED", "EXPIRED", "LOST"].includes(kind));
   if (row && Number(row.lastRevision) >= Number(change?.revision ?? 0)) {
     const ofInstance = rows.findLast(({ lastRevision }) => lastRevision === row.lastRevision);
-    return [`${describeRow(ofInstance)} `, time(row.lastTime), "."];
+    return [`${describeRow(ofInstance)}, `, time(row.lastTime), "."];
   }
   return change && !change.after
     ? [`${describeChange(change)} `, change.time && time(change.time), "."]

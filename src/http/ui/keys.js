@@ -5,8 +5,8 @@ import { get, getPage } from "./api.js";
 import { currentRoute, h, param } from "./dom.js";
 import { compareText, count, number } from "./format.js";
 import {
-  command, emptyState, filter, heading, icon, keyHref, keysHref, loadingRows, noSuchPrefix, pager, rowLink, searchBox,
-  table,
+  command, emptyState, filter, heading, icon, keyHref, keysHref, loadingRows, noSuchPrefix, pager, refusedPrefix,
+  rowLink, searchBox, table,
 } from "./parts.js";
 import { preview } from "./value.js";
 
@@ -22,7 +22,7 @@ const COLUMNS = [
 
 export function openKeys(sources) {
   const list = sources.pollRoute(INTERVAL_MS, loadKeys);
-  return { title: "Keys", view: () => view(list.data) };
+  return { title: "Keys", hasFilter: () => list.data, view: () => view(list.data, sources.refusal) };
 }
 
 async function loadKeys(previous) {
@@ -47,18 +47,18 @@ export function keyTrail(key) {
   return [["Keys", "#/keys"], ...folders.map(link)];
 }
 
-function view(list) {
+function view(list, refusal) {
   const prefix = param("q");
   const title = { title: "Keys", actions: mayWriteKey() ? newKeyButton(prefix) : signInHint() };
   if (list?.total === 0 && !list.prefix && !prefix) return [heading(title), h("div.card", noKeys())];
   return [
-    heading({ ...title, summary: summary(list) }),
-    h("div.card.list", { "aria-busy": list?.prefix !== prefix && "true" },
+    heading({ ...title, summary: !refusal && summary(list) }),
+    h("div.card.list", { "aria-busy": !refusal && list?.prefix !== prefix && "true" },
       h("div.toolbar", searchBox("Filter by prefix"), filter("view", "View", [
         { value: "", label: "Folders" },
         { value: "flat", label: "All keys" },
       ])),
-      list ? keyTable(list) : loadingRows()),
+      refusal ? refusedPrefix() : list ? keyTable(list) : loadingRows()),
   ];
 }
 

@@ -5,12 +5,12 @@ import { h, param } from "./dom.js";
 import { count, duration, exactDuration, number, seconds } from "./format.js";
 import {
   command, emptyState, figures, heading, isLate, keyHref, leaseHref, leaseMeter, loading, loadingRows, lockHref,
-  noSuchPrefix, notice, pager, rowLink, searchBox, status, table,
+  noSuchPrefix, notice, pager, refusedPrefix, rowLink, searchBox, status, table,
 } from "./parts.js";
 
 const INTERVAL_MS = 1000;
 const SUMMARY = "A client holds a lock or leads an election until it deletes its key or its lease ends.";
-const KINDS = { LOCK: "Lock", LOCK_OR_ELECTION: "Lock or election", CLAIM: "Queue claim", LEASED_KEY: "Leased key" };
+const KINDS = { LOCK: "Lock", LOCK_OR_ELECTION: "Lock or election", CLAIM: "Queue claim" };
 
 const COLUMNS = [
   { label: "Name", cell: ({ name }) => rowLink(lockHref(name), titleOf(name)) },
@@ -34,15 +34,23 @@ export function openLocks(sources) {
     const prefix = param("q");
     return { prefix, ...await getPage("/v1/locks", { prefix }, param("page")) };
   });
-  return { title: "Locks", view: () => listView(list.data) };
+  return { title: "Locks", hasFilter: () => list.data, view: () => listView(list.data, sources.refusal) };
 }
 
 export function openLock(sources, name) {
-  const lock = sources.pollRoute(INTERVAL_MS, async () => {
-    const { locks } = await getSlowly("/v1/locks", { prefix: name, "page-size": 1, stale: true });
-    return locks.find((lock) => lock.name === name) ?? null;
-  });
+  const lock = sources.pollRoute(INTERVAL_MS, () => loadLock(name));
   return { title: titleOf(name), view: () => lockView(name, lock.data) };
+}
+
+/** Without clients, the result only has the key that would block the first one, if there is such a key. */
+async function loadLock(name) {
+  const first = (path, prefix) => getSlowly(path, { prefix, "page-size": 1, stale: true });
+  const queue = hasQueue(name) ? name : `${name}/`;
+  for (const prefix of new Set([name, queue])) {
+    const [lock] = (await first("/v1/locks", prefix)).locks;
+    if (lock?.name === prefix) return lock;
+  }
+  return { blockedBy: (await first("/v1/keys", queue)).keys[0]?.key };
 }
 
 /** A name that ends with a slash stands for the keys NAME/LEASE. Only these have waiters that the node can see. */
@@ -73,13 +81,14 @@ function waitersCell({ name, waiters }) {
   return h("span.count", { "data-tone": waiters > 0 && "up" }, number(waiters));
 }
 
-function listView(list) {
+function listView(list, refusal) {
   const title = heading({ title: "Locks and elections", summary: SUMMARY });
   const isFiltered = list?.prefix || param("q") || param("page");
   if (list?.locks.length === 0 && !isFiltered) return [title, h("div.card", noLocks())];
   return [
     title,
-    h("div.card.list", h("div.toolbar", searchBox("Filter by prefix")), list ? lockTable(list) : loadingRows()),
+    h("div.card.list", h("div.toolbar", searchBox("Filter by prefix")),
+      refusal ? refusedPrefix() : list ? lockTable(list) : loadingRows()),
   ];
 }
 
@@ -99,9 +108,11 @@ function noLocks() {
 function lockView(name, lock) {
   const title = { trail: [["Locks", "#/locks"]], title: titleOf(name) };
   if (lock === undefined) return [heading(title), loading()];
-  if (lock === null) {
-    const free = emptyState("lock", "Nobody holds this lock", "The next client that asks for it will get it.");
-    return [heading({ ...title, badge: status("unknown", "Free") }), h("div.card", free)];
+  if (!lock.contenders) {
+    const text = lock.blockedBy ? `roster lock and etcd's clients would wait until the key ${lock.blockedBy} is deleted.`
+      : "Nobody waits for it either.";
+    const badge = lock.blockedBy ? status("down", "Blocked") : status("unknown", "Free");
+    return [heading({ ...title, badge }), h("div.card", emptyState("lock", "Nobody holds this lock", text))];
   }
   const { kind, contenders, waiters, blockedBy } = lock;
   const holders = blockedBy ? 0 : 1;

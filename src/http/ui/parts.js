@@ -223,11 +223,16 @@ export function notice(text) {
   return h("p.notice", text);
 }
 
+/** The token of the page before each page that the user could reach. */
+const previousPages = new Map();
+
 /** Returns the links of a list that the node pages. `next` is the token of the next page, if there is one. */
 export function pager(next) {
   const { path, params } = currentRoute();
-  const isFirst = !params.get("page");
-  if (isFirst && !next) return null;
+  const [page, previous] = [param("page"), previousPages.get(param("page"))];
+  if (!page && !next) return null;
+  // The previous page stays on the screen until this one has loaded.
+  if (!previousPages.has(next)) previousPages.set(next, page);
   const link = (text, token) => {
     if (token) params.set("page", token);
     else params.delete("page");
@@ -235,7 +240,7 @@ export function pager(next) {
   };
   return h("p.notice.pager",
     h("span", next ? "There are more pages. Enter a prefix to narrow the list." : "This is the last page."),
-    !isFirst && link("First page", ""), next && link("Next page", next));
+    page && link("First page", ""), page && previous && link("Previous page", previous), next && link("Next page", next));
 }
 
 // States without data
@@ -265,6 +270,10 @@ export function noMatches(noun) {
 export function noSuchPrefix(noun) {
   return emptyState("search", `No matching ${noun}`, "The filter is a prefix, and is case-sensitive.",
     h("button.button", { onclick: () => setParam("q", "") }, "Clear the filter"));
+}
+
+export function refusedPrefix() {
+  return emptyState("lock", "Your token may not read this prefix", "Enter a longer one.");
 }
 
 /** Returns a command with a button that copies it. */

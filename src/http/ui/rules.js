@@ -4,18 +4,20 @@ import { mayWrite } from "./access.js";
 import { banner, describeFailure } from "./actions.js";
 import { post } from "./api.js";
 import { h } from "./dom.js";
-import { byAuthor, capitalize, compareText, isServing } from "./format.js";
+import { byAuthor, capitalize, compareText, duration, isServing, seconds } from "./format.js";
 import { card, time } from "./parts.js";
 
 const INTERVAL_MS = 2000;
 const NEEDS_FORCE = "force: is needed, because ";
 
 /** Follows the rules that can cover a service. Returns the views of its cards, and of a refusal or a failure. */
-export function followRules(sources, { namespace, service }) {
+export function followRules(sources, { namespace, service, id }) {
   const key = { namespace, service };
-  const source = sources.poll(INTERVAL_MS, () => loadRules(key));
+  const source = sources.poll(INTERVAL_MS, () => listAll("ListRules", "rules", key));
+  const ownDrains = sources.poll(INTERVAL_MS, () => listAll("ListDrains", "drains", key));
   let state = {};
-  let typed = new Map();
+  /** The shares that the user has entered, and the revision of the split that they began with. */
+  let [typed, typedAt] = [new Map(), null];
   const setState = (next) => {
     state = next;
     sources.redraw();
@@ -24,16 +26,17 @@ export function followRules(sources, { namespace, service }) {
     setState({});
     try {
       await post(`/roster.v1.Registry/${method}`, request);
-      typed = new Map();
-      source.refresh();
+      [typed, typedAt] = [new Map(), null];
     } catch (error) {
+      if (error.message.includes("expected_revision")) [typed, typedAt] = [new Map(), null];
       const objection = error.message.split(NEEDS_FORCE)[1];
       const confirm = () => write(action, method, { ...request, force: true });
       setState(objection ? { question: [`Really ${action}?`, `${capitalize(objection)}.`], confirm }
         : { failure: describeFailure(action, error) });
     }
+    for (const it of [source, ownDrains]) it.refresh();
   };
-  const clear = (target) => write("end the rule", "ClearRule", { target });
+  const clear = ({ target, revision }) => write("end the rule", "ClearRule", { target, expectedRevision: revision });
   const message = () => state.failure ? banner(...state.failure) : state.question && banner(...state.question,
     h("div.actions", h("button.button", { onclick: () => setState({}) }, "Cancel"),
       h("button.button.danger", { onclick: state.confirm }, "Confirm")));
@@ -43,11 +46,12 @@ export function followRules(sources, { namespace, service }) {
     const shares = new Map(Object.entries(split?.shares ?? {}));
     const versions = [...new Set([...instances.map((it) => it.version), ...shares.keys()])].sort(compareText);
     const shareOf = (version) => typed.get(version) ?? String(shares.get(version) ?? "");
-    const target = { ...key, split: true };
+    const [target, revision] = [{ ...key, split: true }, split?.revision ?? "0"];
     const onsubmit = (event) => {
       event.preventDefault();
       const entries = versions.filter(shareOf).map((version) => [version, Number(shareOf(version))]);
-      write("set the split", "SetRule", { rule: { target, shares: Object.fromEntries(entries) } });
+      write("set the split", "SetRule",
+        { rule: { target, shares: Object.fromEntries(entries) }, expectedRevision: typedAt ?? revision });
     };
     const row = (version) => h("label.inline-form.share", { key: version },
       h("strong", version || "No version"),
@@ -55,28 +59,36 @@ export function followRules(sources, { namespace, service }) {
       h("input", {
         type: "number", min: 0, max: 100, value: shareOf(version), disabled: !mayWrite(key) && "",
         "aria-label": `Share of ${version || "no version"}`,
-        oninput: (event) => typed.set(version, event.target.value),
+        oninput: (event) => {
+          typed.set(version, event.target.value);
+          typedAt ??= revision;
+        },
       }), "%");
     return (split || (versions.length > 1 && mayWrite(key))) && card("Split", h("form", { onsubmit },
       versions.map(row),
       h("p.footnote", split ? origin(split) : "There is no split, so calls follow the weights.",
         split?.ignored && h("strong", " It is ignored: no version with a share has a serving instance.")),
       mayWrite(key) && h("div.actions", h("button.button", "Set split"),
-        split && h("button.button", { type: "button", onclick: () => clear(target) }, "End split"))));
+        split && h("button.button", { type: "button", onclick: () => clear(split) }, "End split"))));
   };
 
   const drainsCard = (instances) => {
     const rules = source.data?.filter(({ target }) => instances.some((it) => drains(target, it))) ?? [];
-    return rules.length > 0 && card("Drained by rules", h("ol.timeline.changes", rules.map((rule) =>
-      h("li", { "data-tone": "draining" },
-        h("div.tags", h("span", describeTarget(rule.target), rule.reason && `: ${rule.reason}`),
-          mayChange(rule.target) && h("button.button", { onclick: () => clear(rule.target) }, "End drain")),
-        h("p.footnote", origin(rule))))));
+    const removed = ownDrains.data?.filter((it) => it.remaining && (!id || it.key.id === id)) ?? [];
+    const item = (text, button, note) => h("li", { "data-tone": "draining" },
+      h("div.tags", h("span", text), button), h("p.footnote", note));
+    const button = (text, onclick) => h("button.button", { onclick }, text);
+    return rules.length + removed.length > 0 && card("Drains", h("ol.timeline.changes",
+      rules.map((rule) => item([describeTarget(rule.target), rule.reason && `: ${rule.reason}`],
+        mayChange(rule.target) && button("End drain", () => clear(rule)), origin(rule))),
+      removed.map((drain) => item(drain.key.id,
+        mayWrite(key) && button("Undrain", () => write("undrain the instance", "Undrain", { key: drain.key })),
+        `It is drained if it registers within ${duration(seconds(drain.remaining))}.`))));
   };
 
   const drainHostButton = ({ address }) => {
     const target = { allNamespaces: true, address };
-    const confirm = () => write("drain the host", "SetRule", { rule: { target } });
+    const confirm = () => write("drain the host", "SetRule", { rule: { target }, expectedRevision: "0" });
     const question = [`Drain ${address}?`, "All present and later instances at this address get no new calls."];
     const isDrained = source.data?.some((rule) => rule.target.allNamespaces && rule.target.address === address);
     return mayChange(target) && !isDrained &&
@@ -85,12 +97,12 @@ export function followRules(sources, { namespace, service }) {
   return { message, splitCard, drainsCard, drainHostButton };
 }
 
-async function loadRules(key) {
-  const rules = [];
+async function listAll(method, field, key) {
+  const items = [];
   for (let pageToken = ""; ;) {
-    const page = await post("/roster.v1.Registry/ListRules", { ...key, pageToken, read: { consistency: "STALE" } });
-    rules.push(...page.rules);
-    if (!page.nextPageToken) return rules;
+    const page = await post(`/roster.v1.Registry/${method}`, { ...key, pageToken, read: { consistency: "STALE" } });
+    items.push(...page[field]);
+    if (!page.nextPageToken) return items;
     pageToken = page.nextPageToken;
   }
 }

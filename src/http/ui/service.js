@@ -1,5 +1,6 @@
 // The screen of one service: its instances, those with problems first, its history and its watchers.
 
+import { signInHint } from "./access.js";
 import { dismissal } from "./actions.js";
 import { apiPath, get } from "./api.js";
 import { datacenterPicker } from "./datacenters.js";
@@ -72,7 +73,8 @@ function view(key, instances, { story, history, watchers, dismiss, rules }) {
   const { health, list } = describeInstances(instances, story?.failures);
   const isLost = !list && story?.lost;
   return [
-    isLost ? serviceHeading(key, describeLoss(story), dismiss.button(key)) : serviceHeading(key, health),
+    isLost ? serviceHeading(key, describeLoss(story), signInHint() || dismiss.button(key))
+      : serviceHeading(key, health, signInHint()),
     isLost && dismiss.message(),
     rules.message(),
     h("div.columns",
