@@ -89,7 +89,7 @@ fn counted_bytes(write: &Write) -> usize {
         Command::BatchRegister(batch) => batch.instances.len(),
         Command::BatchDeregister(batch) => batch.len(),
         // These may visit all instances.
-        Command::SetRule { .. } | Command::ClearRule(_) => ENTRY_MAX_WRITES / 4,
+        Command::SetRule { .. } | Command::ClearRule { .. } => ENTRY_MAX_WRITES / 4,
         _ => 1,
     };
     write.encoded.len().max(count * MIN_BYTES_COUNTED_PER_WRITE)

@@ -130,7 +130,7 @@ fn check_revisions(before: Revision, entry: &Entry, applied: &ApplyResult) {
             // These are exempt from this check, because they change no record if their instances aren't registered.
             let may_change = matches!(
                 request.command,
-                Command::Undrain(_) | Command::SetRule { .. } | Command::ClearRule(_)
+                Command::Undrain(_) | Command::SetRule { .. } | Command::ClearRule { .. }
             );
             assert!(may_change || changed.contains(&reply.revision) != makes_no_change);
             assert!(keys_changed.contains(&reply.revision) || !matches!(reply.result, Ok(Outcome::Txn { .. })));

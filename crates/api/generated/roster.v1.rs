@@ -3502,6 +3502,10 @@ pub struct SetRuleRequest {
     /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "3")]
     pub request_id: ::prost::alloc::string::String,
+    /// If set, the request fails with INVALID_FIELD unless the rule has this `revision`, or needs no change. 0 stands for
+    /// a rule that doesn't exist.
+    #[prost(int64, optional, tag = "4")]
+    pub expected_revision: ::core::option::Option<i64>,
 }
 impl ::prost::Name for SetRuleRequest {
     const NAME: &'static str = "SetRuleRequest";
@@ -3542,6 +3546,9 @@ pub struct ClearRuleRequest {
     /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
+    /// As in SetRuleRequest.
+    #[prost(int64, optional, tag = "3")]
+    pub expected_revision: ::core::option::Option<i64>,
 }
 impl ::prost::Name for ClearRuleRequest {
     const NAME: &'static str = "ClearRuleRequest";

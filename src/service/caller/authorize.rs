@@ -425,7 +425,7 @@ impl Caller {
                 spec: RuleSpec { target, .. },
                 ..
             }
-            | Command::ClearRule(target) => self
+            | Command::ClearRule { target, .. } => self
                 .authorize_scope(Role::Write, target.namespace.as_ref(), target.service.as_ref())
                 .map(|_| None),
             Command::Dismiss((namespace, service)) => {

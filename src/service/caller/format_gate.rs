@@ -43,7 +43,7 @@ impl Caller {
             ) => name.needs_fifth_format(),
             Command::EraseKeyVersions(_)
             | Command::SetRule { .. }
-            | Command::ClearRule(_)
+            | Command::ClearRule { .. }
             | Command::ChangeAccess(AccessChange::SetAnonymousGrants(_)) => true,
             // An older format can't record the choice, so this node would go on refusing anonymous callers.
             Command::ChangeAccess(AccessChange::SetAnonymous(Some(Role::Admin))) => self.0.node.is_guarded(),

@@ -49,7 +49,7 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::Drain(_)
         | Command::Undrain(_)
         | Command::SetRule { .. }
-        | Command::ClearRule(_)
+        | Command::ClearRule { .. }
         | Command::Dismiss(_)
         | Command::AnnounceMemberChange(_)
         | Command::ChangeSettings(_) => 0,

@@ -229,7 +229,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::GrantOwnedLease { .. }
         | Command::Drain(_)
         | Command::SetRule { .. }
-        | Command::ClearRule(_)
+        | Command::ClearRule { .. }
         | Command::Dismiss(_)
         | Command::AnnounceMemberChange(_)
         | Command::Undrain(_) => {

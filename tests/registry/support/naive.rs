@@ -550,8 +550,8 @@ impl NaiveModel {
             }
             Command::Drain(key) => self.set_drained(key, true),
             Command::Undrain(key) => self.set_drained(key, false),
-            Command::SetRule { spec, force } => self.set_rule(spec, *force, author),
-            Command::ClearRule(target) => Ok(self.clear_rule(target, author)),
+            Command::SetRule { spec, force, .. } => self.set_rule(spec, *force, author),
+            Command::ClearRule { target, .. } => Ok(self.clear_rule(target, author)),
             Command::Dismiss(service) => Ok(self.dismiss(service, author)),
         };
         self.record_history(author, Some(command));

@@ -51,7 +51,7 @@ impl Command {
         };
         match self {
             Self::SetRule { spec, .. } => of_rule(&spec.target),
-            Self::ClearRule(target) => of_rule(target),
+            Self::ClearRule { target, .. } => of_rule(target),
             Self::Register(register) => of_service(&register.instance.key),
             Self::Update(Update { key, .. })
             | Self::Deregister(Deregister { key, .. })
@@ -129,9 +129,16 @@ pub enum Command {
     /// Ends a drain.
     Undrain(InstanceKey),
     /// Creates or replaces a rule. Has the outcome [`Outcome::DrainChanged`], and no effect before format 5.
-    SetRule { spec: RuleSpec, force: bool },
+    SetRule {
+        spec: RuleSpec,
+        force: bool,
+        expected: Option<Revision>,
+    },
     /// Removes a rule. It isn't an error if there is none.
-    ClearRule(RuleTarget),
+    ClearRule {
+        target: RuleTarget,
+        expected: Option<Revision>,
+    },
     /// Hides the revisions before this one from etcd's API. Creates no revision.
     Compact(Revision),
     /// Drops all versions of a key but the current one. Creates no revision, and has the outcome [`Outcome::Compacted`].
@@ -159,7 +166,7 @@ impl Command {
             | Self::Drain(_)
             | Self::Undrain(_)
             | Self::SetRule { .. }
-            | Self::ClearRule(_)
+            | Self::ClearRule { .. }
             | Self::Dismiss(_)
             | Self::AnnounceMemberChange(_)
             | Self::Compact(_)

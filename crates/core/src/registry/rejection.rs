@@ -131,6 +131,8 @@ pub enum InvalidFieldReason {
     TooManyScopes(u64),
     #[error("would exceed the limit of {0} rules")]
     TooManyRules(u64),
+    #[error("is outdated, because somebody else has changed the rule")]
+    OtherRule,
     #[error("must be at most {0} bytes while the registered instances use too much memory; remove large instances")]
     RecordQuotaExceeded(u64),
 }

@@ -334,7 +334,7 @@ impl Validator {
             Some(Proto::LeaseId(id)) => self.shared_lease(id),
             Some(Proto::Permanent(permanent)) => self.permanent(permanent),
         };
-        let expected = self.expected_mod_revision(expected_mod_revision);
+        let expected = self.expected_revision("expected_mod_revision", expected_mod_revision);
         Some(Register {
             instance: instance?,
             lease_mode: lease_mode?,
@@ -405,7 +405,7 @@ impl Validator {
         let remove_tags = self.tags(&root.field("remove_tags"), remove_tags);
         let set_metadata = self.metadata(&root.field("set_metadata"), set_metadata);
         let remove_metadata = self.metadata_keys(&root.field("remove_metadata"), remove_metadata);
-        let expected = self.expected_mod_revision(expected_mod_revision);
+        let expected = self.expected_revision("expected_mod_revision", expected_mod_revision);
         let incarnation = self.non_negative(&root.field("incarnation"), incarnation);
         Some(Update {
             key: key?,
@@ -437,7 +437,7 @@ impl Validator {
         }
         let cause = self.text(&root.field("failure"), failure, LABEL_MAX_BYTES);
         let key = self.key(&root.field("key"), key);
-        let expected = self.expected_mod_revision(expected_mod_revision);
+        let expected = self.expected_revision("expected_mod_revision", expected_mod_revision);
         let incarnation = self.non_negative(&root.field("incarnation"), incarnation);
         let lease_id = self.non_negative(&root.field("lease_id"), lease_id);
         Some(Deregister {
@@ -489,9 +489,9 @@ impl Validator {
         Some(LeaseMode::Permanent)
     }
 
-    fn expected_mod_revision(&mut self, revision: Option<i64>) -> Option<Option<Revision>> {
+    pub(super) fn expected_revision(&mut self, name: &'static str, revision: Option<i64>) -> Option<Option<Revision>> {
         let Some(revision) = revision else { return Some(None) };
-        let revision = self.non_negative(&Path::Root.field("expected_mod_revision"), revision)?;
+        let revision = self.non_negative(&Path::Root.field(name), revision)?;
         Some(Some(Revision(revision)))
     }
 

@@ -133,6 +133,7 @@ fn field_reason_to_proto(reason: InvalidFieldReason) -> (Problem, u64) {
         InvalidFieldReason::ImpossibleOrigin(revision) => (Problem::ImpossibleOrigin, revision),
         InvalidFieldReason::TooManyScopes(count) => (Problem::TooManyScopes, count),
         InvalidFieldReason::TooManyRules(limit) => (Problem::TooManyRules, limit),
+        InvalidFieldReason::OtherRule => (Problem::OtherRule, 0),
         InvalidFieldReason::RecordQuotaExceeded(limit) => (Problem::RecordQuotaExceeded, limit),
     }
 }
@@ -163,6 +164,7 @@ fn field_reason_from_proto(problem: i32, value: u64) -> Result<InvalidFieldReaso
         Ok(Problem::ImpossibleOrigin) => InvalidFieldReason::ImpossibleOrigin(value),
         Ok(Problem::TooManyScopes) => InvalidFieldReason::TooManyScopes(value),
         Ok(Problem::TooManyRules) => InvalidFieldReason::TooManyRules(value),
+        Ok(Problem::OtherRule) => InvalidFieldReason::OtherRule,
         Ok(Problem::RecordQuotaExceeded) => InvalidFieldReason::RecordQuotaExceeded(value),
         Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })

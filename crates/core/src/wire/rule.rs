@@ -77,12 +77,14 @@ pub(super) fn rule_from_proto(mut rule: v1::Rule) -> Result<Arc<Rule>, DecodeErr
 impl Validator {
     pub(super) fn set_rule(&mut self, request: v1::SetRuleRequest) -> Option<Command> {
         let (spec, force) = (self.rule(&Path::Root.field("rule"), request.rule)?, request.force);
-        Some(Command::SetRule { spec, force })
+        let expected = self.expected_revision("expected_revision", request.expected_revision)?;
+        Some(Command::SetRule { spec, force, expected })
     }
 
     pub(super) fn clear_rule(&mut self, request: v1::ClearRuleRequest) -> Option<Command> {
         let target = self.rule_target(&Path::Root.field("target"), request.target)?;
-        Some(Command::ClearRule(target))
+        let expected = self.expected_revision("expected_revision", request.expected_revision)?;
+        Some(Command::ClearRule { target, expected })
     }
 
     /// Decodes the fields of a rule that an operator sets.

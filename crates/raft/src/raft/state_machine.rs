@@ -73,7 +73,7 @@ fn changes_rule((entry, _): &EntryResponder<TypeConfig>) -> bool {
         return false;
     };
     let mut commands = entry.entry().requests.iter().map(|request| &request.command);
-    commands.any(|command| matches!(command, Command::SetRule { .. } | Command::ClearRule(_)))
+    commands.any(|command| matches!(command, Command::SetRule { .. } | Command::ClearRule { .. }))
 }
 
 impl StateMachine {

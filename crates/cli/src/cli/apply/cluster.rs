@@ -52,7 +52,10 @@ pub(super) async fn read_one(client: &Client, id: &Id) -> Result<Option<Found>, 
         Id::Split(namespace, service) => {
             let rules = rules::of_service(client, namespace, service, None).await?;
             let split = rules.into_iter().find(|rule| !rule.shares.is_empty());
-            split.map(|rule| Found::new(id, Content::Split(rule.shares)))
+            split.map(|rule| Found {
+                mod_revision: rule.revision,
+                ..Found::new(id, Content::Split(rule.shares))
+            })
         }
         Id::Token(_) => None,
     })

@@ -72,10 +72,12 @@ pub(super) fn request_of(change: &Change) -> Option<WriteRequest> {
                 ..Default::default()
             }),
             force: true,
+            expected_revision: Some(change.mod_revision()),
             request_id,
         }),
         (Id::Split(..), None) => WriteRequest::ClearRule(v1::ClearRuleRequest {
             target: Some(split_target(id)),
+            expected_revision: Some(change.mod_revision()),
             request_id,
         }),
         (Id::Token(name), after) => token_request(name.clone(), before, after),
@@ -124,7 +126,7 @@ pub(super) async fn run(session: &mut Session, changes: &[Change], secrets: &Sec
     Ok(())
 }
 
-/// Reads the object again. The calls for settings and splits take no condition, and our own changes may have given an
+/// Reads the object again. The call for settings takes no condition, and our own changes may have given an
 /// instance another revision, by changing the effect of a split.
 async fn refresh(client: &Client, Change { id, before, after }: &Change) -> Result<Change, Failure> {
     let current = match id {

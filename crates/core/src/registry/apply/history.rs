@@ -38,7 +38,7 @@ impl State {
                 Command::Drain(_)
                 | Command::Undrain(_)
                 | Command::SetRule { .. }
-                | Command::ClearRule(_)
+                | Command::ClearRule { .. }
                 | Command::ChangeSettings(_)
                 | Command::ChangeAccess(_)
                 | Command::AnnounceMemberChange(_) => has_timeline,

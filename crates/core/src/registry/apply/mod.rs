@@ -177,8 +177,8 @@ impl<'a> Applier<'a> {
             Command::GrantOwnedLease { lease_id, ttl, owner } => self.grant_owned_lease(*lease_id, *ttl, *owner),
             Command::Drain(key) => self.drain(key),
             Command::Undrain(key) => self.undrain(key),
-            Command::SetRule { spec, force } => self.set_rule(spec, *force),
-            Command::ClearRule(target) => Ok(self.clear_rule(target)),
+            Command::SetRule { spec, force, expected } => self.set_rule(spec, *force, *expected),
+            Command::ClearRule { target, expected } => self.clear_rule(target, *expected),
             Command::Dismiss(service) => Ok(self.dismiss(service)),
             Command::AnnounceMemberChange(members) => Ok(self.announce_member_change(members)),
         };

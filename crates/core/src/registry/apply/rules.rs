@@ -27,12 +27,18 @@ impl State {
 }
 
 impl Applier<'_> {
-    pub(super) fn set_rule(&mut self, spec: &RuleSpec, is_forced: bool) -> Result<Outcome, Rejection> {
+    pub(super) fn set_rule(
+        &mut self,
+        spec: &RuleSpec,
+        is_forced: bool,
+        expected: Option<Revision>,
+    ) -> Result<Outcome, Rejection> {
         let (rules, target) = (&self.state.rules, &spec.target);
         let before = rules.get(target).cloned();
         if self.state.format.number < Format::FIFTH || before.as_ref().is_some_and(|before| before.spec == *spec) {
             return Ok(Outcome::DrainChanged { changed: false });
         }
+        check_revision(before.as_deref(), expected)?;
         if let Some(limit) = rules.exceeded_limit(target).filter(|_| before.is_none()) {
             let reason = InvalidFieldReason::TooManyRules(limit as u64);
             return Err(Rejection::invalid_field("rule", reason));
@@ -61,15 +67,16 @@ impl Applier<'_> {
         Ok(Outcome::DrainChanged { changed: true })
     }
 
-    pub(super) fn clear_rule(&mut self, target: &RuleTarget) -> Outcome {
+    pub(super) fn clear_rule(&mut self, target: &RuleTarget, expected: Option<Revision>) -> Result<Outcome, Rejection> {
         let Some(rule) = self.state.rules.get(target).cloned() else {
-            return Outcome::DrainChanged { changed: false };
+            return Ok(Outcome::DrainChanged { changed: false });
         };
+        check_revision(Some(&*rule), expected)?;
         self.state.revision = self.next_revision();
         Arc::make_mut(&mut self.state.rules).remove(target);
         self.mark_again(self.state.records_around(target));
         self.note_rule(TimelineKind::RuleCleared, &rule.spec, None);
-        Outcome::DrainChanged { changed: true }
+        Ok(Outcome::DrainChanged { changed: true })
     }
 
     /// Ignores each split that has lost its last serving instance in this entry, and applies each that has gained its
@@ -120,6 +127,17 @@ impl Applier<'_> {
             }
         }
     }
+}
+
+fn check_revision(rule: Option<&Rule>, expected: Option<Revision>) -> Result<(), Rejection> {
+    let current = rule.map(|it| it.revision).unwrap_or_default();
+    if expected.is_some_and(|expected| expected != current) {
+        return Err(Rejection::invalid_field(
+            "expected_revision",
+            InvalidFieldReason::OtherRule,
+        ));
+    }
+    Ok(())
 }
 
 /// A version that nobody has registered is probably a typo.

@@ -151,6 +151,7 @@ fn traffic() -> Vec<WriteRequest> {
             rule,
             force,
             request_id,
+            expected_revision: None,
         })
     };
     let weigh = |id| {
