@@ -1,7 +1,7 @@
 //! The permissions of a client. The agent then acts with its own token, which is thus the upper bound
 //! (docs/design/access.md).
 
-use std::{fmt::Display, future::pending, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, future::pending, sync::Arc};
 
 use tokio_util::sync::CancellationToken;
 
@@ -119,6 +119,22 @@ impl Access {
 
     pub(in crate::agent) fn allows_instance(&self, role: Role, key: &InstanceKey) -> bool {
         self.allows_service(role, &key.namespace, key.service.as_str())
+    }
+
+    /// Returns the patterns of the services that the caller may read. Callers with equal ones see the same instances.
+    pub(in crate::agent) fn readable_services(&self) -> BTreeSet<String> {
+        if self.has_service_grant(Role::Read, |it| *it == ServicePattern::All) {
+            return BTreeSet::from([ServicePattern::All.to_string()]);
+        }
+        let Identity::Token(token) = &self.0 else {
+            return BTreeSet::new();
+        };
+        let grants = token.grants.read();
+        let patterns = grants.iter().filter_map(|grant| match grant {
+            Grant::Services(_, pattern) => Some(pattern.to_string()),
+            _ => None,
+        });
+        patterns.collect()
     }
 
     pub(in crate::agent) fn allows_key(&self, role: Role, key: &[u8]) -> bool {

@@ -8,6 +8,8 @@ mod access;
 mod anonymous_access;
 mod cutoffs;
 pub(super) mod denial;
+#[cfg(test)]
+pub(super) mod fixture;
 mod key_watches;
 pub(super) mod keys;
 mod login;

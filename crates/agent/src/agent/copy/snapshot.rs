@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -30,6 +33,8 @@ pub(in crate::agent) struct ServiceInstances {
     annotations: OrdMap<InstanceId, Arc<Annotation>>,
     /// An upper bound on the revision of the last change.
     changed_at: Revision,
+    /// The [generation](Snapshot::generation) in which the service last changed.
+    pub(in crate::agent) generation: u64,
 }
 
 impl ServiceInstances {
@@ -104,6 +109,9 @@ pub struct Snapshot {
     /// A counter that is incremented whenever the view changes. Unlike the revision, it keeps increasing when the agent
     /// switches to a different cluster.
     pub(in crate::agent) sequence: u64,
+    /// A number that identifies the instances. Unlike a revision or a sequence number, it is unique among all views and
+    /// histories of this process.
+    pub(in crate::agent) generation: u64,
     /// The Redis messages for the change that produced this snapshot, shared by all subscribers.
     pub(in crate::agent) messages: Arc<OnceLock<Vec<GeneratedMessage>>>,
     /// The changes to ZooKeeper nodes since the previous snapshot. The list is computed once and shared by all
@@ -332,11 +340,14 @@ impl Snapshot {
     }
 
     fn apply_changes(&mut self, changes: impl IntoIterator<Item = Change>, revision: Revision) {
+        static NEXT_GENERATION: AtomicU64 = AtomicU64::new(1);
+        self.generation = NEXT_GENERATION.fetch_add(1, Ordering::Relaxed);
         for change in changes {
             let key = change.key();
             let service = self.services.entry(key.service_key()).or_default();
             let was_empty = service.instances.is_empty();
             service.changed_at = revision;
+            service.generation = self.generation;
             if service.index_change(key, &change, &mut self.nodes) {
                 self.catalog_changed_at = revision;
             }

@@ -3,8 +3,6 @@
 
 use std::{io, sync::LazyLock};
 
-use bytes::Bytes;
-
 use crate::budget::{Budget, Share};
 
 const UNREAD_MAX_BYTES: usize = 256 << 20;
@@ -37,24 +35,6 @@ pub(in crate::agent) fn reserve_response(bytes: usize) -> io::Result<Reservation
     reservation.map_err(|_| io::Error::other("clients have left too many large responses unread"))
 }
 
-/// Like [`reserve_response`], but attaches the reservation to an HTTP body. The reservation is released when hyper
-/// drops the body.
-pub(in crate::agent) fn reserve_body(body: Vec<u8>) -> io::Result<Bytes> {
-    let _reservation = reserve_response(body.capacity())?;
-    Ok(Bytes::from_owner(ReservedBody { body, _reservation }))
-}
-
-struct ReservedBody {
-    body: Vec<u8>,
-    _reservation: Reservation,
-}
-
-impl AsRef<[u8]> for ReservedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.body
-    }
-}
-
 /// Reserves memory for a new watch. `existing` is the number of watches that are already set on the connection.
 pub(in crate::agent) fn reserve_watch(path: &str, existing: usize) -> Option<Reservation> {
     let bytes = path.len() + WATCH_OVERHEAD_BYTES;
@@ -78,10 +58,13 @@ pub(in crate::agent) fn reserve_or_truncate<T>(watches: &mut Vec<T>) -> Option<R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::limits::shared_body::SharedBody;
 
     #[test]
     fn only_large_amounts_fail_at_the_limits() {
-        let unread = reserve_body(Vec::with_capacity(RESPONSE_MAX_BYTES)).unwrap();
+        let body = SharedBody::from(Vec::with_capacity(RESPONSE_MAX_BYTES));
+        // The responses that share a body count once.
+        let unread = [&body; 2].map(|body| body.clone().reserve().unwrap());
         assert!(reserve_response(MEDIUM_RESPONSE_MAX_BYTES + 1).is_err());
         let medium = [MEDIUM_RESPONSE_MAX_BYTES; 8].map(|bytes| reserve_response(bytes).unwrap());
         assert!(reserve_response(SMALL_RESPONSE_MAX_BYTES).is_ok());

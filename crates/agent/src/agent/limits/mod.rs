@@ -4,4 +4,5 @@ pub(super) mod budgets;
 pub(super) mod client_tls;
 pub(super) mod connection;
 pub(super) mod memory;
+pub(super) mod shared_body;
 pub(super) mod stream;

@@ -22,7 +22,7 @@ use super::{context::Context, metrics};
 use crate::{
     agent::{
         error::{Error, Result},
-        limits::{connection::READ_TIMEOUT, memory, stream::Stream},
+        limits::{connection::READ_TIMEOUT, shared_body::SharedBody, stream::Stream},
     },
     allowed_hosts::{AllowedHosts, requested_host},
     metrics::Page,
@@ -41,7 +41,7 @@ const LINGER_TIME: Duration = Duration::from_secs(2);
 /// Answers the requests on a connection.
 pub(in crate::agent) async fn serve<F>(mut stream: Stream, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
 where
-    F: Future<Output = Response<Vec<u8>>>,
+    F: Future<Output = Response<SharedBody>>,
 {
     let service = service_fn(move |request| respond(request).map(reserve_memory).map(Ok::<_, Infallible>));
     let mut builder = http1::Builder::new();
@@ -57,17 +57,24 @@ where
     result.map_err(io::Error::other)
 }
 
-fn reserve_memory(response: Response<Vec<u8>>) -> Response<Body> {
+fn reserve_memory(response: Response<SharedBody>) -> Response<Body> {
     let (head, body) = response.into_parts();
-    match memory::reserve_body(body) {
+    match body.reserve() {
         Ok(body) => Response::from_parts(head, Body::from(body)),
-        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).map(Body::from),
+        Err(error) => {
+            let response = text_response(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
+            response.map(|text| Body::from(Bytes::from_owner(text)))
+        }
     }
 }
 
 /// Returns an error response if the request is for an unknown host, which may be an attempt at DNS rebinding.
 /// With TLS, a browser has already checked the name against the certificate.
-pub(in crate::agent) fn reject_host(head: &Parts, is_tls: bool, allowed: &AllowedHosts) -> Option<Response<Vec<u8>>> {
+pub(in crate::agent) fn reject_host(
+    head: &Parts,
+    is_tls: bool,
+    allowed: &AllowedHosts,
+) -> Option<Response<SharedBody>> {
     static LOG: Throttle = Throttle::with_burst(Duration::from_secs(10), 5);
     match requested_host(head) {
         Ok(Some(host)) if !is_tls && !allowed.contains(&host) => {
@@ -124,8 +131,8 @@ pub(in crate::agent) fn authorization<'a>(head: &'a Parts, scheme: &str) -> Opti
     own.eq_ignore_ascii_case(scheme).then_some(credentials.trim())
 }
 
-pub(in crate::agent) fn text_response(status: StatusCode, text: String) -> Response<Vec<u8>> {
-    let mut response = Response::new(text.into_bytes());
+pub(in crate::agent) fn text_response(status: StatusCode, text: String) -> Response<SharedBody> {
+    let mut response = Response::new(SharedBody::from(text.into_bytes()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(
@@ -136,14 +143,14 @@ pub(in crate::agent) fn text_response(status: StatusCode, text: String) -> Respo
     response
 }
 
-pub(in crate::agent) fn typed_response(content_type: &'static str, body: Vec<u8>) -> Response<Vec<u8>> {
-    let mut response = Response::new(body);
+pub(in crate::agent) fn typed_response(content_type: &'static str, body: Vec<u8>) -> Response<SharedBody> {
+    let mut response = Response::new(SharedBody::from(body));
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-pub(in crate::agent) fn metrics_response(context: &Context) -> Response<Vec<u8>> {
+pub(in crate::agent) fn metrics_response(context: &Context) -> Response<SharedBody> {
     typed_response(Page::CONTENT_TYPE, metrics::page(context).encode().into_bytes())
 }

@@ -70,7 +70,7 @@ impl LocalRead {
             respond()
         }?;
         Ok(JsonResponse {
-            body,
+            body: body.into(),
             ..JsonResponse::default()
         })
     }
@@ -171,7 +171,7 @@ impl LocalRead {
             _ if is_text => JsonResponse::text(aggregate.name()),
             HealthOf::Id(_) => report.into(),
             HealthOf::Name(_) => JsonResponse {
-                body: array.finish(),
+                body: array.finish().into(),
                 ..JsonResponse::default()
             },
         };

@@ -56,6 +56,7 @@ use crate::{
         limits::{
             budgets::CONSUL_WRITES,
             connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+            shared_body::SharedBody,
         },
         protocol::Protocol,
         shared::{
@@ -144,7 +145,7 @@ pub(super) async fn serve(
 }
 
 impl Caller {
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Vec<u8>> {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<SharedBody> {
         let (head, body) = request.into_parts();
         if let Some(response) = reject_host(&head, self.is_tls, &self.context.config.allowed_hosts) {
             return response;
@@ -175,7 +176,7 @@ impl Caller {
         head: &Parts,
         body: Bytes,
         access: &mut backend::Access,
-    ) -> Result<Response<Vec<u8>>> {
+    ) -> Result<Response<SharedBody>> {
         let context = &self.context;
         match (&head.method, head.uri.path()) {
             (&Method::GET, "/metrics") => return Ok(metrics_response(context)),
@@ -245,7 +246,7 @@ impl Caller {
         params: Params,
         body: Bytes,
         caller: backend::Access,
-    ) -> Result<Response<Vec<u8>>> {
+    ) -> Result<Response<SharedBody>> {
         // Only PUT can write. Browsers send a CORS preflight before a cross-origin PUT, so a web page can't forge one.
         if ![Method::GET, Method::PUT].contains(&head.method) {
             return Ok(text_response(
@@ -351,7 +352,7 @@ impl Caller {
             ["status", "peers"] => Ok(json!(self.leader_and_peers().await?.1).into()),
             ["agent", "self"] => Ok(self.describe_agent().await.into()),
             ["agent", "metrics"] if params.first("format") == Some("prometheus") => Ok(JsonResponse {
-                body: metrics::page(context).encode().into_bytes(),
+                body: metrics::page(context).encode().into_bytes().into(),
                 is_text: true,
                 ..JsonResponse::default()
             }),
@@ -435,7 +436,7 @@ fn unsupported(method: &str, path: &str) -> Error {
     Error::Invalid(format!("{method} {} is not supported: {advice}", truncate(path)))
 }
 
-fn error_response(error: &Error) -> Response<Vec<u8>> {
+fn error_response(error: &Error) -> Response<SharedBody> {
     let status = match error {
         Error::NotFound(_) => StatusCode::NOT_FOUND,
         Error::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -452,7 +453,7 @@ fn error_response(error: &Error) -> Response<Vec<u8>> {
     text_response(status, format!("{start}{error}"))
 }
 
-fn json_response(reply: JsonResponse) -> Response<Vec<u8>> {
+fn json_response(reply: JsonResponse) -> Response<SharedBody> {
     let JsonResponse {
         status,
         body,

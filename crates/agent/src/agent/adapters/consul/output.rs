@@ -13,6 +13,7 @@ use crate::{
             Annotation, CheckState, CheckStatus, Entry, Locality, NamedPort, NodeRef, SECURE_KEY, ServiceDefinition,
             TaggedAddress, Weights,
         },
+        limits::shared_body::SharedBody,
         local::LocalService,
     },
     model::{HTTPS, Instance, Revision, VERSION_KEY, ZONE_KEY},
@@ -305,7 +306,7 @@ pub(super) fn check<'a>(check: CheckState<'a>, node: &'a str, service: Option<&'
 #[derive(Default)]
 pub(super) struct JsonResponse {
     pub(super) status: StatusCode,
-    pub(super) body: Vec<u8>,
+    pub(super) body: SharedBody,
     /// True if the client has asked for plain text instead.
     pub(super) is_text: bool,
     /// The `X-Consul-Index` value and the age of the view, if the response was served from the agent's view.
@@ -317,7 +318,7 @@ pub(super) struct JsonResponse {
 impl JsonResponse {
     pub(super) fn text(text: &str) -> Self {
         Self {
-            body: text.into(),
+            body: text.as_bytes().to_vec().into(),
             is_text: true,
             ..Self::default()
         }
@@ -327,7 +328,7 @@ impl JsonResponse {
 impl From<Json> for JsonResponse {
     fn from(json: Json) -> Self {
         Self {
-            body: json.to_string().into(),
+            body: json.to_string().into_bytes().into(),
             ..Self::default()
         }
     }

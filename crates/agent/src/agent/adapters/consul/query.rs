@@ -212,6 +212,15 @@ impl Query {
 
     /// Returns the entries in the query's scope, including the records of nodes, ordered by node and id.
     pub(super) fn entries<'a>(&self, context: &'a Context, source: &'a Source) -> Vec<Entry<'a>> {
+        let mut entries = self.unsorted_entries(context, source);
+        entries.sort_by_cached_key(|entry| {
+            let (node, id) = entry.node_and_id();
+            (self.is_far(node), node, id)
+        });
+        entries
+    }
+
+    pub(super) fn unsorted_entries<'a>(&self, context: &'a Context, source: &'a Source) -> Vec<Entry<'a>> {
         let snapshot = &*source.snapshot;
         let namespace = &context.config.namespace;
         let mut entries: Vec<_> = match &self.scope {
@@ -233,10 +242,6 @@ impl Query {
         if covers_agent && source.is_local() && spellings(context, snapshot, CONSUL_SERVICE).is_empty() {
             entries.push(context.config.identity.entry());
         }
-        entries.sort_by_cached_key(|entry| {
-            let (node, id) = entry.node_and_id();
-            (self.is_far(node), node, id)
-        });
         entries
     }
 

@@ -13,24 +13,55 @@ use super::{
 };
 use crate::{
     agent::{
-        backend::{ServiceInstances, Source},
+        backend::Source,
         consul_model::{CheckState, CheckStatus, Entry, has_failed},
         error::Result,
         local::{Check, Host, LocalService},
         shared::context::Context,
     },
-    model::Status,
+    model::{InstanceKey, Status},
 };
 
 /// The size of a typical entry of a health query, with its checks.
 const ENTRY_BYTES: usize = 1 << 10;
 const PREALLOCATED_ENTRIES_MAX: usize = 200;
+const CHECK_OVERHEAD_BYTES: usize = 256;
 
 pub(super) struct Renderer<'a> {
     pub(super) context: &'a Context,
     pub(super) query: &'a Query,
     pub(super) access: &'a Access,
     pub(super) source: &'a Source,
+}
+
+/// The checks that a response takes from this agent, and not from the registry.
+#[derive(Default, PartialEq)]
+pub(super) struct LocalChecks {
+    of_services: Vec<(InstanceKey, Vec<CheckState<'static>>)>,
+    of_nodes: BTreeMap<String, Vec<CheckState<'static>>>,
+}
+
+impl LocalChecks {
+    pub(super) fn size_bytes(&self) -> usize {
+        let lists = self
+            .of_services
+            .iter()
+            .map(|(_, checks)| checks)
+            .chain(self.of_nodes.values());
+        let sizes = lists.map(|checks| checks.iter().map(check_bytes).sum::<usize>());
+        sizes.map(|bytes| CHECK_OVERHEAD_BYTES + bytes).sum()
+    }
+
+    fn add_node(&mut self, name: &str, host: &Host) {
+        if !self.of_nodes.contains_key(name) {
+            let checks = host.check_states().map(|check| check.to_static());
+            self.of_nodes.insert(name.into(), checks.collect());
+        }
+    }
+}
+
+fn check_bytes(check: &CheckState<'_>) -> usize {
+    CHECK_OVERHEAD_BYTES + check.id.len() + check.name.len() + check.notes.len() + check.output.len()
 }
 
 impl Renderer<'_> {
@@ -200,15 +231,39 @@ impl Renderer<'_> {
         checks
     }
 
-    /// Returns all that [`add_local_details`] can add to a service, by the positions of its instances.
-    pub(super) fn local_checks(&self, service: &ServiceInstances) -> Vec<(usize, Vec<CheckState<'static>>)> {
-        let mut checks = Vec::new();
-        for (index, entry) in service.consul_entries().enumerate() {
-            self.read_host(entry.node_and_id().0, |host| {
-                if let Some(host) = host
-                    && let Some(service) = own_service(entry, host)
-                {
-                    checks.push((index, host.states_for(service).map(|check| check.to_static()).collect()));
+    /// Returns all that [`add_local_details`] and [`Self::node_checks`] can add to the response.
+    pub(super) fn local_checks(&self) -> LocalChecks {
+        let mut checks = LocalChecks::default();
+        let shows_nodes = match self.query.results {
+            Results::HealthEntries | Results::ServiceChecks => false,
+            Results::AllChecks(_) => true,
+            Results::CatalogEntries
+            | Results::ServiceNames
+            | Results::Nodes
+            | Results::NodeWithMap
+            | Results::NodeWithList => return checks,
+        };
+        for entry in self.query.unsorted_entries(self.context, self.source) {
+            let name = entry.node_and_id().0;
+            self.read_host(name, |host| {
+                let Some(host) = host else { return };
+                if let Some(service) = own_service(entry, host) {
+                    let states = host.states_for(service).map(|check| check.to_static());
+                    checks
+                        .of_services
+                        .push((entry.instance.key().clone(), states.collect()));
+                }
+                if shows_nodes {
+                    checks.add_node(name, host);
+                }
+            });
+        }
+        if shows_nodes {
+            // The agent's node is listed even if it has no entry.
+            let name = &self.context.config.name;
+            self.read_host(name, |host| {
+                if let Some(host) = host {
+                    checks.add_node(name, host);
                 }
             });
         }

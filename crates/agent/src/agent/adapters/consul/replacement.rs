@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::params::Params;
-use crate::agent::{backend::Backend, error::Result};
+use crate::agent::{backend::Backend, error::Result, limits::shared_body::SharedBody};
 
 const INDEX_HEADER: &str = "x-consul-index";
 /// The time for which indexes are checked. Consul's clients back off for up to 3 minutes.
@@ -55,14 +55,14 @@ impl Issued {
 
 impl IssuedIndexes {
     /// Serves a GET request of a program on `host` with `read`.
-    pub(super) async fn serve<F: Future<Output = Result<Response<Vec<u8>>>>>(
+    pub(super) async fn serve<F: Future<Output = Result<Response<SharedBody>>>>(
         &self,
         backend: &Backend,
         host: &str,
         uri: &Uri,
         params: Params,
         read: impl Fn(Params) -> F,
-    ) -> Result<Response<Vec<u8>>> {
+    ) -> Result<Response<SharedBody>> {
         let parse = || Params::parse(uri.query().unwrap_or_default()).map(Params::without_blocking);
         let identify = || parse().map(|params| (host, uri.path(), params));
         // `read` reports invalid parameters.
@@ -118,7 +118,7 @@ impl IssuedIndexes {
     }
 }
 
-fn index_of(response: &Response<Vec<u8>>) -> Option<u64> {
+fn index_of(response: &Response<SharedBody>) -> Option<u64> {
     response.headers().get(INDEX_HEADER)?.to_str().ok()?.parse().ok()
 }
 

@@ -29,7 +29,10 @@ use crate::{
         backend::Access,
         consul_model::service_name,
         error::{Error, Result},
-        limits::connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+        limits::{
+            connection::{Connection, EvictionGuard, REQUEST_MAX_BYTES},
+            shared_body::SharedBody,
+        },
         protocol::Protocol,
         shared::{
             audit::audit,
@@ -43,7 +46,7 @@ use crate::{
     wire::text::truncate,
 };
 
-type Reply = Response<Vec<u8>>;
+type Reply = Response<SharedBody>;
 
 pub(in crate::agent) async fn serve(
     connection: Connection,

@@ -7,10 +7,11 @@ use super::keeper::SessionKeeper;
 use crate::agent::{
     adapters::consul::params::Params,
     backend::{Access, keys::KeyStore},
+    limits::shared_body::SharedBody,
     shared::context::Context,
 };
 
-pub(super) type Reply = Response<Vec<u8>>;
+pub(super) type Reply = Response<SharedBody>;
 
 pub(super) struct Call<'a> {
     pub(super) context: &'a Context,
@@ -36,7 +37,7 @@ pub(super) fn text(status: StatusCode, body: impl Into<Vec<u8>>) -> Reply {
 }
 
 fn reply(status: StatusCode, content_type: &'static str, body: Vec<u8>) -> Reply {
-    let mut reply = Response::new(body);
+    let mut reply = Response::new(SharedBody::from(body));
     *reply.status_mut() = status;
     let headers = reply.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
