@@ -34,6 +34,11 @@ pub(super) use super::copy::{
     datacenters::{Candidates, Place, Source, Topology},
     feed::{Feed, Reader, Received, Topic},
     messages::messages_of,
+    redis_index::{
+        Lookup,
+        annotations::{DATABASE_ANNOTATION, database_of, has_expired, is_tied},
+        lease_groups::{LeaseGroup, RANDOM_ID_MASK},
+    },
     shared_read::SharedRead,
     snapshot::{PathChange, ServiceInstances, Snapshot},
     topics::{Feeds, Transition},
@@ -42,7 +47,9 @@ pub(super) use super::copy::{
 use super::{
     anonymous::Anonymous,
     config::Config,
-    copy::{datacenters::Datacenters, node_index::NodeIndex, path_index::PathIndex, view::View},
+    copy::{
+        datacenters::Datacenters, node_index::NodeIndex, path_index::PathIndex, redis_index::RedisIndex, view::View,
+    },
     protocol::Protocol,
 };
 use crate::mount::Adapter;
@@ -99,7 +106,7 @@ impl Backend {
 }
 
 /// Returns a snapshot with only the indexes that the enabled protocols use.
-fn empty_snapshot(config: &Config) -> Snapshot {
+pub(super) fn empty_snapshot(config: &Config) -> Snapshot {
     let adapters = [
         config.serves(Protocol::Zookeeper).then_some(Adapter::Zookeeper),
         config.serves(Protocol::Redis).then_some(Adapter::RedisHash),
@@ -107,5 +114,9 @@ fn empty_snapshot(config: &Config) -> Snapshot {
     let paths = PathIndex::new(config.mounts.clone(), adapters.into_iter().flatten());
     // The data directory may have alias checks, which look up nodes.
     let has_nodes = config.serves_consul_or_dns() || config.has_own_node || config.data_dir.is_some();
-    Snapshot::new(paths, NodeIndex::new(has_nodes))
+    let mut snapshot = Snapshot::new(paths, NodeIndex::new(has_nodes));
+    if config.serves(Protocol::Redis) {
+        snapshot.redis = RedisIndex::new(config.mounts.clone());
+    }
+    snapshot
 }

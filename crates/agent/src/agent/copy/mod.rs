@@ -5,6 +5,7 @@ pub(super) mod feed;
 pub(super) mod messages;
 pub(super) mod node_index;
 pub(super) mod path_index;
+pub(super) mod redis_index;
 pub(super) mod shared_read;
 pub(super) mod snapshot;
 mod stale_start;

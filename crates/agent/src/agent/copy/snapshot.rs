@@ -13,7 +13,7 @@ use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
 use roster_client::Step;
 use tokio::time::Instant;
 
-use super::{node_index::NodeIndex, path_index::PathIndex};
+use super::{node_index::NodeIndex, path_index::PathIndex, redis_index::RedisIndex};
 use crate::{
     agent::consul_model::{Annotation, Entry},
     model::{Instance, InstanceId, InstanceKey, LeaseId, Namespace, Revision, Scope, Selector, ServiceKey},
@@ -119,6 +119,7 @@ pub struct Snapshot {
     pub(in crate::agent) node_changes: Arc<OnceLock<Vec<PathChange>>>,
     pub(in crate::agent) paths: PathIndex,
     pub(in crate::agent) nodes: NodeIndex,
+    pub(in crate::agent) redis: RedisIndex,
     /// The leases whose records changed when the cluster was last restored from a backup.
     pub(in crate::agent) rolled_back_leases: OrdSet<LeaseId>,
 }
@@ -272,6 +273,19 @@ impl Snapshot {
         }))
     }
 
+    /// Returns at least the services that have selected instances.
+    pub(in crate::agent) fn select_services(&self, selector: &Selector) -> Vec<ServiceKey> {
+        if let Some(key) = single_service(selector) {
+            return vec![key];
+        }
+        let samples = self
+            .services
+            .values()
+            .filter_map(|service| service.instances.values().next());
+        let selected = samples.filter(|instance| selector.covers(instance.key()));
+        selected.map(|instance| instance.key().service_key()).collect()
+    }
+
     /// Returns an upper bound on the revision at which the selected instances last changed. The bound never decreases.
     pub(in crate::agent) fn changed_at(&self, selector: &Selector) -> Revision {
         single_service(selector).map_or(self.changed_at, |(namespace, name)| {
@@ -357,10 +371,12 @@ impl Snapshot {
             };
             if let Some(before) = &before {
                 self.paths.update(before, false);
+                self.redis.update(before, false);
                 self.instance_count -= 1;
             }
             if let Change::Put(after) = &change {
                 self.paths.update(after, true);
+                self.redis.update(after, true);
                 self.instance_count += 1;
             }
             if service.instances.is_empty() {
@@ -401,6 +417,7 @@ impl Snapshot {
             self.by_folded_name.clear();
             self.paths.clear();
             self.nodes.clear();
+            self.redis.clear();
             (self.emptied_at, self.catalog_changed_at) = (self.revision, self.revision);
         }
         self.apply_changes(changes, self.revision);

@@ -7,11 +7,13 @@ use std::{
 };
 
 use super::{
-    records::{DATABASE_ANNOTATION, Key, Records, database_of},
+    members::Members,
+    records::{Key, Records},
     state::ConnectionState,
 };
 use crate::{
     agent::{
+        backend::{DATABASE_ANNOTATION, database_of},
         error::{Error, Result},
         shared::context::Context,
     },
@@ -169,12 +171,7 @@ impl<'a> Draft<'a> {
             return Err(Error::Invalid(reason.clone()));
         }
         for (name, member) in &self.announced {
-            let has_member = |key: Key<'_>| {
-                self.records
-                    .in_key(key)
-                    .iter()
-                    .any(|it| key.mount.value_of(it) == *member)
-            };
+            let has_member = |key: Key<'_>| Members::new(&self.records, key).contains(member);
             if !self.key(name).is_some_and(has_member) {
                 return Err(unknown_member(member));
             }

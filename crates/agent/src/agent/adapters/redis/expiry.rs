@@ -4,39 +4,40 @@
 //! id is a hash of the key and the TTL, so that every agent recognizes it. The lower half is random, so that no other
 //! client can claim the id in advance.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use roster_api::time::duration_from_proto;
 
 use super::{
     draft::{Draft, Lease, own_lease},
-    own_host::is_tied,
-    records::{Key, database_of},
+    records::Key,
 };
 use crate::{
     agent::{
-        backend::lease_id_for,
+        backend::{LeaseGroup, RANDOM_ID_MASK, database_of, is_tied, lease_id_for},
         error::{Error, Result},
     },
-    model::{Instance, InstanceSpec, LeaseId, Ttl},
-    mount::{Adapter, Expire},
+    model::{Instance, InstanceSpec, LeaseId, Namespace, Ttl},
+    mount::{Adapter, Expire, PathRecords},
     wire::v1,
 };
 
-const RANDOM_ID_MASK: u64 = u32::MAX as u64;
-
 impl Key<'_> {
-    fn lease_prefix(self, record: &Instance, ttl: Ttl) -> u64 {
-        let namespace = &record.key().namespace;
+    fn lease_prefix(self, namespace: &Namespace, ttl: Ttl) -> u64 {
         lease_id_for(format!("redis {namespace} {} {}", ttl.as_ms(), self.name).as_bytes()).0 & !RANDOM_ID_MASK
     }
 
-    pub(super) fn holds_lease_of(self, record: &Instance) -> bool {
-        (record.lease).is_some_and(|(id, ttl)| id.0 & !RANDOM_ID_MASK == self.lease_prefix(record, ttl))
+    fn holds(self, namespace: &Namespace, lease: Lease) -> bool {
+        lease.is_some_and(|(id, ttl)| id.0 & !RANDOM_ID_MASK == self.lease_prefix(namespace, ttl))
     }
 
-    fn has_one_instance(self) -> bool {
-        matches!(self.mount.adapter(), Adapter::RedisString | Adapter::RedisObject)
+    pub(super) fn holds_lease_of(self, record: &Instance) -> bool {
+        self.holds(&record.key().namespace, record.lease)
+    }
+
+    /// Returns true if a record with `lease` belongs under the lease of a hash or a set with this TTL.
+    fn takes_over(self, namespace: &Namespace, lease: Lease, ttl: Ttl) -> bool {
+        lease.is_none_or(|(_, own)| own > ttl) || self.holds(namespace, lease)
     }
 }
 
@@ -45,12 +46,27 @@ impl Draft<'_> {
         if key.has_one_instance() {
             return self.records.at(key.mount, key.name).visible()?.lease;
         }
-        let selector = key.mount.selector_below(key.name);
-        let records = self.records.select(selector.as_ref());
-        records
-            .filter(|record| record.lease_id().is_some_and(LeaseId::is_caller_chosen))
-            .find(|record| key.holds_lease_of(record))?
-            .lease
+        let mut groups = self.lease_groups(key);
+        groups.retain(|group| key.holds(group.namespace(), group.lease()));
+        let holders = groups
+            .into_iter()
+            .filter_map(|group| self.records.in_group(group).next());
+        if let Some(first) = holders.min_by_key(|record| record.key()) {
+            return first.lease;
+        }
+        self.records.changed().find(|record| key.holds_lease_of(record))?.lease
+    }
+
+    /// Returns the groups with the stored records that have the key's lease, or that Redis clients have written.
+    fn lease_groups(&self, key: Key<'_>) -> Vec<&LeaseGroup> {
+        let base = &self.records.base;
+        let services = key.selector().map(|it| base.select_services(&it)).unwrap_or_default();
+        let mut groups = Vec::new();
+        for service in &services {
+            let prefix_of = |ttl| key.lease_prefix(&service.0, ttl);
+            groups.extend(base.redis.lease_groups.of_service(service, prefix_of));
+        }
+        groups
     }
 
     /// Returns the instance's lease if another Redis key has given it a shorter TTL, and otherwise `lease`.
@@ -70,31 +86,21 @@ impl Draft<'_> {
                 "write the address of the instance before you set its TTL".into(),
             ));
         }
-        let mut records = self.records.in_key(key);
-        if key.mount.expire() == Expire::Field {
-            records.retain(|it| it.lease.is_some_and(|(_, own)| own != ttl) && self.is_last_written(key, it));
-        } else {
-            records.retain(|record| self.is_from_redis(key, record));
-        }
-        if key.has_one_instance() && records.is_empty() && self.records.exists(key) {
-            return Err(Error::Invalid(
-                "this instance is kept alive through another protocol".into(),
-            ));
-        }
         if key.has_one_instance() || key.mount.expire() == Expire::Field {
-            for record in records {
+            for record in self.records_for_own_leases(key, ttl)? {
                 self.set_lease(record.spec.clone(), own_lease(ttl));
             }
             return Ok(());
         }
         if key.mount.expire() == Expire::Host {
-            records = self.renew_own_fields(records, ttl)?;
+            self.renew_own_fields(key, ttl)?;
         }
         let mut lease = None;
-        for record in records {
+        for record in self.records_for_shared_lease(key, ttl) {
             let spec = match key.mount.adapter() {
                 Adapter::RedisZset => self.member_outliving(key, &record, ttl),
-                _ => (record.lease.is_none_or(|(_, own)| own > ttl) || key.holds_lease_of(&record))
+                _ => key
+                    .takes_over(&record.key().namespace, record.lease, ttl)
                     .then(|| record.spec.clone()),
             };
             let Some(spec) = spec else { continue };
@@ -108,17 +114,71 @@ impl Draft<'_> {
         Ok(())
     }
 
+    /// Returns the records to which EXPIRE gives a lease each.
+    fn records_for_own_leases(&self, key: Key<'_>, ttl: Ttl) -> Result<Vec<Arc<Instance>>> {
+        if key.mount.expire() == Expire::Field {
+            let mut records = self.last_written_records(key);
+            records.retain(|record| record.lease.is_some_and(|(_, own)| own != ttl));
+            return Ok(records);
+        }
+        let mut records = self.records.in_key(key);
+        records.retain(|record| self.is_from_redis(key, record));
+        if records.is_empty() && self.records.exists(key) {
+            return Err(Error::Invalid(
+                "this instance is kept alive through another protocol".into(),
+            ));
+        }
+        Ok(records)
+    }
+
+    /// Returns the records that Redis clients have written to a key, except for tied fields. Of a group that keeps its
+    /// lease, one record stands for all. In a sorted set, that depends on each member's score.
+    pub(super) fn records_for_shared_lease(&self, key: Key<'_>, ttl: Ttl) -> Vec<Arc<Instance>> {
+        let skips_tied = key.mount.expire() == Expire::Host;
+        let is_wanted = |record: &Instance| {
+            !(skips_tied && is_tied(record)) && key.contains(record) && self.is_from_redis(key, record)
+        };
+        let renewed = self.lease_of(key).filter(|(_, current)| *current == ttl);
+        let mut records = self.last_written_records(key);
+        records.extend(self.records.changed().cloned());
+        records.retain(|record| is_wanted(record));
+        for group in self.lease_groups(key) {
+            if skips_tied && group.is_tied {
+                continue;
+            }
+            let is_renewed = renewed.is_some() && group.lease() == renewed;
+            let moves = !is_renewed && key.takes_over(group.namespace(), group.lease(), ttl);
+            let visits_all = moves || key.mount.adapter() == Adapter::RedisZset;
+            let wanted = self.records.in_group(group).filter(|record| is_wanted(record));
+            records.extend(wanted.take(if visits_all { usize::MAX } else { 1 }).cloned());
+        }
+        records.sort_by_key(|record| record.key().clone());
+        records.dedup_by_key(|record| record.key().clone());
+        records
+    }
+
     fn grant_or_renew(&mut self, key: Key<'_>, record: &Instance, ttl: Ttl) -> Lease {
         let lease_id = match self.lease_of(key) {
             Some((lease_id, current)) if current == ttl => lease_id,
             _ => {
-                let lease_id = LeaseId(key.lease_prefix(record, ttl) | rand::random::<u64>() & RANDOM_ID_MASK);
+                let lease_id =
+                    LeaseId(key.lease_prefix(&record.key().namespace, ttl) | rand::random::<u64>() & RANDOM_ID_MASK);
                 self.new_leases.push(lease_id);
                 lease_id
             }
         };
         self.grants.insert(lease_id, ttl);
         Some((lease_id, ttl))
+    }
+
+    /// Returns the records of the fields that the connection's last HSET has written to the key.
+    fn last_written_records(&self, key: Key<'_>) -> Vec<Arc<Instance>> {
+        let (name, fields) = &self.last_written;
+        if name != key.name {
+            return Vec::new();
+        }
+        let entries = self.records.entries_of(key, fields.as_slice());
+        entries.values().flat_map(PathRecords::all).cloned().collect()
     }
 
     fn is_last_written(&self, key: Key<'_>, record: &Instance) -> bool {
@@ -129,7 +189,7 @@ impl Draft<'_> {
 
     /// Returns true if a Redis client has written the record. In log format 1, a record has no annotation that says so.
     /// A permanent one then counts if it is exactly what the client would have written.
-    fn is_from_redis(&self, key: Key<'_>, record: &Instance) -> bool {
+    pub(super) fn is_from_redis(&self, key: Key<'_>, record: &Instance) -> bool {
         let Instance { spec, lease, .. } = record;
         let is_same = || {
             let written = key

@@ -50,7 +50,7 @@ impl Draft<'_> {
                     Some(key) => self.object_fields(key).remove(*field),
                     None => self
                         .readable(Adapter::RedisHash, name)?
-                        .and_then(|key| self.records.value_at(key.mount, &path_of(key, field))),
+                        .and_then(|key| self.records.value_at(key.mount, &key.path_of(field))),
                 };
                 if command == "hget" {
                     value.into()
@@ -59,11 +59,12 @@ impl Draft<'_> {
                 }
             }
             _ => {
+                let wanted = (command == "hmget").then_some(arguments);
                 let fields = match object {
                     Some(key) => self.object_fields(key),
                     None => self
                         .readable(Adapter::RedisHash, name)?
-                        .map(|key| self.fields(key))
+                        .map(|key| self.fields(key, wanted))
                         .unwrap_or_default(),
                 };
                 read_fields(command, arguments, fields)?
@@ -71,8 +72,13 @@ impl Draft<'_> {
         })
     }
 
-    fn fields(&self, key: Key<'_>) -> BTreeMap<String, String> {
-        let fields = self.records.entries(key).into_iter().filter_map(|(mut path, entry)| {
+    /// Returns the values of the wanted fields, or of all.
+    fn fields(&self, key: Key<'_>, wanted: Option<&[&str]>) -> BTreeMap<String, String> {
+        let entries = match wanted {
+            Some(wanted) => self.records.entries_of(key, wanted),
+            None => self.records.entries(key),
+        };
+        let fields = entries.into_iter().filter_map(|(mut path, entry)| {
             let value = key.mount.value_of(entry.visible()?);
             Some((path.split_off(key.name.len() + 1), value))
         });
@@ -83,7 +89,7 @@ impl Draft<'_> {
     pub(super) fn set_fields(&mut self, key: Key<'_>, pairs: &[[&str; 2]]) -> Result<usize> {
         let (mut added, key_lease) = (0, self.lease_of(key));
         for [field, value] in pairs {
-            let path = path_of(key, field);
+            let path = key.path_of(field);
             let mut spec = key
                 .mount
                 .parse_record(&path, value.as_bytes())
@@ -106,9 +112,8 @@ impl Draft<'_> {
 
     /// Returns the number of removed fields that were visible to clients.
     pub(super) fn remove_fields(&mut self, key: Key<'_>, fields: &[&str]) -> usize {
-        let mut entries = self.records.entries(key);
-        let removed = fields.iter().filter_map(|field| entries.remove(&path_of(key, field)));
-        removed.filter(|entry| self.remove(entry.all())).count()
+        let entries = self.records.entries_of(key, fields);
+        entries.values().filter(|entry| self.remove(entry.all())).count()
     }
 
     fn object_fields(&self, key: Key<'_>) -> BTreeMap<String, String> {
@@ -140,10 +145,6 @@ impl Draft<'_> {
         }
         Ok(difference)
     }
-}
-
-fn path_of(key: Key<'_>, field: &str) -> String {
-    format!("{}/{field}", key.name)
 }
 
 fn parse_object(value: Option<&str>) -> BTreeMap<String, String> {

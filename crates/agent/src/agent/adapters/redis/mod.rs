@@ -10,6 +10,7 @@ mod expiry;
 mod glob;
 mod hash;
 mod keys;
+mod members;
 mod own_host;
 mod pubsub;
 mod records;
@@ -21,6 +22,8 @@ mod set;
 mod sorted_set;
 mod state;
 mod string;
+#[cfg(test)]
+mod tests;
 mod transaction;
 
 use std::{

@@ -3,15 +3,18 @@
 //! A field is *tied* to its host if it was written from the address that it names. Its program may never write it
 //! again, so it lingers once it has expired, and the next `EXPIRE` from its host brings it back.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use super::{
     arguments::now,
     draft::{Draft, Lease, own_lease},
-    records::{Key, database_of},
+    records::Key,
 };
 use crate::{
-    agent::error::Result,
+    agent::{
+        backend::{Lookup, database_of, has_expired, is_tied},
+        error::Result,
+    },
     model::{
         Instance, InstanceSpec, Status, Ttl,
         annotations::{EXPIRED, LINGER},
@@ -21,14 +24,6 @@ use crate::{
 
 /// A server that starts on a host replaces those that have been silent there for this long, or it would revive them.
 const PREDECESSOR_AGE: Duration = Duration::from_secs(5 * 60);
-
-fn has_expired(record: &Instance) -> bool {
-    record.spec.annotations.get(EXPIRED).is_some()
-}
-
-pub(super) fn is_tied(record: &Instance) -> bool {
-    record.spec.annotations.get(LINGER).is_some() || has_expired(record)
-}
 
 impl Draft<'_> {
     fn is_on_callers_host(&self, spec: &InstanceSpec) -> bool {
@@ -42,7 +37,7 @@ impl Draft<'_> {
         if self.is_on_callers_host(spec) {
             annotate(spec, LINGER, "");
             let is_old = |it: &Instance| Duration::from_millis(it.updated_at_ms) + PREDECESSOR_AGE < now();
-            let mut predecessors = self.records.in_key(key);
+            let mut predecessors = self.records.find(key, Lookup::TiedTo(spec.host()));
             predecessors.retain(|it| it.spec.host() == spec.host() && *it.key() != spec.key);
             predecessors.retain(|it| database_of(it).is_some() && has_expired(it) && is_old(it));
             // This is part of the expiry, and not an edit, of which a transaction may only have one.
@@ -54,14 +49,18 @@ impl Draft<'_> {
         self.shorter_lease(spec, key_lease)
     }
 
-    /// Renews the tied fields of the caller's host, and returns the fields that aren't tied to any.
-    pub(super) fn renew_own_fields(&mut self, records: Vec<Arc<Instance>>, ttl: Ttl) -> Result<Vec<Arc<Instance>>> {
-        let is_own = |it: &Arc<Instance>| is_tied(it) && self.is_on_callers_host(&it.spec);
-        let (mut renewed, others): (Vec<_>, Vec<_>) = records.into_iter().partition(is_own);
-        let (tied, untied): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| is_tied(it));
-        if renewed.is_empty() && untied.is_empty() {
+    /// Renews the tied fields of the caller's host.
+    pub(super) fn renew_own_fields(&mut self, key: Key<'_>, ttl: Ttl) -> Result<()> {
+        let mut renewed = self.records.find(key, Lookup::TiedTo(&self.peer.to_string()));
+        if self.peer.to_canonical().is_loopback() {
+            let agents_host = &self.context.config.identity.node().address;
+            renewed.extend(self.records.find(key, Lookup::TiedTo(agents_host)));
+        }
+        renewed.retain(|it| is_tied(it) && self.is_on_callers_host(&it.spec) && self.is_from_redis(key, it));
+        if renewed.is_empty() && self.records_for_shared_lease(key, ttl).is_empty() {
             // The caller's address has changed, so any field may be its own.
-            renewed.extend(tied.into_iter().filter(|it| !has_expired(it)));
+            renewed = self.records.in_key(key);
+            renewed.retain(|it| is_tied(it) && !has_expired(it) && self.is_from_redis(key, it));
         }
         for record in renewed {
             self.records.access.require_write(record.key())?;
@@ -77,6 +76,6 @@ impl Draft<'_> {
             };
             self.set_lease(spec, own_lease(ttl));
         }
-        Ok(untied)
+        Ok(())
     }
 }

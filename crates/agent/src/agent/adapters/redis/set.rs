@@ -1,12 +1,13 @@
 //! Sets, whose members are instances. Sorted sets find and remove their members in the same way.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use rand::seq::IteratorRandom as _;
 
 use super::{
     arguments::{ScanOptions, unknown_command},
     draft::Draft,
+    members::Members,
     records::Key,
     resp::Reply,
 };
@@ -15,9 +16,6 @@ use crate::{
     model::Instance,
     mount::Adapter,
 };
-
-/// The records of each member, including those that aren't serving.
-pub(super) type Members = BTreeMap<String, Vec<Arc<Instance>>>;
 
 impl Draft<'_> {
     pub(super) fn run_set_command(&mut self, command: &str, name: &str, arguments: &[&str]) -> Result<Reply> {
@@ -32,34 +30,35 @@ impl Draft<'_> {
                 .map_or(Ok(0), |key| self.remove_members(key, arguments))
                 .map(Reply::count);
         }
-        let mut members = key.map(|key| self.members(key)).unwrap_or_default();
-        members.retain(|_, records| records.iter().any(|record| record.is_serving()));
+        let all = || key.map(|key| self.serving_members(key)).unwrap_or_default().into_iter();
         Ok(match (command, arguments) {
-            ("smembers", []) => Reply::Set(members.into_keys().map(Reply::from).collect()),
-            ("sismember", [member]) => Reply::Integer(members.contains_key(*member).into()),
-            ("scard", []) => Reply::count(members.len()),
-            ("srandmember", []) => members.into_keys().choose(&mut rand::rng()).into(),
-            ("sscan", _) => {
-                ScanOptions::parse(command, arguments)?.reply(members.into_keys().map(|member| (member, None)))
-            }
+            ("smembers", []) => Reply::Set(all().map(Reply::from).collect()),
+            ("sismember", [member]) => Reply::Integer(key.is_some_and(|key| self.is_member(key, member)).into()),
+            ("scard", []) => Reply::count(all().len()),
+            ("srandmember", []) => all().choose(&mut rand::rng()).into(),
+            ("sscan", _) => ScanOptions::parse(command, arguments)?.reply(all().map(|member| (member, None))),
             _ => return Err(unknown_command(command)),
         })
     }
 
-    pub(super) fn members(&self, key: Key<'_>) -> Members {
-        let mut members = Members::new();
-        for record in self.records.in_key(key) {
-            members.entry(key.mount.value_of(&record)).or_default().push(record);
-        }
-        members
+    fn serving_members(&self, key: Key<'_>) -> BTreeSet<String> {
+        let records = self.records.in_key(key);
+        let serving = records.iter().filter(|record| record.is_serving());
+        serving.map(|record| key.mount.value_of(record)).collect()
+    }
+
+    fn is_member(&self, key: Key<'_>, member: &str) -> bool {
+        let members = Members::new(&self.records, key);
+        members.records_of(member).any(|record| record.is_serving())
     }
 
     fn add_members(&mut self, key: Key<'_>, added: &[&str]) -> Result<usize> {
-        let (mut members, lease) = (self.members(key), self.lease_of(key));
-        let count = members.len();
+        let members = Members::new(&self.records, key);
+        let lease = self.lease_of(key);
+        let mut new_members = BTreeSet::new();
         for &member in added {
             // An instance that is there already keeps its lease, and the fields that the member doesn't have.
-            if members.insert(member.into(), Vec::new()).is_some() {
+            if members.contains(member) || !new_members.insert(member) {
                 continue;
             }
             if key.mount.is_index() {
@@ -72,13 +71,22 @@ impl Draft<'_> {
                 self.put(key.mount, spec, lease)?;
             }
         }
-        Ok(members.len() - count)
+        Ok(new_members.len())
     }
 
     /// Returns the number of removed members that were visible to clients.
     pub(super) fn remove_members(&mut self, key: Key<'_>, removed: &[&str]) -> Result<usize> {
-        let (mut members, mut count) = (self.members(key), 0);
-        for member in removed {
+        let members = Members::new(&self.records, key);
+        let mut taken = BTreeSet::new();
+        let mut take = |member: &str| {
+            if !taken.insert(member.to_owned()) {
+                return None;
+            }
+            let records = Vec::from_iter(members.records_of(member).cloned());
+            (!records.is_empty()).then_some(records)
+        };
+        let mut count = 0;
+        for &member in removed {
             // A record may be rendered with other whitespace than its client has used.
             let by_key = || {
                 let spec = key.mount.parse_record(key.name, member.as_bytes()).ok()?;
@@ -88,7 +96,7 @@ impl Draft<'_> {
                     .filter(|record| !key.mount.is_as_written(record))?;
                 Some(key.mount.value_of(record))
             };
-            let records = members.remove(*member).or_else(|| members.remove(&by_key()?));
+            let records = take(member).or_else(|| take(by_key()?.as_str()));
             count += usize::from(self.remove_from(key, &records.unwrap_or_default())?);
         }
         Ok(count)

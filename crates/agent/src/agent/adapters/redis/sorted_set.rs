@@ -5,14 +5,18 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     arguments::{ScanOptions, is_one_of, now, parse_integer, syntax_error, unknown_command},
     draft::{Draft, own_lease, unknown_member},
-    records::{Key, database_of},
+    members::Members,
+    records::Key,
     resp::Reply,
     score::{KeptScore, ScoreRange, in_seconds, parse_score, ttl_of_at_least},
 };
 use crate::{
-    agent::error::{Error, Result},
+    agent::{
+        backend::{Lookup, database_of},
+        error::{Error, Result},
+    },
     model::{Instance, InstanceSpec, Ttl},
-    mount::{Adapter, ScoreKind},
+    mount::{Adapter, Mount, ScoreKind},
 };
 
 /// The tolerance for TTL updates. A lease keeps its current TTL if that TTL exceeds the requested TTL by at most this
@@ -41,10 +45,9 @@ impl Draft<'_> {
             }
             ("zcard", []) => Reply::count(all().len()),
             ("zcount", [min, max]) => Reply::count(between(min, max)?.len()),
-            ("zscore", [wanted]) => all()
-                .iter()
-                .find(|(member, _)| member == wanted)
-                .map(|(_, score)| Reply::Double(*score))
+            ("zscore", [member]) => key
+                .and_then(|key| self.member_score(key, member))
+                .map(Reply::Double)
                 .into(),
             ("zscan", _) => {
                 let items = all()
@@ -66,22 +69,26 @@ impl Draft<'_> {
     /// Returns the records within a range, including hidden ones, with their scores.
     fn scored(&self, key: Key<'_>, range: &ScoreRange) -> Vec<(Arc<Instance>, f64)> {
         let records = self.records.in_key(key);
-        let kept = Vec::from_iter(records.iter().map(|record| KeptScore::read(key.mount, &record.spec)));
+        let kept = kept_scores(key.mount, &records);
         // The instances of other protocols get a score in the reader's unit, or else in that of the other members.
-        let scale = range
-            .scale
-            .unwrap_or_else(|| kept.iter().flatten().map(KeptScore::scale).fold(1.0, f64::max));
-        let has_heartbeats = key.mount.score_kind() == Some(ScoreKind::Heartbeat);
+        let scale = range.scale.unwrap_or_else(|| largest_scale(&kept));
         let scored = records.into_iter().zip(kept).map(|(record, kept)| {
-            let score = match kept {
-                Some(kept) => kept.value().unwrap_or_else(|| latest_expiry(&record) * kept.scale()),
-                // Stay within a range that ends at the reader's own time.
-                None if has_heartbeats => (now().as_secs_f64().round() - 1.0) * scale,
-                None => latest_expiry(&record) * scale,
-            };
+            let score = score_of(key.mount, &record, kept, || scale);
             (record, score)
         });
         scored.filter(|(_, score)| range.contains(*score)).collect()
+    }
+
+    /// Returns the score that a member has in the range of all members.
+    fn member_score(&self, key: Key<'_>, member: &str) -> Option<f64> {
+        let members = Members::new(&self.records, key);
+        let record = members.records_of(member).filter(|record| record.is_serving()).last()?;
+        let kept = KeptScore::read(key.mount, &record.spec);
+        let scale = || {
+            let scored = self.records.find(key, Lookup::Scored(key.name));
+            largest_scale(&kept_scores(key.mount, &scored))
+        };
+        Some(score_of(key.mount, record, kept, scale))
     }
 
     /// Returns the members within a range, ordered by score.
@@ -121,12 +128,15 @@ impl Draft<'_> {
             return Err(unknown_command("zadd"));
         };
         let (mut added, key_lease) = (0, self.lease_of(key));
-        let index = key.mount.is_index().then(|| self.members(key));
+        let index = key.mount.is_index().then(|| Members::new(&self.records, key));
         for [score, member] in pairs {
             let score = parse_score(score)?;
             let (mut kept, ttl) = KeptScore::new(key.mount, score, now())?;
             let mut spec = match &index {
-                Some(index) => index.get(*member).ok_or_else(|| unknown_member(member))?[0]
+                Some(index) => index
+                    .records_of(member)
+                    .next()
+                    .ok_or_else(|| unknown_member(member))?
                     .spec
                     .clone(),
                 None => self.parse_member(key, member)?,
@@ -197,6 +207,27 @@ impl Draft<'_> {
         }
         None
     }
+}
+
+/// Returns a record's score. Only a record without a kept one needs `scale`.
+fn score_of(mount: &Mount, record: &Instance, kept: Option<KeptScore>, scale: impl FnOnce() -> f64) -> f64 {
+    match kept {
+        Some(kept) => kept.value().unwrap_or_else(|| latest_expiry(record) * kept.scale()),
+        // Stay within a range that ends at the reader's own time.
+        None if mount.score_kind() == Some(ScoreKind::Heartbeat) => (now().as_secs_f64().round() - 1.0) * scale(),
+        None => latest_expiry(record) * scale(),
+    }
+}
+
+fn kept_scores(mount: &Mount, records: &[Arc<Instance>]) -> Vec<Option<KeptScore>> {
+    records
+        .iter()
+        .map(|record| KeptScore::read(mount, &record.spec))
+        .collect()
+}
+
+fn largest_scale(kept: &[Option<KeptScore>]) -> f64 {
+    kept.iter().flatten().map(KeptScore::scale).fold(1.0, f64::max)
 }
 
 fn outlives(ttl: Ttl, other: Ttl) -> bool {

@@ -99,7 +99,7 @@ fn abort(cause: &str) -> Reply {
 }
 
 impl Draft<'_> {
-    async fn run(&mut self, command: &str, arguments: &[&str]) -> Result<Reply> {
+    pub(super) async fn run(&mut self, command: &str, arguments: &[&str]) -> Result<Reply> {
         check_command(&self.context.config, &self.records.access, command, arguments)?;
         match (command, arguments) {
             ("ping", []) => Ok(Reply::Status("PONG")),
