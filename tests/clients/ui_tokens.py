@@ -72,7 +72,7 @@ def signing_in_and_out(harness):
         expect(page.locator(".token")).to_have_text("alice")
         page.reload()
         expect(page.locator(".token")).to_have_text("alice")
-        assert_equal((page.evaluate("localStorage.length"), page.context.cookies()), (0, []), "lasting storage")
+        assert_equal((page.evaluate("Object.keys(localStorage)"), page.context.cookies()), (["roster-streams"], []), "lasting storage")
         require(not any(token in text for text in [*urls, page.content()]), "the token is in a URL or in the page")
         require_fits_phone(page, "the top bar with a token")
 

@@ -135,11 +135,12 @@ def pages_of_locks(cli, flags):
             name = key["key"] if "by-consul" in key["key"] else key["key"].rpartition("/")[0] + "/"
             queues.setdefault(f"/locks/{name}", []).append(key)
     assert len(queues) == 3
-    yield "/locks", {"rows": {f"#{it}": {"Fencing token": keys[0]["createRevision"]} for it, keys in queues.items()}}
+    tokens = {it: {"Fencing token": "–" if "consul" in it else keys[0]["createRevision"]} for it, keys in queues.items()}
+    yield "/locks", {"rows": {f"#{route}": token for route, token in tokens.items()}}
     for route, keys in queues.items():
         state = {"holder": "Holder", "waiter": "Waiter 1"}
         rows = {f"#{key_route(it['key'])}": {"State": state[it["lock"]]} for it in keys}
-        yield route, {"rows": rows, "Fencing token": keys[0]["createRevision"]}
+        yield route, {"rows": rows, **tokens[route]}
 
 
 def pages_of_leases(cli, flags):

@@ -69,8 +69,7 @@ def test_long_difference_shows_both_sides(team):
 def test_searches_in_many_windows_stay_current(team):
     team.register("windows/first", "10.9.9.1")
     with team.page("reader", "/services?q=10.9.9") as page:
-        # In a headless browser, each window has the focus.
-        windows = [page, *(page.context.new_page() for _ in range(2))]
+        windows = [page, *(page.context.new_page() for _ in range(3))]
         for window in windows[1:]:
             window.goto(url(team.server, "/ui/#/services?q=10.9.9"))
             window.get_by_label("Token", exact=True).fill(team.tokens["reader"])

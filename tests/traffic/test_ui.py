@@ -44,6 +44,8 @@ def test_writer_splits_a_service_and_drains_a_host(harness):
         expect(button(page, "End drain")).to_be_visible()
         assert records() == [("DRAINING", 95), ("UP", 5)]
         look(page, "drained")
+        button(page, "End drain").click()
+        expect(page.locator(".warning")).to_contain_text("Host 10.0.0.1, in all namespaces")
     with team.page("reader", "/services/default/shop") as page:
         expect(page.get_by_text("Host 10.0.0.1")).to_be_visible()
         expect(button(page, "End drain")).to_have_count(0)

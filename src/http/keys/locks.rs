@@ -61,16 +61,15 @@ pub(in crate::http) async fn locks(call: Call) -> Result<Response> {
     let (mut locks, mut previews, mut leases) = (Vec::new(), Previews::new(&reader), BTreeMap::new());
     for (name, queue) in &page.queues {
         let keys = previews.read(&queue.oldest).await?;
-        let blocker = match queue.oldest.first().filter(|first| first.key != *name) {
-            Some(first) => reader
-                .key_older_than(name, first.create_revision)
-                .await?
-                .filter(|key| competes(key)),
-            None => None,
+        let older = match queue.oldest.first().filter(|first| first.key != *name) {
+            Some(first) => reader.keys_older_than(name, first.create_revision).await?,
+            None => Vec::new(),
         };
+        let blocker = older.into_iter().map(|kv| kv.key).find(|key| competes(name, key));
+        let is_consul = queue.oldest.first().is_some_and(is_held_by_session);
         locks.push(Lock {
             name: format_key(name),
-            kind: kind(name, &keys).into(),
+            kind: if is_consul { Kind::ConsulLock } else { kind(name, &keys) }.into(),
             contenders: read_contenders(&call, keys, &mut leases).await?,
             waiters: to_i32(queue.len - usize::from(blocker.is_none())),
             blocked_by: blocker.map(|key| format_key(&key)).unwrap_or_default(),

@@ -27,6 +27,7 @@ const RANGE: &str = "etcdserverpb.KV/Range";
 /// The maximum number of keys to read in one call. Even with maximum-length keys, the response stays within the etcd
 /// API's limit of 16 MiB.
 pub(super) const CHUNK_MAX_KEYS: usize = 3_000;
+const OLDER_KEYS_MAX: i64 = 100;
 
 /// A view of the keys at one revision.
 pub(super) struct Reader {
@@ -113,20 +114,21 @@ impl Reader {
         Ok(self.range(request).await?.kvs.pop())
     }
 
-    /// Returns the oldest key with `prefix`, if it was created before `revision`.
-    pub(super) async fn key_older_than(&self, prefix: &[u8], revision: i64) -> Result<Option<Vec<u8>>> {
+    /// Returns the oldest keys with `prefix` that were created before `revision`.
+    pub(super) async fn keys_older_than(&self, prefix: &[u8], revision: i64) -> Result<Vec<KeyValue>> {
         let KeyRange { start, end } = KeyRange::with_prefix(prefix);
         let request = RangeRequest {
             key: start,
             range_end: end,
             sort_target: SortTarget::Create.into(),
             sort_order: SortOrder::Ascend.into(),
-            limit: 1,
+            limit: OLDER_KEYS_MAX,
             keys_only: true,
             ..Default::default()
         };
-        let oldest = self.range(request).await?.kvs.pop();
-        Ok(oldest.filter(|kv| kv.create_revision < revision).map(|kv| kv.key))
+        let mut oldest = self.range(request).await?.kvs;
+        oldest.retain(|kv| kv.create_revision < revision);
+        Ok(oldest)
     }
 
     /// Returns the number of stored keys that a cursor has yet to read.

@@ -2,7 +2,7 @@
 // cluster shouldn't be one click away from an outage, and the token says who it was.
 
 import { mayWrite, signInHint } from "./access.js";
-import { apiPath, send } from "./api.js";
+import { apiPath, get, send } from "./api.js";
 import { h } from "./dom.js";
 import { endpoints, qualifiedName } from "./format.js";
 import { icon } from "./parts.js";
@@ -20,8 +20,10 @@ export function instanceActions(sources, key, rules) {
   const write = async (seen, verb, method, suffix, params) => {
     setState({ isBusy: true });
     try {
-      await send(method, apiPath("services", key.service, key.id, ...suffix), { namespace: key.namespace, ...params });
-      setState({});
+      const path = apiPath("services", key.service, key.id, ...suffix);
+      const { others = [] } = await send(method, path, { namespace: key.namespace, ...params });
+      const names = others.map((it) => `${it.service}/${it.id}`).join(", ");
+      setState({ note: names && `This also ${verb}ed the other records of its process: ${names}.` });
     } catch (error) {
       const isOutdated = error.reason === "REVISION_MISMATCH";
       const failure = isOutdated ? ["The instance has changed meanwhile.", "It wasn't deregistered. Check again."]
@@ -49,7 +51,7 @@ export function instanceActions(sources, key, rules) {
       button("button.button", "Cancel", () => setState({})),
       button("button.button.danger", "Deregister",
         () => write(instance, "deregister", "DELETE", [], { expect: instance.modRevision }))));
-    return { buttons, message: state.asked && confirmation() };
+    return { buttons, message: state.asked ? confirmation() : state.note && h("div.card", { role: "status" }, state.note) };
   };
 }
 
@@ -71,23 +73,27 @@ export function dismissal(sources, source, lossOf) {
     setState({ key, revision: lossOf(key)?.revision });
     requestAnimationFrame(() => document.querySelector(".warning.inset button")?.focus());
   };
-  const dismiss = async (key) => {
+  const dismiss = async () => {
+    const { key, revision } = state;
+    const params = { namespace: key.namespace };
     setState({});
     try {
-      await send("DELETE", apiPath("lost", key.service), { namespace: key.namespace });
+      // The call takes no condition, and the page may be seconds behind.
+      const [latest] = (await get(apiPath("history", key.service), params)).events;
+      if (latest?.revision === revision) await send("DELETE", apiPath("lost", key.service), params);
       source.refresh();
     } catch (error) {
-      setState({ failure: describeFailure(`dismiss ${qualifiedName(key)}`, error) });
+      setState({ key, revision, failure: describeFailure(`dismiss ${qualifiedName(key)}`, error) });
     }
   };
   const confirmation = (key) =>
     banner(`Dismiss ${qualifiedName(key)}?`, "It stops counting as lost, and keeps its history.", h("div.actions",
       h("button.button", { onclick: () => setState({}) }, "Cancel"),
-      h("button.button.danger", { onclick: () => dismiss(key) }, "Dismiss")));
+      h("button.button.danger", { onclick: dismiss }, "Dismiss")));
   return {
     button: (key) => mayWrite(key) && h("button.button", { onclick: () => ask(key) }, "Dismiss…"),
-    message: () => state.failure ? banner(...state.failure)
-      : state.key && lossOf(state.key)?.revision === state.revision && confirmation(state.key),
+    message: () => state.key && lossOf(state.key)?.revision === state.revision &&
+      (state.failure ? banner(...state.failure) : confirmation(state.key)),
   };
 }
 

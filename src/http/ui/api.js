@@ -13,6 +13,8 @@ const RETRY_DELAY_MS = 1000;
 /** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
 const STREAM_TIMEOUT_MS = 7000;
 const CATCH_UP_MS = 300;
+/** The key in localStorage of the id of the window that may keep its streams open. */
+const STREAMS_KEY = "roster-streams";
 /** A node pins its state for each list that has more pages, and can pin only a few. Poll such lists rarely. */
 const PARTIAL_LIST_INTERVAL_MS = 10_000;
 const WRITE_TIMEOUT_MS = 10_000;
@@ -54,7 +56,7 @@ export async function get(path, params = {}, timeoutMs = REQUEST_TIMEOUT_MS) {
 
 /** Sends a write that has no body. */
 export async function send(method, path, params) {
-  await request(path, params, { method, signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) });
+  return (await request(path, params, { method, signal: AbortSignal.timeout(WRITE_TIMEOUT_MS) })).json();
 }
 
 /** Calls an RPC at its gRPC path, or through etcd's gateway. */
@@ -126,15 +128,15 @@ export class Sources {
    * Returns a source whose data is a map that follows a stream of events. `apply(map, event)` applies one event.
    * The events of a step are applied together, as watch.proto requires.
    *
-   * All windows share six connections to a host. So only the first source of the focused window keeps its stream, and
-   * the others catch up at intervals.
+   * All windows share six connections to a host. So only the window that was last used keeps its streams, and the
+   * others catch up at intervals.
    */
   watch(path, params, apply) {
-    const isFirst = this.#sources.length === 0;
-    const mayStay = () => isFirst && document.hasFocus();
+    const rest = ({ error }, { elapsedMs }) =>
+      sleep(RETRY_DELAY_MS + (error ? 0 : Math.min(REST_FACTOR * elapsedMs, PARTIAL_LIST_INTERVAL_MS)));
     let position = null;
-    return this.#add(() => sleep(RETRY_DELAY_MS), async (publish, map, signal) => {
-      const query = { ...params, "max-age": "0s", ...(!mayStay() && { "progress-interval": `${CATCH_UP_MS}ms` }) };
+    return this.#add(rest, async (publish, map, signal) => {
+      const query = { ...params, "max-age": "0s", ...(!ownsStreams() && { "progress-interval": `${CATCH_UP_MS}ms` }) };
       const end = performance.now() + CATCH_UP_MS;
       let step = [];
       for await (const { id, data } of stream(path, query, position, signal)) {
@@ -145,7 +147,7 @@ export class Sources {
         publish(map, step.length > 0);
         step = [];
         position = id ?? position;
-        if (!mayStay() && performance.now() > end) return;
+        if (!ownsStreams() && performance.now() > end) return;
       }
     });
   }
@@ -228,8 +230,19 @@ function sleep(durationMs) {
 // A hidden tab makes no requests.
 let tabHidden = new AbortController();
 
+const WINDOW_ID = String(Math.random());
+const claimStreams = () => localStorage.setItem(STREAMS_KEY, WINDOW_ID);
+addEventListener("focus", claimStreams);
+if (!document.hidden) claimStreams();
+
+function ownsStreams() {
+  if (!localStorage.getItem(STREAMS_KEY)) claimStreams();
+  return localStorage.getItem(STREAMS_KEY) === WINDOW_ID;
+}
+
 document.addEventListener("visibilitychange", () => {
-  if (!document.hidden) return;
+  if (!document.hidden) return claimStreams();
+  if (ownsStreams()) localStorage.removeItem(STREAMS_KEY);
   tabHidden.abort();
   tabHidden = new AbortController();
 });

@@ -127,7 +127,7 @@ function scheduleDraw() {
 function draw() {
   const cluster = clusterState();
   const failed = mirrorState() !== "EXPIRED" && screen.sources.failed;
-  const isOutdated = Boolean(cluster.error || failed) || mirrorState() !== "CURRENT";
+  const isOutdated = Boolean(cluster.error || failed) || !cluster.hasQuorum || mirrorState() !== "CURRENT";
   render(
     h("header", topBar(cluster), warning(cluster, failed),
       alarmNotice(cluster, screen.path === "/cluster")),
@@ -179,7 +179,9 @@ const isSearching = () => document.activeElement === searchInput();
 
 function handleKey(event) {
   if (event.ctrlKey || event.metaKey || event.altKey || event.isComposing || event.target.matches("select")) return;
-  if (document.querySelector(".editor") || event.target.matches(".fields input")) return;
+  // Esc must not discard what the user has typed.
+  if (document.querySelector(event.key === "Escape" ? ".editor[data-typed]" : ".editor")) return;
+  if (event.target.matches(".fields input")) return;
   if (event.key.startsWith("Arrow") && event.target.matches(".listing")) return;
   if (KEYS[event.key]?.()) event.preventDefault();
 }
@@ -209,7 +211,8 @@ function openFirstRow() {
 
 /** Cancels a question, or else clears the search, or else leaves the search box, or else goes up one screen. */
 function goBack() {
-  const cancel = [...document.querySelectorAll(".warning.inset .button")].find((it) => it.textContent === "Cancel");
+  const buttons = document.querySelectorAll(":is(.warning.inset, .editor) .button");
+  const cancel = [...buttons].find((it) => it.textContent === "Cancel");
   if (cancel) cancel.click();
   else if (param("q")) setParam("q", "");
   else if (isSearching()) searchInput().blur();

@@ -18,7 +18,10 @@ const MAX_AGE_S = 2;
 export function followCluster(sources) {
   const node = sources.poll(NODE_INTERVAL_MS, () => get("/v1/node"));
   const cluster = sources.poll(MEMBERS_INTERVAL_MS, () => get("/v1/cluster"));
+  let isTokenUnconfirmed = false;
   return () => {
+    // A node only needs a quorum for its status if it would otherwise refuse the token. A timeout changes nothing.
+    if (!node.error || node.error.reason) isTokenUnconfirmed = ["NO_LEADER", "NO_QUORUM"].includes(node.error?.reason);
     const members = cluster.data?.members ?? [];
     // If this node is merely behind, another one can still tell us about the quorum.
     const others = members.map(({ status }) => status).filter((other) => other?.header.node !== node.data?.header.node);
@@ -28,8 +31,7 @@ export function followCluster(sources) {
     return {
       node: node.data,
       error: node.error,
-      // A node only needs a quorum for its status if it would otherwise refuse the token.
-      isTokenUnconfirmed: ["NO_LEADER", "NO_QUORUM"].includes(node.error?.reason),
+      isTokenUnconfirmed,
       updatedAt: node.updatedAt,
       hasQuorum: Boolean(witness),
       leader: witness?.leader ?? "",

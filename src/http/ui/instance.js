@@ -82,6 +82,9 @@ function instanceHeading(key, instance, actions) {
 }
 
 function trafficSummary(instance) {
+  if (instance.drain && "zookeeper.node" in instance.annotations) {
+    return "This instance is drained, but ZooKeeper's clients still see it, because its node may be a lock.";
+  }
   if (instance.drain?.rule === "SPLIT") return "This instance gets no traffic, because its version has no share.";
   if (instance.drain) return `This instance is drained. Its owner reports ${instance.drain.ownerStatus}.`;
   if (instance.kept) return "This instance's lease ran out. The expiry guard is keeping the instance for now.";

@@ -81,7 +81,7 @@ export class KeyEditor {
   view(history) {
     if (!this.isOpen) return null;
     const { conflict, failure, isTyping } = this.#draft;
-    return h("div.stack.editor", { tabindex: -1 },
+    return h("div.stack.editor", { tabindex: -1, "data-typed": Boolean(this.#draft.input) && "" },
       failure && banner(...failure),
       conflict && conflictView(this.#draft, history),
       isTyping ? this.#form() : this.#review(history));

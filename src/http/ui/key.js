@@ -10,7 +10,7 @@ import { h, param, setParam } from "./dom.js";
 import { byAuthor, byteSize, number } from "./format.js";
 import { KeyEditor } from "./key-editor.js";
 import { hasLease, loadHistory, loadVersionsAt } from "./key-store.js";
-import { keyTrail } from "./keys.js";
+import { keyTrail, withVisibleSpaces } from "./keys.js";
 import {
   card, emptyState, exactTime, facts, heading, icon, keyHref, leaseHref, leaseMeter, leaseStatus, loading, status,
 } from "./parts.js";
@@ -72,7 +72,7 @@ const nameOf = (version) => isDeletion(version) ? "Deleted" : `Version ${number(
 const labelOf = (version) => `${nameOf(version)} · revision ${number(version.modRevision)}`;
 
 function view(key, details, editor) {
-  const title = { trail: keyTrail(key), title: key };
+  const title = { trail: keyTrail(key), title: withVisibleSpaces(key) };
   if (!details) return [heading(title), loading()];
   const { current, history, to, from, lease } = details;
   if (editor.isOpen) return [heading(title), editor.view(history)];

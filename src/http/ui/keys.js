@@ -33,12 +33,13 @@ async function loadKeys(previous) {
   const list = await getPage("/v1/keys", { prefix, folders }, page);
   const parent = folders ? prefix.slice(0, prefix.lastIndexOf("/") + 1) : "";
   const items = [...list.folders, ...list.keys]
-    .map((item) => ({ ...item, name: nameOf(item).slice(parent.length) || nameOf(item) }))
+    .map((item) => ({ ...item, name: withVisibleSpaces(nameOf(item).slice(parent.length) || nameOf(item)) }))
     .sort((a, b) => compareText(nameOf(a), nameOf(b)));
   return { query, prefix, items, revision: list.revision, total: list.total, next: list.next };
 }
 
 const nameOf = (item) => item.prefix ?? item.key;
+export const withVisibleSpaces = (name) => name.replace(/ (?= |$)/g, "\\x20");
 
 /** Returns the links to the folders above a key or prefix. */
 export function keyTrail(key) {

@@ -113,7 +113,9 @@ function searchText({ leaseId, owner }) {
 }
 
 function truncationNotice() {
-  const id = param("q").trim();
+  const typed = param("q").trim();
+  const isEtcdId = /^([\da-f]{16}|\d{19})$/.test(typed);
+  const id = isEtcdId ? String(BigInt(typed.length === 16 ? `0x${typed}` : typed) ^ LEASE_BIT) : typed;
   return notice([
     `Showing the first ${number(MAX_ROWS)} leases. `,
     /^\d+$/.test(id) ? h("a", { href: leaseHref(id) }, `Open lease ${id}`) : "To open another one, enter its id.",

@@ -10,14 +10,14 @@ import {
 
 const INTERVAL_MS = 1000;
 const SUMMARY = "A client holds a lock or leads an election until it deletes its key or its lease ends.";
-const KINDS = { LOCK: "Lock", LOCK_OR_ELECTION: "Lock or election", CLAIM: "Queue claim" };
+const KINDS = { LOCK: "Lock", LOCK_OR_ELECTION: "Lock or election", CLAIM: "Queue claim", CONSUL_LOCK: "Consul lock" };
 
 const COLUMNS = [
   { label: "Name", cell: ({ name }) => rowLink(lockHref(name), titleOf(name)) },
   { label: "Kind", cell: ({ kind }) => h("span.tag", KINDS[kind]) },
   { label: "Holder", cell: holderCell },
   { label: "Expires in", cell: ({ contenders }) => expiryCell(contenders[0]) },
-  { label: "Fencing token", cell: (lock) => lock.blockedBy ? "–" : tokenOf(lock.contenders[0]), numeric: true },
+  { label: "Fencing token", cell: (lock) => lock.blockedBy ? "–" : tokenOf(lock), numeric: true },
   { label: "Waiters", cell: waitersCell, numeric: true },
 ];
 
@@ -26,7 +26,7 @@ const QUEUE_COLUMNS = [
   { label: "State", cell: ({ state }) => state },
   { label: "Key", cell: ({ key }) => h("code", { title: key.key }, key.key) },
   { label: "Expires in", cell: expiryCell },
-  { label: "Fencing token", cell: tokenOf, numeric: true },
+  { label: "Fencing token", cell: ({ token }) => token, numeric: true },
 ];
 
 export function openLocks(sources) {
@@ -58,8 +58,8 @@ const hasQueue = (name) => name.endsWith("/");
 const titleOf = (name) => name.replace(/(?<=.)\/$/, "");
 
 /** Returns a fencing token without separators, so that it can be compared with the one in a log. */
-function tokenOf({ key }) {
-  return key.createRevision;
+function tokenOf({ kind, contenders }, index = 0) {
+  return kind === "CONSUL_LOCK" ? "–" : contenders[index].key.createRevision;
 }
 
 function clientName(key) {
@@ -67,7 +67,7 @@ function clientName(key) {
 }
 
 function holderCell({ blockedBy, contenders: [{ key }] }) {
-  if (blockedBy) return h("span.muted", "None: blocked by ", h("a", { href: keyHref(blockedBy) }, blockedBy));
+  if (blockedBy) return h("span.muted", "Blocked by ", h("a", { href: keyHref(blockedBy) }, blockedBy));
   const name = clientName(key);
   return key.value?.text ? h("span", { title: name }, name) : h("a", { href: leaseHref(key.leaseId) }, name);
 }
@@ -87,7 +87,8 @@ function listView(list, refusal) {
   if (list?.locks.length === 0 && !isFiltered) return [title, h("div.card", noLocks())];
   return [
     title,
-    h("div.card.list", h("div.toolbar", searchBox("Filter by prefix")),
+    h("div.card.list", { "aria-busy": !refusal && list?.prefix !== param("q") && "true" },
+      h("div.toolbar", searchBox("Filter by prefix")),
       refusal ? refusedPrefix() : list ? lockTable(list) : loadingRows()),
   ];
 }
@@ -112,28 +113,30 @@ function lockView(name, lock) {
     const text = lock.blockedBy ? `roster lock and etcd's clients would wait until the key ${lock.blockedBy} is deleted.`
       : "Nobody waits for it either.";
     const badge = lock.blockedBy ? status("down", "Blocked") : status("unknown", "Free");
-    return [heading({ ...title, badge }), h("div.card", emptyState("lock", "Nobody holds this lock", text))];
+    const state = lock.blockedBy ? "A key blocks this lock" : "Nobody holds this lock";
+    return [heading({ ...title, badge }), h("div.card", emptyState("lock", state, text))];
   }
   const { kind, contenders, waiters, blockedBy } = lock;
   const holders = blockedBy ? 0 : 1;
   const stateOf = (place) => place === 0 ? status("up", "Holder") : status("starting", `Waiter ${place}`);
-  const items = contenders.map((contender, index) => ({ ...contender, state: stateOf(index + 1 - holders) }));
+  const items = contenders.map((contender, index) =>
+    ({ ...contender, token: tokenOf(lock, index), state: stateOf(index + 1 - holders) }));
   const shown = items.length - holders;
   return [
     heading({ ...title, badge: h("span.tag", KINDS[kind]) }),
     !blockedBy && overview(lock),
     h("div.card.list",
-      blockedBy && notice(`Nobody holds this lock: all clients wait until the older key ${blockedBy} is deleted.`),
+      blockedBy && notice(`These clients wait until the older key ${blockedBy} is deleted.`),
       waiters > shown && notice(`Showing the first ${shown} of ${count(waiters, "waiter")}.`),
       table({ name: "contenders", columns: QUEUE_COLUMNS, items, keyOf: ({ key }) => key.key })),
   ];
 }
 
-function overview({ name, contenders: [holder], waiters }) {
-  const { key, lease } = holder;
+function overview(lock) {
+  const { name, contenders: [{ key, lease }], waiters } = lock;
   return figures(
     { label: "Holder", value: clientName(key), note: "has the oldest key" },
-    { label: "Fencing token", value: tokenOf(holder), note: "increases with each new holder" },
+    { label: "Fencing token", value: tokenOf(lock), note: tokenOf(lock) !== "–" && "increases with each new holder" },
     {
       label: "Expires in",
       value: lease ? duration(seconds(lease.remaining)) : "Ended",

@@ -22,24 +22,33 @@ export function followRules(sources, { namespace, service, id }) {
     state = next;
     sources.redraw();
   };
+  const stamp = () => `rules ${source.data?.map((it) => it.revision)} drains ${ownDrains.data?.length}`;
   const write = async (action, method, request) => {
+    const seen = stamp();
     setState({});
     try {
       await post(`/roster.v1.Registry/${method}`, request);
       [typed, typedAt] = [new Map(), null];
     } catch (error) {
-      if (error.message.includes("expected_revision")) [typed, typedAt] = [new Map(), null];
+      const isOutdated = error.message.includes("expected_revision");
+      if (isOutdated) [typed, typedAt] = [new Map(), null];
       const objection = error.message.split(NEEDS_FORCE)[1];
       const confirm = () => write(action, method, { ...request, force: true });
       setState(objection ? { question: [`Really ${action}?`, `${capitalize(objection)}.`], confirm }
-        : { failure: describeFailure(action, error) });
+        : { failure: describeFailure(action, error), seen: !isOutdated && seen });
     }
     for (const it of [source, ownDrains]) it.refresh();
   };
   const clear = ({ target, revision }) => write("end the rule", "ClearRule", { target, expectedRevision: revision });
-  const message = () => state.failure ? banner(...state.failure) : state.question && banner(...state.question,
-    h("div.actions", h("button.button", { onclick: () => setState({}) }, "Cancel"),
-      h("button.button.danger", { onclick: state.confirm }, "Confirm")));
+  const endDrain = (rule) => rule.target.service ? clear(rule)
+    : setState({ question: ["End this drain?", `${describeTarget(rule.target)}.`], confirm: () => clear(rule) });
+  const message = () => {
+    // The write may have succeeded after all.
+    if (state.seen && state.seen !== stamp()) state = {};
+    return state.failure ? banner(...state.failure) : state.question && banner(...state.question,
+      h("div.actions", h("button.button", { onclick: () => setState({}) }, "Cancel"),
+        h("button.button.danger", { onclick: state.confirm }, "Confirm")));
+  };
 
   const splitCard = (instances) => {
     const split = source.data?.find(({ target }) => target.split);
@@ -50,8 +59,9 @@ export function followRules(sources, { namespace, service, id }) {
     const onsubmit = (event) => {
       event.preventDefault();
       const entries = versions.filter(shareOf).map((version) => [version, Number(shareOf(version))]);
+      const expectedRevision = typedAt ?? revision;
       write("set the split", "SetRule",
-        { rule: { target, shares: Object.fromEntries(entries) }, expectedRevision: typedAt ?? revision });
+        { rule: { target, shares: Object.fromEntries(entries), reason: split?.reason }, expectedRevision });
     };
     const row = (version) => h("label.inline-form.share", { key: version },
       h("strong", version || "No version"),
@@ -80,7 +90,7 @@ export function followRules(sources, { namespace, service, id }) {
     const button = (text, onclick) => h("button.button", { onclick }, text);
     return rules.length + removed.length > 0 && card("Drains", h("ol.timeline.changes",
       rules.map((rule) => item([describeTarget(rule.target), rule.reason && `: ${rule.reason}`],
-        mayChange(rule.target) && button("End drain", () => clear(rule)), origin(rule))),
+        mayChange(rule.target) && button("End drain", () => endDrain(rule)), origin(rule))),
       removed.map((drain) => item(drain.key.id,
         mayWrite(key) && button("Undrain", () => write("undrain the instance", "Undrain", { key: drain.key })),
         `It is drained if it registers within ${duration(seconds(drain.remaining))}.`))));
@@ -90,7 +100,7 @@ export function followRules(sources, { namespace, service, id }) {
     const target = { allNamespaces: true, address };
     const confirm = () => write("drain the host", "SetRule", { rule: { target }, expectedRevision: "0" });
     const question = [`Drain ${address}?`, "All present and later instances at this address get no new calls."];
-    const isDrained = source.data?.some((rule) => rule.target.allNamespaces && rule.target.address === address);
+    const isDrained = source.data?.some((rule) => rule.target.allNamespaces && isAt(rule.target, address));
     return mayChange(target) && !isDrained &&
       h("button.button", { onclick: () => setState({ question, confirm }) }, "Drain host…");
   };
@@ -112,18 +122,20 @@ function mayChange({ namespace = "", service = "" }) {
   return mayWrite({ namespace, service });
 }
 
-function drains({ address, zone, version }, instance) {
-  const hosts = [instance, ...instance.ports].map((it) => it.address.toLowerCase());
-  for (const port of instance.ports) {
-    const host = (port.address || instance.address).toLowerCase();
-    hosts.push(`${host.includes(":") ? `[${host}]` : host}:${port.number}`);
-  }
-  return Boolean(instance.drain) && (hosts.includes(address) || zone === instance.zone || version === instance.version);
+/** Returns true if a rule names a host. A URL gives an IPv6 address the same spelling as the node does. */
+function isAt({ address }, host, port) {
+  const own = URL.parse(`http://[${host}]`)?.hostname ?? host.toLowerCase();
+  return address === own.replace(/^\[|\]$/g, "") || address === `${own}:${port}`;
 }
 
-function describeTarget({ address, zone, version }) {
-  if (address) return `Host ${address}`;
-  return zone ? `Zone ${zone}` : `Version ${version}`;
+function drains(target, { drain, address, ports, zone, version }) {
+  const isOnHost = isAt(target, address) || ports.some((port) => isAt(target, port.address || address, port.number));
+  return Boolean(drain) && (isOnHost || target.zone === zone || target.version === version);
+}
+
+function describeTarget({ address, zone, version, allNamespaces, namespace, service }) {
+  const scope = allNamespaces ? "all namespaces" : service ? "this service" : `the namespace ${namespace}`;
+  return `${address ? `Host ${address}` : zone ? `Zone ${zone}` : `Version ${version}`}, in ${scope}`;
 }
 
 function origin(rule) {

@@ -5,6 +5,7 @@ import { post } from "./api.js";
 import { keyBytes, keyText, toValue } from "./bytes.js";
 import { h, param, remember } from "./dom.js";
 import { count, number } from "./format.js";
+import { withFlags } from "./key-store.js";
 import { emptyState, facts, heading, keyHref, loading } from "./parts.js";
 import { newDiffView } from "./value.js";
 
@@ -19,6 +20,7 @@ export function openUndo(sources, revision) {
     sources.redraw();
   };
   const load = async (failure) => {
+    if (sources.isClosed) return alert(`The undo has stopped. ${failure.join(" ")}`);
     try {
       setState({ plan: await loadPlan(prefix, to), failure });
     } catch (error) {
@@ -34,7 +36,7 @@ export function openUndo(sources, revision) {
     const progress = () => done > 0 ? `${count(done, "key")} had been rolled back before.` : "Nothing was rolled back.";
     try {
       for (const keys of plan.pages) {
-        const { succeeded, header } = await post("/v3/kv/txn", transaction(keys));
+        const { succeeded, header } = await post("/v3/kv/txn", await transaction(keys));
         if (!succeeded) return await load(["Somebody has changed one of the keys.", `${progress()} Check again.`]);
         [done, revision] = [done + keys.length, header.revision];
       }
@@ -93,7 +95,7 @@ function planView({ plan, isBusy }, onclick, differences) {
   return [
     banner(`Roll back ${count(plan.keys.length, "key")}?`, `They change ${together}. ${shown} shown below.`,
       h("div.actions",
-        h("a.button", { href: "#/changes" }, "Cancel"),
+        !isBusy && h("a.button", { href: "#/changes" }, "Cancel"),
         h("button.button.danger", { onclick, disabled: isBusy && "" }, "Roll back"))),
     h("div.stack", differences(plan)),
   ];
@@ -109,14 +111,14 @@ function differenceCard(key) {
     newDiffView()(before, after));
 }
 
-function transaction(keys) {
+async function transaction(keys) {
   const isUnchanged = ({ key, current }) =>
     ({ key, target: "MOD", result: "EQUAL", mod_revision: current?.revision ?? "0" });
-  return { compare: keys.map(isUnchanged), success: keys.map(restoration) };
+  return { compare: keys.map(isUnchanged), success: await Promise.all(keys.map(restoration)) };
 }
 
-function restoration({ key, version, current }) {
+async function restoration({ key, version, current }) {
   if (!version) return { request_delete_range: { key } };
-  const attributes = hasOtherFlags({ version, current }) && { attributes: { flags: version.flags } };
+  const attributes = hasOtherFlags({ version, current }) && await withFlags(key, version.flags);
   return { request_put: { key, value: version.value, ...attributes } };
 }

@@ -31,7 +31,8 @@ pub(super) fn plan(
         return Err(FieldErrors::single(&Path::Root.field("undo"), description));
     }
     if state.timeline().is_row_cut(revision.next()) {
-        let description = "the timeline has dropped a part of this row; use `roster kv rollback --prefix`";
+        let description =
+            "the timeline has dropped a part of this row; use `roster kv export --to` and `roster kv import`";
         return Err(FieldErrors::single(&Path::Root.field("undo"), description));
     }
     let rest = keys.into_iter().filter(|(key, _)| ***key >= *request.start_key);

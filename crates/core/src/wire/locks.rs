@@ -17,8 +17,9 @@ pub fn queue_name(kv: &KeyValue) -> Option<&[u8]> {
 }
 
 /// Returns true if a key under the name of a queue keeps younger keys waiting. For etcd's clients, any key does.
-pub fn competes(key: &[u8]) -> bool {
-    !key.starts_with(ZOOKEEPER_NODES) || is_node(key, &EXCLUSIVE_NODES) || is_node(key, &SHARED_NODES)
+pub fn competes(name: &[u8], key: &[u8]) -> bool {
+    let is_child = key.strip_prefix(name).is_some_and(|rest| !rest.contains(&b'/'));
+    !name.starts_with(ZOOKEEPER_NODES) || (is_child && (is_node(key, &EXCLUSIVE_NODES) || is_node(key, &SHARED_NODES)))
 }
 
 /// Returns true if a session of Consul's API has locked the key itself.
@@ -68,7 +69,9 @@ mod tests {
 
     #[test]
     fn other_nodes_block_no_lock_of_zookeeper() {
-        assert!(competes(b"a/version") && competes(b"/zookeeper/nodes/a/9c__rlock__0000000001"));
-        assert!(!competes(b"/zookeeper/nodes/a/version"));
+        assert!(competes(b"a/", b"a/b/version"));
+        let competes = |node: &str| competes(b"/zookeeper/nodes/a/", format!("/zookeeper/nodes/a/{node}").as_bytes());
+        assert!(competes("9c__rlock__0000000001"));
+        assert!(!competes("version") && !competes("b/9c__lock__0000000001"));
     }
 }

@@ -16,7 +16,10 @@ pub(super) fn roles(kvs: &[KeyValue], prefix: Option<&[u8]>, more: bool) -> Vec<
         }
         let rest = &kvs[kvs.partition_point(|kv| kv.key.as_slice() < name)..];
         let queue = rest.iter().take_while(|kv| kv.key.starts_with(name));
-        queue.filter(|kv| competes(&kv.key)).map(|kv| kv.create_revision).min()
+        queue
+            .filter(|kv| competes(name, &kv.key))
+            .map(|kv| kv.create_revision)
+            .min()
     };
     let mut queues = BTreeMap::new();
     let roles = kvs.iter().map(|kv| {
