@@ -25,7 +25,7 @@ func (l *orderedList) apply(step changes) {
 }
 
 func (l *orderedList) read() []*Instance {
-	if len(l.pending) > 0 {
+	if len(l.pending) > 0 || l.merged == nil {
 		l.merge()
 	}
 	return l.merged

@@ -56,8 +56,9 @@ impl Mount {
             adapter != Adapter::Zookeeper || (path.starts_with('/') && !path.ends_with('/') && !path.contains("//")),
             "a ZooKeeper path must start with a slash, and have no empty segments",
         )?;
+        let has_time = [Placeholder::Updated, Placeholder::Now].map(|it| self.has(it) || self.value.defaults_have(it));
         require(
-            !adapter.has_members() || !(self.has(Placeholder::Updated) || self.has(Placeholder::Now)),
+            !adapter.has_members() || !has_time.contains(&true),
             "the member of a set must not contain {updated} or {now}",
         )?;
         self.validate_options()

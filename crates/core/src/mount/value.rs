@@ -76,6 +76,10 @@ impl ValueFormat {
         self.shape.has(wanted)
     }
 
+    pub(super) fn defaults_have(&self, wanted: Placeholder) -> bool {
+        self.defaults.as_ref().is_some_and(|it| it.has(wanted))
+    }
+
     pub(super) fn is_object(&self) -> bool {
         matches!(self.shape, Shape::Object(_))
     }

@@ -167,24 +167,33 @@ impl Catalog {
         policy: &Policy,
         access: &Access,
     ) -> Result<Option<Vec<u8>>> {
-        if self.restricts_vips != policy.restricts_vips() {
+        self.follow_policy(policy);
+        let key = (query.clone(), format, encoding);
+        if let Some(response) = self.cache.get(&key) {
+            return Ok(Some(response.clone()));
+        }
+        let rendered = self.render(query, format, policy, access);
+        let has_policy_changed = self.follow_policy(policy);
+        let Some(text) = rendered? else {
+            return Ok(None);
+        };
+        let response = encoding.encode(text);
+        if !has_policy_changed && query.is_shared() && response.len() <= CACHED_RESPONSE_MAX_BYTES {
+            self.cache.insert(key, response.clone());
+        }
+        Ok(Some(response))
+    }
+
+    /// Drops all texts and returns true if the policy has changed.
+    fn follow_policy(&mut self, policy: &Policy) -> bool {
+        let has_changed = self.restricts_vips != policy.restricts_vips();
+        if has_changed {
             self.restricts_vips = !self.restricts_vips;
             self.cache.clear();
             self.entries.values_mut().for_each(|entry| entry.element.clear());
             self.removed.values_mut().for_each(|(_, element)| element.clear());
         }
-        let key = (query.clone(), format, encoding);
-        if let Some(response) = self.cache.get(&key) {
-            return Ok(Some(response.clone()));
-        }
-        let Some(text) = self.render(query, format, policy, access)? else {
-            return Ok(None);
-        };
-        let response = encoding.encode(text);
-        if query.is_shared() && response.len() <= CACHED_RESPONSE_MAX_BYTES {
-            self.cache.insert(key, response.clone());
-        }
-        Ok(Some(response))
+        has_changed
     }
 
     fn render(&self, query: &Query, format: Format, policy: &Policy, access: &Access) -> Result<Option<String>> {

@@ -17,6 +17,9 @@ use crate::{
     model::Instance,
 };
 
+/// A larger instance is rendered for each response, which bounds the memory for texts.
+const KEPT_TEXT_MAX_BYTES: usize = 4 << 10;
+
 #[cfg(test)]
 thread_local! {
     /// The number of instances that this thread has rendered.
@@ -74,10 +77,16 @@ impl Element {
         self.xml.take();
     }
 
-    fn text(&self, format: Format, policy: &Policy) -> &str {
+    fn write_to(&self, output: &mut String, format: Format, policy: &Policy) {
         let cell = format.choose(&self.json, &self.xml);
-        cell.get_or_init(|| self.render(format, policy).into_boxed_str())
-            .as_ref()
+        if let Some(text) = cell.get() {
+            return output.push_str(text);
+        }
+        let text = self.render(format, policy);
+        output.push_str(&text);
+        if text.len() <= KEPT_TEXT_MAX_BYTES {
+            cell.get_or_init(|| text.into_boxed_str());
+        }
     }
 
     fn render(&self, format: Format, policy: &Policy) -> String {
@@ -147,7 +156,7 @@ fn write_application(
     output.push_str(format.choose(r#","instance":["#, ""));
     for (index, item) in items.iter().enumerate() {
         output.extend((index > 0).then(|| format.choose(",", "")));
-        output.push_str(item.element.text(format, policy));
+        item.element.write_to(output, format, policy);
         if output.len() >= RESPONSE_MAX_BYTES {
             let limit = RESPONSE_MAX_BYTES >> 20;
             return Err(Error::Invalid(format!(

@@ -269,7 +269,12 @@ impl Source for Consul {
         if part == Part::Services && self.have_keys_changed().await? {
             return Ok(None);
         }
-        self.read_parts(&[part], indexes, max_bytes).await.map(Some)
+        let checked = highest(&indexes);
+        let mut snapshot = self.read_parts(&[part], indexes, max_bytes).await?;
+        if part == Part::Services {
+            snapshot.revision = checked;
+        }
+        Ok(Some(snapshot))
     }
 
     /// The index of a prefix falls when Consul forgets a deletion. A missing key has the index of the whole store.
