@@ -135,7 +135,8 @@ def pages_of_locks(cli, flags):
             name = key["key"] if "by-consul" in key["key"] else key["key"].rpartition("/")[0] + "/"
             queues.setdefault(f"/locks/{name}", []).append(key)
     assert len(queues) == 3
-    tokens = {it: {"Fencing token": "–" if "consul" in it else keys[0]["createRevision"]} for it, keys in queues.items()}
+    tokens = {it: "–" if "consul" in it else keys[0]["createRevision"] for it, keys in queues.items()}
+    tokens = {route: {"Fencing token": token} for route, token in tokens.items()}
     yield "/locks", {"rows": {f"#{route}": token for route, token in tokens.items()}}
     for route, keys in queues.items():
         state = {"holder": "Holder", "waiter": "Waiter 1"}
