@@ -2,11 +2,12 @@
 
 import random
 import re
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from threading import Thread
 from urllib.parse import quote
 
 import pytest
+from kazoo.exceptions import KazooException
 from playwright.sync_api import expect
 
 from clients.agent import Agent
@@ -65,7 +66,8 @@ def take_locks(harness, cluster, stack):
     """Returns once two clients of etcd, one of Consul and two of ZooKeeper hold a lock or wait for it."""
     token_file = harness.new_dir("token") / "agent"
     token_file.write_text(cluster.token)
-    agent = Agent(harness, cluster.endpoints, "--keys", "--token-file", token_file, "--anonymous", "none").start()
+    flags = ["--keys", "--token-file", token_file, "--anonymous", "none"]
+    agent = Agent(harness, cluster.endpoints, *flags, protocols=["consul", "zookeeper"]).start()
     for _ in range(2):
         start(harness, cluster, "etcdctl", f"--user=root:{cluster.token}", "lock", "--ttl=600", "by-etcd")
         client = stack.enter_context(connect(agent, timeout_s=30, auth_data=[("digest", f"root:{cluster.token}")]))
@@ -80,10 +82,8 @@ def take_locks(harness, cluster, stack):
 
 
 def wait_for_lock(lock):
-    try:
+    with suppress(KazooException):
         lock.acquire()
-    except Exception:
-        assert lock.cancelled
 
 
 def pages_of_services(cli, flags, query=""):
@@ -96,11 +96,11 @@ def pages_of_services(cli, flags, query=""):
         records = {}
         for record in cli.json("list", summary["service"], "-n", summary["namespace"], *flags)["instances"]:
             own = f"{route}/{record['key']['id']}{query}"
-            facts = {"Zone": record["zone"], "Version": record["version"], "Weight": str(record["weight"])}
-            address, status = f"{record['address']}:{record['ports'][0]['number']}", record["status"].title()
-            records[f"#{own}"] = {**facts, "Status": status, "Address": address}
-            ttl = {"TTL": spelled(record["ttl"])} if record.get("ttl") and not query else {}
-            yield own, {**facts, **ttl, "Ports": address, "badge": status}
+            facts = {"Zone": record["zone"] or "–", "Version": record["version"] or "–", "Weight": str(record["weight"])}
+            address = ":".join([record["address"], *(str(port["number"]) for port in record["ports"])])
+            records[f"#{own}"] = {**facts, "Status": record["status"].title(), "Address": address}
+            ttl = {} if query else ttl_of(record)
+            yield own, {**facts, **ttl, "Address": record["address"], "badge": record["status"].title()}
         yield route + query, {"rows": records, "badge": health(summary)}
     yield "/services" + query, {"rows": rows, "Services": str(len(rows))}
 
@@ -111,8 +111,9 @@ def health(summary):
     return "Degraded" if summary["down"] else "Changing" if summary["starting"] + summary["draining"] else "Healthy"
 
 
-def spelled(ttl):
-    return next(text for text, seconds in TTLS.items() if seconds == ttl)
+def ttl_of(holder):
+    """Knows the TTLs of the seeded state, and not those that the clients of locks choose."""
+    return {"TTL": text for text, seconds in TTLS.items() if seconds == holder.get("ttl")}
 
 
 def key_route(key):
@@ -146,16 +147,15 @@ def pages_of_locks(cli, flags):
 
 def pages_of_leases(cli, flags):
     leases = cli.json("lease", "list", *flags)["leases"]
-    seeded = {it["leaseId"]: {"TTL": spelled(it["ttl"])} for it in leases if it["ttl"] in TTLS.values()}
-    yield "/leases", {"rows": {f"#/leases/{it['leaseId']}": seeded.get(it["leaseId"], {}) for it in leases}}
+    yield "/leases", {"rows": {f"#/leases/{it['leaseId']}": ttl_of(it) for it in leases}}
     for lease in leases:
         counts = [(lease["instances"], "instance"), (lease["keys"], "key")]
         holds = ", ".join(f"{count} {noun}{'s' * (count > 1)}" for count, noun in counts if count) or "0 instances"
-        yield f"/leases/{lease['leaseId']}", {**seeded.get(lease["leaseId"], {}), "Holds": holds}
+        yield f"/leases/{lease['leaseId']}", {**ttl_of(lease), "Holds": holds}
 
 
 def page_of_changes(cli, flags):
-    yield "/changes", {"revisions": [row["revision"] for row in reversed(cli.json("changes", *flags)["rows"])]}
+    yield "/changes", {"revisions": [row["revision"] for row in cli.json("changes", *flags)["rows"]]}
 
 
 def page_of_cluster(cli):

@@ -67,7 +67,8 @@ def test_edit_keeps_the_other_bytes(page, number):
     page.click("Edit", "Review changes")
     page.when("//h2[. = 'Nothing to save']")
     page.click("Cancel", "Edit")
-    page.when("//textarea", lambda it: it.send_keys(Keys.CONTROL, "a", Keys.NULL, Keys.DELETE, typed))
+    page.when("//textarea", lambda it: it.send_keys(Keys.CONTROL, "a"))
+    page.when("//textarea", lambda it: it.send_keys(Keys.BACKSPACE, typed))
     page.click("Review changes")
     page.confirm("Save")
     assert team.value(key) == after

@@ -120,4 +120,4 @@ def test_remote_datacenter_is_read_only(module_harness, imports):
         expect(rows(page)).to_have_text(["b"])
         sites.link.cut()
         expect(page.locator(".mirror .status")).to_have_text("Expired")
-        expect(page.locator(".warning")).to_contain_text(re.compile("outdated.*west"))
+        expect(page.locator("main")).to_contain_text("The mirror has expired")

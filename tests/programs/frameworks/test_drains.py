@@ -74,13 +74,13 @@ def test_one_drain_covers_a_dubbo_provider_across_restarts(cluster, agent, servi
 
 def test_rule_that_covers_part_of_a_dubbo_provider_fails(cluster, agent):
     cli = Cli(cluster)
-    with connect(agent) as provider:
+    with connect(agent) as provider, connect(agent) as consumer:
         start_provider(provider, "mail", "10.0.0.3", 1)
         for target in ["--address", "10.0.0.3:20880"], ["mail", "--address", "10.0.0.3"]:
             assert "the same process as default/mail.Greeter/10.0.0.3" in cli.error("drain", *target, "--force")
             cli.run("undrain", *target)
         cli.run("drain", "--address", "10.0.0.3", "--force")
-        eventually(lambda: called_hosts(provider, "mail"), [])
+        eventually(lambda: called_hosts(consumer, "mail"), [])
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS)

@@ -162,7 +162,13 @@ fn traffic() -> Vec<WriteRequest> {
         })
     };
     let mut ignored = set(Kind::Split(true), &[("v1", 100)], true);
-    if let WriteRequest::SetRule(v1::SetRuleRequest { rule: Some(rule), .. }) = &mut ignored {
+    if let WriteRequest::SetRule(v1::SetRuleRequest {
+        rule: Some(rule),
+        expected_revision,
+        ..
+    }) = &mut ignored
+    {
+        *expected_revision = Some(0);
         rule.target.get_or_insert_default().service = "absent".into();
     }
     vec![
@@ -173,6 +179,11 @@ fn traffic() -> Vec<WriteRequest> {
         set(Kind::Zone("b".into()), &[], true),
         WriteRequest::ClearRule(v1::ClearRuleRequest {
             target: target(Kind::Zone("a".into())),
+            ..Default::default()
+        }),
+        WriteRequest::ClearRule(v1::ClearRuleRequest {
+            target: target(Kind::Zone("b".into())),
+            expected_revision: Some(1),
             ..Default::default()
         }),
         set(Kind::Version("v3".into()), &[], true),
