@@ -1,5 +1,6 @@
 """Every page of the web UI states the facts of the command line's JSON, in seeded states."""
 
+import json
 import random
 import re
 from contextlib import ExitStack, closing, suppress
@@ -159,8 +160,9 @@ def page_of_changes(cli, flags):
 
 
 def page_of_cluster(cli):
-    nodes = cli.json("cluster", "status")["nodes"]
-    yield "/cluster", {"members": ["n1", "n2", "n3"], "Leader": nodes[0]["leader"], "badge": "Healthy"}
+    nodes = [json.loads(line) for line in cli.lines("-o", "json", "cluster", "status")]
+    members, state = sorted(node["header"]["node"] for node in nodes), nodes[0]["cluster"]["state"]
+    yield "/cluster", {"members": members, "Leader": nodes[0]["leader"], "badge": state.title()}
 
 
 def reduced(shown, expected):
