@@ -79,3 +79,17 @@ def test_searches_in_many_windows_stay_current(team):
         for window in windows:
             expect(rows(window)).to_have_text(["first", "second"])
             assert window.evaluate("fetch('/livez', { signal: AbortSignal.timeout(15000) }).then((it) => it.ok)")
+
+
+def test_question_tells_keys_apart_by_their_spaces(team):
+    puts = [{"request_put": {"key": encode(f"config/sp/{name}")}} for name in ("a b", "a  b", "a b ")]
+    team.call("POST", "/v3/kv/txn", {"success": puts})
+    with team.page("alice", "/changes?prefix=config/sp/") as page:
+        page.get_by_role("link", name="Undo…").click()
+        expect(page.locator("h2 a")).to_have_text([r"config/sp/a\x20 b", "config/sp/a b", r"config/sp/a b\x20"])
+        page.locator("h2 a").last.click()
+        button(page, "Delete…").click()
+        expect(page.locator(".editor code.muted")).to_have_text(r"config/sp/a b\x20")
+        page.keyboard.press("Escape")
+        expect(button(page, "Delete…")).to_be_visible()
+        expect(page.locator("main")).to_be_focused()

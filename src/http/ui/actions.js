@@ -76,11 +76,13 @@ export function dismissal(sources, source, lossOf) {
   const dismiss = async () => {
     const { key, revision } = state;
     const params = { namespace: key.namespace };
-    setState({});
+    if (state.isBusy) return;
+    setState({ key, revision, isBusy: true });
     try {
       // The call takes no condition, and the page may be seconds behind.
-      const [latest] = (await get(apiPath("history", key.service), params)).events;
+      const [latest] = (await get(apiPath("history", key.service), params).catch(asRejection)).events;
       if (latest?.revision === revision) await send("DELETE", apiPath("lost", key.service), params);
+      setState({});
       source.refresh();
     } catch (error) {
       setState({ key, revision, failure: describeFailure(`dismiss ${qualifiedName(key)}`, error) });
@@ -89,12 +91,16 @@ export function dismissal(sources, source, lossOf) {
   const confirmation = (key) =>
     banner(`Dismiss ${qualifiedName(key)}?`, "It stops counting as lost, and keeps its history.", h("div.actions",
       h("button.button", { onclick: () => setState({}) }, "Cancel"),
-      h("button.button.danger", { onclick: dismiss }, "Dismiss")));
+      h("button.button.danger", { onclick: dismiss, "aria-disabled": state.isBusy && "true" }, "Dismiss")));
   return {
     button: (key) => mayWrite(key) && h("button.button", { onclick: () => ask(key) }, "Dismiss…"),
     message: () => state.key && lossOf(state.key)?.revision === state.revision &&
       (state.failure ? banner(...state.failure) : confirmation(state.key)),
   };
+}
+
+function asRejection(error) {
+  throw Object.assign(error, { outcome: "not_applied" });
 }
 
 function consequence({ incarnation }) {

@@ -13,6 +13,7 @@ const RETRY_DELAY_MS = 1000;
 /** An idle stream has a PROGRESS event every 2 s. A stream that stays silent for this long is broken. */
 const STREAM_TIMEOUT_MS = 7000;
 const CATCH_UP_MS = 300;
+const CATCH_UP_REST_MAX_MS = 2000;
 /** The key in localStorage of the id of the window that may keep its streams open. */
 const STREAMS_KEY = "roster-streams";
 /** A node pins its state for each list that has more pages, and can pin only a few. Poll such lists rarely. */
@@ -133,7 +134,7 @@ export class Sources {
    */
   watch(path, params, apply) {
     const rest = ({ error }, { elapsedMs }) =>
-      sleep(RETRY_DELAY_MS + (error ? 0 : Math.min(REST_FACTOR * elapsedMs, PARTIAL_LIST_INTERVAL_MS)));
+      sleep(RETRY_DELAY_MS + (error ? 0 : Math.min(REST_FACTOR * elapsedMs, CATCH_UP_REST_MAX_MS)));
     let position = null;
     return this.#add(rest, async (publish, map, signal) => {
       const query = { ...params, "max-age": "0s", ...(!ownsStreams() && { "progress-interval": `${CATCH_UP_MS}ms` }) };

@@ -22,6 +22,9 @@ export function byteSize(bytes) {
   return `${Number((bytes / 1024 ** exponent).toFixed(1))}\u00a0${SIZE_UNITS[exponent]}`;
 }
 
+/** Escapes the doubled and final spaces of a key. */
+export const withVisibleSpaces = (name) => name.replace(/ (?= |$)/g, "\\x20");
+
 export function capitalize(word) {
   return word.charAt(0).toUpperCase() + word.slice(1).toLowerCase();
 }

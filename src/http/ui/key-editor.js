@@ -7,7 +7,7 @@ import {
   arrayBytes, formatHex, fromEditable, keyBytes, parseHex, textBytes, toEditable, toValue, valueBytes,
 } from "./bytes.js";
 import { h, param } from "./dom.js";
-import { byAuthor, byteSize, number } from "./format.js";
+import { byAuthor, byteSize, number, withVisibleSpaces } from "./format.js";
 import { compareAndSwap, hasLease, unsaved } from "./key-store.js";
 import { heading, keyHref, keysHref } from "./parts.js";
 import { diffView, newDiffView } from "./value.js";
@@ -118,7 +118,7 @@ export class KeyEditor {
     const selector = conflict || !value ? "button.button.danger" : "button.button.primary";
     const isNeeded = !isUnchanged(this.#draft);
     return h("section.card.list", { key: "review" },
-      h("div.toolbar.caption", h("h2", isNeeded ? title : "Nothing to save"), h("code.muted", key)),
+      h("div.toolbar.caption", h("h2", isNeeded ? title : "Nothing to save"), h("code.muted", withVisibleSpaces(key))),
       isNeeded && consequences(this.#draft, history).map((text) => h("p.notice", text)),
       diffView(base?.value, value),
       h("div.actions.closing", { "data-tone": "down" },
@@ -187,8 +187,10 @@ export class KeyEditor {
     unsaved.delete(this.#key);
     this.#draft.isClosed = true;
     this.#draft = null;
-    if (!this.#sources.isClosed) this.#onClose(saved);
     this.#sources.redraw();
+    if (this.#sources.isClosed) return;
+    document.querySelector("main").focus({ preventScroll: true });
+    this.#onClose(saved);
   }
 }
 

@@ -61,12 +61,6 @@ function loadLocalPage(key, params) {
   return getSlowly("/v1/key/versions", { key, stale: true, ...params });
 }
 
-/** Returns the part of a put that changes Consul's flags, and keeps the key's other attributes. */
-export async function withFlags(key, flags) {
-  const { kvs } = await post("/v3/kv/range", { key, keys_only: true });
-  return { attributes: { ...kvs?.[0].attributes, flags } };
-}
-
 /**
  * Replaces the version `base` with `value`, and returns `{ revision }`. If the key has changed since, returns its
  * `{ current }` version instead. Null stands for a missing key.
@@ -74,7 +68,7 @@ export async function withFlags(key, flags) {
 export async function compareAndSwap(name, base, value, flags) {
   const key = btoa(keyBytes(name));
   // With its lease, the key also keeps the Consul session that has locked it. Consul's flags survive a put without any.
-  const attributes = flags && await withFlags(key, flags);
+  const attributes = flags && { attributes: { flags } };
   const put = value && { key, value: btoa(valueBytes(value)), ignore_lease: hasLease(base), ...attributes };
   const { succeeded, header, responses } = await post("/v3/kv/txn", {
     compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: base?.modRevision ?? "0" }],

@@ -7,10 +7,10 @@ import { mayWriteKey, signInHint } from "./access.js";
 import { apiPath, find, get } from "./api.js";
 import { valueBytes } from "./bytes.js";
 import { h, param, setParam } from "./dom.js";
-import { byAuthor, byteSize, number } from "./format.js";
+import { byAuthor, byteSize, number, withVisibleSpaces } from "./format.js";
 import { KeyEditor } from "./key-editor.js";
 import { hasLease, loadHistory, loadVersionsAt } from "./key-store.js";
-import { keyTrail, withVisibleSpaces } from "./keys.js";
+import { keyTrail } from "./keys.js";
 import {
   card, emptyState, exactTime, facts, heading, icon, keyHref, leaseHref, leaseMeter, leaseStatus, loading, status,
 } from "./parts.js";

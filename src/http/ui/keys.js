@@ -3,7 +3,7 @@
 import { mayWriteKey, signInHint } from "./access.js";
 import { get, getPage } from "./api.js";
 import { currentRoute, h, param } from "./dom.js";
-import { compareText, count, number } from "./format.js";
+import { compareText, count, number, withVisibleSpaces } from "./format.js";
 import {
   command, emptyState, filter, heading, icon, keyHref, keysHref, loadingRows, noSuchPrefix, pager, refusedPrefix,
   rowLink, searchBox, table,
@@ -39,7 +39,6 @@ async function loadKeys(previous) {
 }
 
 const nameOf = (item) => item.prefix ?? item.key;
-export const withVisibleSpaces = (name) => name.replace(/ (?= |$)/g, "\\x20");
 
 /** Returns the links to the folders above a key or prefix. */
 export function keyTrail(key) {

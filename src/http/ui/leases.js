@@ -146,7 +146,8 @@ function leaseView(id, details, keys) {
   const title = { trail: [["Leases", "#/leases"]], title: `Lease ${id}` };
   if (details === undefined) return [heading(title), loading()];
   if (details === null) {
-    const gone = emptyState("list", "This lease doesn't exist", "It has expired, was revoked, or was never granted.");
+    const gone = emptyState("list", "This lease doesn't exist", "It has expired, was revoked, or was never granted.",
+      h("a", { href: leaseHref(BigInt(id) ^ LEASE_BIT) }, "Try it as an id of etcd's API"));
     return [heading(title), h("div.card", gone)];
   }
   const { lease } = details;

@@ -4,7 +4,7 @@ import { mayWriteKey } from "./access.js";
 import { post } from "./api.js";
 import { keyText } from "./bytes.js";
 import { h, param, setParam } from "./dom.js";
-import { ago, byAuthor, count, dateTime, describeChange, number, qualifiedName } from "./format.js";
+import { ago, byAuthor, count, dateTime, describeChange, number, qualifiedName, withVisibleSpaces } from "./format.js";
 import { card, exactTime, instanceHref, keyHref, serviceHref, toneOf } from "./parts.js";
 
 const HISTORY_INTERVAL_MS = 1000;
@@ -117,7 +117,7 @@ function members({ namespace, name, ids, endpoints, keys, count: total }) {
   const instance = (id) => h("a", { href: instanceHref({ namespace, service: name, id }) }, id);
   const key = ({ key: encoded, created, deleted }) => {
     const text = keyText(atob(encoded));
-    return h("span", h("a", { href: keyHref(text) }, text), (created || deleted) && " ",
+    return h("span", h("a", { href: keyHref(text) }, withVisibleSpaces(text)), (created || deleted) && " ",
       (created || deleted) && h("span.tag", deleted ? "deleted" : "created"));
   };
   return (ids.length > 0 || keys.length > 0) && h("div.tags", ids.map(instance),

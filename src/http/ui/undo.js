@@ -4,8 +4,7 @@ import { banner, describeFailure } from "./actions.js";
 import { post } from "./api.js";
 import { keyBytes, keyText, toValue } from "./bytes.js";
 import { h, param, remember } from "./dom.js";
-import { count, number } from "./format.js";
-import { withFlags } from "./key-store.js";
+import { count, number, withVisibleSpaces } from "./format.js";
 import { emptyState, facts, heading, keyHref, loading } from "./parts.js";
 import { newDiffView } from "./value.js";
 
@@ -36,7 +35,7 @@ export function openUndo(sources, revision) {
     const progress = () => done > 0 ? `${count(done, "key")} had been rolled back before.` : "Nothing was rolled back.";
     try {
       for (const keys of plan.pages) {
-        const { succeeded, header } = await post("/v3/kv/txn", await transaction(keys));
+        const { succeeded, header } = await post("/v3/kv/txn", transaction(keys));
         if (!succeeded) return await load(["Somebody has changed one of the keys.", `${progress()} Check again.`]);
         [done, revision] = [done + keys.length, header.revision];
       }
@@ -75,7 +74,7 @@ async function loadPlan(prefix, to) {
   return { pages, keys: pages.flat() };
 }
 
-const nameOf = ({ key }) => keyText(atob(key));
+const nameOf = ({ key }) => withVisibleSpaces(keyText(atob(key)));
 const flagsOf = (version) => version?.flags ?? "0";
 const hasOtherFlags = ({ version, current }) => Boolean(version?.flags) && version.flags !== flagsOf(current);
 
@@ -111,14 +110,14 @@ function differenceCard(key) {
     newDiffView()(before, after));
 }
 
-async function transaction(keys) {
+function transaction(keys) {
   const isUnchanged = ({ key, current }) =>
     ({ key, target: "MOD", result: "EQUAL", mod_revision: current?.revision ?? "0" });
-  return { compare: keys.map(isUnchanged), success: await Promise.all(keys.map(restoration)) };
+  return { compare: keys.map(isUnchanged), success: keys.map(restoration) };
 }
 
-async function restoration({ key, version, current }) {
+function restoration({ key, version, current }) {
   if (!version) return { request_delete_range: { key } };
-  const attributes = hasOtherFlags({ version, current }) && await withFlags(key, version.flags);
+  const attributes = hasOtherFlags({ version, current }) && { attributes: { flags: version.flags } };
   return { request_put: { key, value: version.value, ...attributes } };
 }
