@@ -114,7 +114,7 @@ def health(summary):
 
 def ttl_of(holder):
     """Knows the TTLs of the seeded state, and not those that the clients of locks choose."""
-    return {"TTL": text for text, seconds in TTLS.items() if seconds == holder.get("ttl")}
+    return next(({"TTL": text} for text, seconds in TTLS.items() if seconds == holder.get("ttl")), {})
 
 
 def key_route(key):
