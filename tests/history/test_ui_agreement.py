@@ -97,7 +97,7 @@ def pages_of_services(cli, flags, query=""):
         records = {}
         for record in cli.json("list", summary["service"], "-n", summary["namespace"], *flags)["instances"]:
             own = f"{route}/{record['key']['id']}{query}"
-            facts = {"Zone": record["zone"] or "–", "Version": record["version"] or "–", "Weight": str(record["weight"])}
+            facts = {name.title(): str(record[name]) or "–" for name in ("zone", "version", "weight")}
             address = ":".join([record["address"], *(str(port["number"]) for port in record["ports"])])
             records[f"#{own}"] = {**facts, "Status": record["status"].title(), "Address": address}
             ttl = {} if query else ttl_of(record)
