@@ -297,7 +297,7 @@ def no_quorum(harness):
             visit(page, survivor, "/services/default/web", "1 of 1 instance up")
             visit(page, survivor, "/services/default/web/a", "On time")
             visit(page, survivor, "/leases", "web/a")
-            for route in ("/keys", "/keys/claimed/owner", "/locks", "/locks/claimed/owner"):
+            for route in ("/keys?view=flat", "/keys/claimed/owner", "/locks", "/locks/claimed/owner"):
                 visit(page, survivor, route, "by me")
             visit(page, survivor, *SCREENS["cluster"])
             expect(page.locator(".warning")).to_contain_text(re.compile(r"No quorum.* for \d+\ss"))
