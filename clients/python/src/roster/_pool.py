@@ -3,13 +3,13 @@
 from collections import defaultdict
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import NamedTuple
 
 from ._instance import Instance
 from ._weighted_set import Group, WeightedSet
 
 
-@dataclass(frozen=True, slots=True)
+# A frozen class is slower to construct.
+@dataclass(slots=True)
 class Target:
     instance: Instance
     host: str
@@ -25,10 +25,8 @@ class Split:
     share_sums: list[int]
 
 
-class _Tier(NamedTuple):
-    version: str | None
-    is_skipped: bool
-    is_preferred: bool
+# The version, and whether the targets are skipped and preferred. A named tuple would slow down the first list.
+_Tier = tuple[str | None, bool, bool]
 
 
 class Pool:
@@ -42,8 +40,8 @@ class Pool:
     def put(self, target: Target, is_skipped: bool) -> None:
         instance = target.instance
         is_preferred = instance.zone == self._zone and not is_skipped
-        tier = _Tier(instance.version if instance.share else None, is_skipped, is_preferred)
-        if self._tier_of.get(instance.id) != tier:
+        tier = (instance.version if instance.share else None, is_skipped, is_preferred)
+        if self._tier_of.setdefault(instance.id, tier) != tier:
             self.remove(instance.id)
             self._tier_of[instance.id] = tier
         self._tiers[tier].put(instance.id, target, instance.weight)
@@ -56,10 +54,11 @@ class Pool:
 
     def split(self) -> Split:
         """Returns the candidates. A version keeps its share in any zone, until all of it is skipped."""
-        usable = [tier for tier in self._tiers if not tier.is_skipped]
+        usable = [(version, False, is_preferred) for version, is_skipped, is_preferred in self._tiers if not is_skipped]
         best: dict[str | None, _Tier] = {}
         for tier in usable or self._tiers:
-            if tier.is_preferred or tier.version not in best:
-                best[tier.version] = tier
+            version, _, is_preferred = tier
+            if is_preferred or version not in best:
+                best[version] = tier
         groups = [self._tiers[tier].group() for tier in best.values()]
         return Split(groups, list(accumulate(group.at(0).instance.share or 100 for group in groups)))

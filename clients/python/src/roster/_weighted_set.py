@@ -59,14 +59,22 @@ class WeightedSet(Generic[T]):
         return len(self._keys)
 
     def put(self, key: str, value: T, weight: int) -> None:
-        self._write(self._positions.get(key, len(self)), key, value, weight)
+        position = self._positions.setdefault(key, len(self._keys))
+        if position < len(self._keys):
+            self._values[position], self._weights[position] = value, weight
+        else:
+            self._keys.append(key)
+            self._values.append(value)
+            self._weights.append(weight)
+        self._changed_blocks.add(position // _BLOCK_SIZE)
 
     def remove(self, key: str) -> None:
         position = self._positions.pop(key)
-        last = self._keys.pop(), self._values.pop(), self._weights.pop()
+        last, value, weight = self._keys.pop(), self._values.pop(), self._weights.pop()
         self._changed_blocks.add(len(self) // _BLOCK_SIZE)
         if position < len(self):
-            self._write(position, *last)
+            self._keys[position], self._positions[last] = last, position
+            self.put(last, value, weight)
 
     def group(self) -> Group[T]:
         if self._changed_blocks:
@@ -79,10 +87,3 @@ class WeightedSet(Generic[T]):
             self._changed_blocks.clear()
             self._group = Group(self._blocks, len(self))
         return self._group
-
-    def _write(self, position: int, key: str, value: T, weight: int) -> None:
-        # Unlike an index, a slice may lie just past the end.
-        slot = slice(position, position + 1)
-        self._keys[slot], self._values[slot], self._weights[slot] = [key], [value], [weight]
-        self._positions[key] = position
-        self._changed_blocks.add(position // _BLOCK_SIZE)
