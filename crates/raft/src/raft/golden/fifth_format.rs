@@ -109,6 +109,17 @@ fn key(id: &str) -> v1::InstanceKey {
     }
 }
 
+fn target(kind: v1::rule_target::Kind) -> Option<v1::RuleTarget> {
+    let all_namespaces = matches!(kind, v1::rule_target::Kind::Zone(_));
+    let service = if all_namespaces { "" } else { "shop" }.into();
+    Some(v1::RuleTarget {
+        service,
+        all_namespaces,
+        kind: Some(kind),
+        ..Default::default()
+    })
+}
+
 fn traffic() -> Vec<WriteRequest> {
     use v1::rule_target::Kind;
     let register = |id: &str, request_id: &str| {
@@ -122,16 +133,6 @@ fn traffic() -> Vec<WriteRequest> {
             instance: Some(instance),
             hold: Some(v1::register_request::Hold::Permanent(true)),
             request_id: request_id.into(),
-            ..Default::default()
-        })
-    };
-    let target = |kind| {
-        let all_namespaces = matches!(kind, Kind::Zone(_));
-        let service = if all_namespaces { "" } else { "shop" }.into();
-        Some(v1::RuleTarget {
-            service,
-            all_namespaces,
-            kind: Some(kind),
             ..Default::default()
         })
     };
