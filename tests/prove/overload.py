@@ -207,7 +207,7 @@ ATTACKS = {
         cluster["n1"], "/roster.v1.Cluster/GetNodeStatus", http2.header("grpc-timeout", "1u")
     ),
     "held-back messages": hold_back_with_token,
-    # A caller that may write all services has no time slice, so the delay grows with its burst (docs/security.md).
+    # A caller that may write all services has no time slice, so the delay grows with its burst (docs/operate/sizing.md).
     "an administrator's held-back messages": lambda cluster: hold_back_messages(cluster["n1"], 30),
 }
 

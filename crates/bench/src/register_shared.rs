@@ -15,7 +15,7 @@ use crate::{
 /// Registers new instances under shared leases
 ///
 /// Simulates agents that each register all services on a host. A client requests a new lease when its current lease
-/// reaches the limit of 10,000 instances. The leases are revoked at the end.
+/// is full. The leases are revoked at the end.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

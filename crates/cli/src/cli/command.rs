@@ -75,8 +75,9 @@ pub enum ClientCommand {
     Auth(auth::AuthCommand),
     /// Copies keys and services from etcd, Consul, ZooKeeper or Eureka
     ///
-    /// An import only reads the source, and ends with a comparison. It can be interrupted and repeated, and by default
-    /// changes nothing in Roster that others have written. It needs an admin token if the cluster requires tokens.
+    /// Without --copy-back, an import only reads the source. It ends with a comparison, can be interrupted and
+    /// repeated, and by default changes nothing in Roster that others have written. It needs an admin token if the
+    /// cluster requires tokens.
     #[command(subcommand)]
     Import(Box<import::ImportCommand>),
 }

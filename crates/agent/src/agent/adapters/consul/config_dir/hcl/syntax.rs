@@ -1,4 +1,4 @@
-//! Parses version 1 of HCL, which Consul reads (docs/design/other-registries.md). It also takes `null`, colons, `$${`
+//! Parses version 1 of HCL, which Consul reads (docs/design/agent.md). It also takes `null`, colons, `$${`
 //! and `%%{` from version 2.
 //!
 //! No error quotes the text, which may hold a secret.
