@@ -218,7 +218,7 @@ def test_signal_handler_can_pick_during_a_change(clock):
 def test_balancer_survives_an_interrupted_skip(clock, monkeypatch):
     offline = filled(3)
     with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
-        patch.setattr("roster._weighted_set.WeightedSet._write", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr("roster._weighted_set.WeightedSet.put", Mock(side_effect=KeyboardInterrupt))
         offline.balancer.skip("host-0", instance(0))
     assert offline.picked_ids() == {"1", "2"}
     clock[0] += 5
