@@ -42,8 +42,6 @@ pub(crate) struct Setup<'a> {
     pub(crate) has_slow_syncs: bool,
     /// Starts an agent beside each of Roster's nodes, which serves the clients of this system.
     pub(crate) agents_for: Option<System>,
-    /// Extra command-line options for each agent.
-    pub(crate) agent_options: &'a [&'a str],
     /// Requires TLS and a token. This `roster` binary creates the certificates.
     pub(crate) secured_by: Option<&'a Path>,
 }
@@ -119,9 +117,7 @@ impl Cluster {
         if let Some(replaced) = setup.agents_for
             && system == System::Roster
         {
-            cluster
-                .start_agents(binary, &members, replaced, setup.agent_options)
-                .await?;
+            cluster.start_agents(binary, &members, replaced).await?;
         }
         Ok(cluster)
     }
@@ -174,18 +170,11 @@ impl Cluster {
         Ok(token)
     }
 
-    async fn start_agents(
-        &mut self,
-        binary: &Path,
-        members: &[harness::Node],
-        replaced: System,
-        options: &[&str],
-    ) -> Result<(), Error> {
+    async fn start_agents(&mut self, binary: &Path, members: &[harness::Node], replaced: System) -> Result<(), Error> {
         for (member, addresses) in members.iter().zip(&self.extra_addresses) {
             let command = [
                 vec![binary.display().to_string()],
                 agent_arguments(member, *addresses, replaced),
-                options.iter().map(|&option| option.to_owned()).collect(),
             ]
             .concat();
             self.agent_pids.push(spawn(&command, &member.log_path)?);

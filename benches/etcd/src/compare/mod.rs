@@ -28,7 +28,7 @@ use tokio::{
 use self::{
     cluster::{Cluster, Setup, System},
     spec::WorkloadSpec,
-    workloads::{KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SHARED_ZXIDS_ID, SLOW_DISKS_ID, WORKLOADS},
+    workloads::{KEYS_OPTION, RECONNECT_OPTION, SECURE_OPTION, SLOW_DISKS_ID, WORKLOADS},
 };
 use crate::error::{Error, ResultExt as _};
 
@@ -149,11 +149,6 @@ impl CompareArgs {
             options: &[],
             has_slow_syncs: id == SLOW_DISKS_ID,
             agents_for: workload.baseline.system().filter(|it| *it != System::Etcd),
-            agent_options: if id == SHARED_ZXIDS_ID {
-                &["--zookeeper-shared-zxids"]
-            } else {
-                &[]
-            },
             secured_by: arguments.contains(&SECURE_OPTION).then_some(&self.roster),
         };
         let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;

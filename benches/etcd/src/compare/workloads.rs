@@ -70,8 +70,6 @@ pub(super) const RECONNECT_OPTION: &str = "--reconnect";
 
 /// The id of the workload whose nodes have slow disks.
 pub(super) const SLOW_DISKS_ID: &str = "failover-slow-disks";
-/// The id of the workload whose agents have `--zookeeper-shared-zxids`.
-pub(super) const SHARED_ZXIDS_ID: &str = "zookeeper-pipeline-shared";
 
 const USUAL_METRICS: &[Metric] = &[rate(AT_LEAST_EQUAL), p99(Target::None), cpu(Target::None)];
 const BUSY_PUT_METRICS: &[Metric] = &[
@@ -566,13 +564,6 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         arguments: &["zookeeper", "pipeline"],
         baseline: Baseline::Zookeeper,
         metrics: &[rate(Target::MinRatio(2.0)), cpu(Target::None)],
-    },
-    WorkloadSpec {
-        id: SHARED_ZXIDS_ID,
-        description: "ZooKeeper: 2,000 pipelined creates, with --zookeeper-shared-zxids",
-        arguments: &["zookeeper", "pipeline"],
-        baseline: Baseline::Zookeeper,
-        metrics: &[rate(AT_LEAST_EQUAL), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-register",
