@@ -72,11 +72,16 @@ pub(super) const RECONNECT_OPTION: &str = "--reconnect";
 pub(super) const SLOW_DISKS_ID: &str = "failover-slow-disks";
 
 const USUAL_METRICS: &[Metric] = &[rate(AT_LEAST_EQUAL), p99(Target::None), cpu(Target::None)];
-const BUSY_PUT_METRICS: &[Metric] = &[
-    rate(Target::MinRatio(2.4)),
+/// The goals for writes that take one call on both systems, with 1 and 16 callers.
+const SINGLE_WRITE_METRICS: &[Metric] = &[
+    rate(Target::MinRatio(2.0)),
     p99(Target::None),
-    cpu(Target::MaxRatio(0.3)),
+    cpu(Target::MaxRatio(0.4)),
 ];
+const CONCURRENT_WRITE_METRICS: &[Metric] = &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)];
+/// The goal for the rate of such writes with 128 callers.
+const BUSY_WRITE_RATE: Metric = rate(Target::MinRatio(2.4));
+const BUSY_PUT_METRICS: &[Metric] = &[BUSY_WRITE_RATE, p99(Target::None), cpu(Target::MaxRatio(0.3))];
 
 const FLEET_METRICS: &[Metric] = &[
     metric("all views complete", Unit::Micros, "/duration_us", AT_MOST_EQUAL),
@@ -102,7 +107,7 @@ const LIBRARY_METRICS: &[Metric] = &[
         "server CPU per idle client and second",
         Unit::Micros,
         "/idle_cpu_us",
-        AT_MOST_EQUAL,
+        Target::MaxRatio(0.7),
     ),
     metric("server memory per client", Unit::Bytes, "/memory_bytes", Target::None),
     metric(
@@ -176,7 +181,7 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "register, 16 clients",
         arguments: &["register", "--clients", "16"],
         baseline: Baseline::Etcd,
-        metrics: &[rate(AT_LEAST_EQUAL), p99(AT_MOST_EQUAL), cpu(AT_MOST_EQUAL)],
+        metrics: &[rate(Target::MinRatio(7.0)), p99(AT_MOST_EQUAL), cpu(AT_MOST_EQUAL)],
     },
     WorkloadSpec {
         id: "register-128",
@@ -190,7 +195,7 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "register under a shared lease, 1 client on the leader",
         arguments: &["register-shared", "--clients", "1", "--to", "leader"],
         baseline: Baseline::Etcd,
-        metrics: USUAL_METRICS,
+        metrics: SINGLE_WRITE_METRICS,
     },
     WorkloadSpec {
         id: "shared-1-follower",
@@ -204,14 +209,14 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "register under a shared lease, 16 clients",
         arguments: &["register-shared", "--clients", "16"],
         baseline: Baseline::Etcd,
-        metrics: USUAL_METRICS,
+        metrics: CONCURRENT_WRITE_METRICS,
     },
     WorkloadSpec {
         id: "shared-128",
         description: "register under a shared lease, 128 clients",
         arguments: &["register-shared", "--clients", "128"],
         baseline: Baseline::Etcd,
-        metrics: USUAL_METRICS,
+        metrics: &[BUSY_WRITE_RATE, p99(Target::None), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "batch",
@@ -467,8 +472,8 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
             target: Target::None,
         }],
     },
-    keys!(put, "1", USUAL_METRICS),
-    keys!(put, "16", USUAL_METRICS),
+    keys!(put, "1", SINGLE_WRITE_METRICS),
+    keys!(put, "16", CONCURRENT_WRITE_METRICS),
     keys!(put, "128", BUSY_PUT_METRICS),
     keys!(get, "1"),
     keys!(get, "16"),
@@ -563,21 +568,21 @@ pub(super) const WORKLOADS: &[WorkloadSpec] = &[
         description: "ZooKeeper: 2,000 pipelined creates",
         arguments: &["zookeeper", "pipeline"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(2.0)), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(3.0)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-register",
         description: "ZooKeeper: 200 sessions start, register and close",
         arguments: &["zookeeper", "register"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(1.3)), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(1.5)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-queue",
         description: "ZooKeeper: items through a queue, 4 sessions on 3 servers",
         arguments: &["zookeeper", "queue"],
         baseline: Baseline::Zookeeper,
-        metrics: &[rate(Target::MinRatio(0.8)), cpu(Target::None)],
+        metrics: &[rate(Target::MinRatio(1.2)), cpu(Target::None)],
     },
     WorkloadSpec {
         id: "zookeeper-queue-local",
