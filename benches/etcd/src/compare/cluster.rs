@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 pub(crate) use super::system::System;
 use super::{
+    cores,
     process::{kill, spawn},
     security::{Certificates, create_etcd_token, create_roster_token},
     system::{ExtraAddresses, agent_arguments, consul_arguments, etcd_arguments, get_json},
@@ -42,6 +43,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) has_slow_syncs: bool,
     /// Starts an agent beside each of Roster's nodes, which serves the clients of this system.
     pub(crate) agents_for: Option<System>,
+    /// Runs all servers and agents on this core.
+    pub(crate) core: Option<usize>,
     /// Requires TLS and a token. This `roster` binary creates the certificates.
     pub(crate) secured_by: Option<&'a Path>,
 }
@@ -117,7 +120,7 @@ impl Cluster {
         if let Some(replaced) = setup.agents_for
             && system == System::Roster
         {
-            cluster.start_agents(binary, &members, replaced).await?;
+            cluster.start_agents(binary, &members, replaced, setup.core).await?;
         }
         Ok(cluster)
     }
@@ -132,7 +135,8 @@ impl Cluster {
     ) -> Result<(), Error> {
         let (member, extra) = (&members[index], self.extra_addresses[index]);
         let wrapper = SLOW_SYNCS.split(' ').filter(|_| setup.has_slow_syncs);
-        let mut command = Vec::from_iter(wrapper.map(str::to_owned).chain([binary.display().to_string()]));
+        let mut command = cores::wrapper(setup.core);
+        command.extend(wrapper.map(str::to_owned).chain([binary.display().to_string()]));
         match self.system {
             System::Roster => {
                 command.extend(member.arguments());
@@ -170,9 +174,16 @@ impl Cluster {
         Ok(token)
     }
 
-    async fn start_agents(&mut self, binary: &Path, members: &[harness::Node], replaced: System) -> Result<(), Error> {
+    async fn start_agents(
+        &mut self,
+        binary: &Path,
+        members: &[harness::Node],
+        replaced: System,
+        core: Option<usize>,
+    ) -> Result<(), Error> {
         for (member, addresses) in members.iter().zip(&self.extra_addresses) {
             let command = [
+                cores::wrapper(core),
                 vec![binary.display().to_string()],
                 agent_arguments(member, *addresses, replaced),
             ]

@@ -1,6 +1,7 @@
 //! Runs the same workloads on Roster and on etcd, Consul or ZooKeeper in turn, and prints one table.
 
 pub(crate) mod cluster;
+mod cores;
 pub(crate) mod process;
 mod security;
 mod spec;
@@ -62,6 +63,9 @@ pub(crate) struct CompareArgs {
     /// Run only Roster
     #[arg(long)]
     roster_only: bool,
+    /// Give the servers one core, and the clients another
+    #[arg(long)]
+    pin: bool,
     /// File to append the results to, one JSON object per line
     #[arg(long)]
     results: Option<PathBuf>,
@@ -85,9 +89,10 @@ impl CompareArgs {
                 )));
             }
         }
+        let server_core = self.pin.then(cores::pin_clients).transpose()?;
         let mut results = Results::new();
         let outcome = tokio::select! {
-            outcome = self.run_rounds(&mut results) => outcome,
+            outcome = self.run_rounds(server_core, &mut results) => outcome,
             // An interrupt cancels `run_rounds`, which drops the current cluster and kills its nodes.
             interrupted = wait_for_signal() => Err(match interrupted {
                 Ok(()) => Error("interrupted: results are partial".into()),
@@ -113,7 +118,7 @@ impl CompareArgs {
 
     /// Runs each workload, alternating between the systems so that changes in machine performance over time affect
     /// both equally.
-    async fn run_rounds(&self, results: &mut Results) -> Result<(), Error> {
+    async fn run_rounds(&self, server_core: Option<usize>, results: &mut Results) -> Result<(), Error> {
         let started_at = Instant::now();
         for workload in WORKLOADS.iter().filter(|workload| self.is_selected(workload)) {
             for round in 1..=self.rounds {
@@ -129,7 +134,7 @@ impl CompareArgs {
                         system.name(),
                         self.rounds
                     );
-                    let result = self.run_workload(system, workload).await;
+                    let result = self.run_workload(system, workload, server_core).await;
                     let result = result.context(format_args!("{} on {}", workload.id, system.name()))?;
                     self.save_result(workload.id, system, &result)?;
                     results.entry((workload.id, system.name())).or_default().push(result);
@@ -140,7 +145,12 @@ impl CompareArgs {
     }
 
     /// Runs a workload on a fresh cluster, to isolate it from earlier workloads.
-    async fn run_workload(&self, system: System, workload: &WorkloadSpec) -> Result<Value, Error> {
+    async fn run_workload(
+        &self,
+        system: System,
+        workload: &WorkloadSpec,
+        server_core: Option<usize>,
+    ) -> Result<Value, Error> {
         let WorkloadSpec { id, arguments, .. } = *workload;
         let dir = self.dir.join(format!("{}-{id}", system.name().to_lowercase()));
         remove_dir_if_exists(&dir)?;
@@ -149,6 +159,7 @@ impl CompareArgs {
             options: &[],
             has_slow_syncs: id == SLOW_DISKS_ID,
             agents_for: workload.baseline.system().filter(|it| *it != System::Etcd),
+            core: server_core,
             secured_by: arguments.contains(&SECURE_OPTION).then_some(&self.roster),
         };
         let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;
