@@ -39,6 +39,9 @@ pub(crate) struct CompareArgs {
     /// Path of the roster binary
     #[arg(long)]
     roster: PathBuf,
+    /// Path of an earlier roster binary, whose nodes and agents run each workload too, with the same clients
+    #[arg(long)]
+    before: Option<PathBuf>,
     /// Path of the etcd binary
     #[arg(long)]
     etcd: PathBuf,
@@ -74,9 +77,19 @@ pub(crate) struct CompareArgs {
 const JVM_WARMUP_SECONDS: &str = "40";
 /// The time without writes in which Roster's nodes notice that, and save a snapshot of a million instances.
 const QUIET_TIME: Duration = Duration::from_secs(20);
+/// The name of the binary of `--before` in the results.
+const BEFORE: &str = "Roster-before";
 
-/// The results of all rounds, keyed by workload id and system name.
+/// The results of all rounds, keyed by workload id and contender name.
 type Results = BTreeMap<(&'static str, &'static str), Vec<Value>>;
+
+/// A binary whose servers are measured.
+#[derive(Clone, Copy)]
+struct Contender<'a> {
+    name: &'static str,
+    system: System,
+    binary: &'a Path,
+}
 
 impl CompareArgs {
     pub(crate) async fn run(self) -> Result<(), Error> {
@@ -103,13 +116,31 @@ impl CompareArgs {
         outcome
     }
 
-    fn binary(&self, system: System) -> Option<&Path> {
-        match system {
-            System::Roster => Some(&self.roster),
-            System::Etcd => Some(&self.etcd),
-            System::Consul => self.consul.as_deref(),
-            System::Zookeeper => self.java.as_deref(),
+    fn contender(&self, system: System) -> Option<Contender<'_>> {
+        let binary = match system {
+            System::Roster => &self.roster,
+            System::Etcd => &self.etcd,
+            System::Consul => self.consul.as_ref()?,
+            System::Zookeeper => self.java.as_ref()?,
+        };
+        let name = system.name();
+        Some(Contender { name, system, binary })
+    }
+
+    /// Returns the contenders of one round, in order. Roster's two binaries take turns at going first.
+    fn contenders(&self, workload: &WorkloadSpec, round: usize) -> Vec<Contender<'_>> {
+        let mut contenders = Vec::from_iter(self.contender(System::Roster));
+        contenders.extend(self.before.as_deref().map(|binary| Contender {
+            name: BEFORE,
+            system: System::Roster,
+            binary,
+        }));
+        if round.is_multiple_of(2) {
+            contenders.reverse();
         }
+        let other = workload.baseline.system().filter(|_| !self.roster_only);
+        contenders.extend(other.and_then(|system| self.contender(system)));
+        contenders
     }
 
     fn is_selected(&self, workload: &WorkloadSpec) -> bool {
@@ -122,22 +153,14 @@ impl CompareArgs {
         let started_at = Instant::now();
         for workload in WORKLOADS.iter().filter(|workload| self.is_selected(workload)) {
             for round in 1..=self.rounds {
-                let other = workload
-                    .baseline
-                    .system()
-                    .filter(|it| !self.roster_only && self.binary(*it).is_some());
-                for system in [System::Roster].into_iter().chain(other) {
+                for contender in self.contenders(workload, round) {
+                    let (id, name) = (workload.id, contender.name);
                     let minutes = started_at.elapsed().as_secs() / 60;
-                    eprintln!(
-                        "{minutes:3} min  {} on {}, {round} of {}",
-                        workload.id,
-                        system.name(),
-                        self.rounds
-                    );
-                    let result = self.run_workload(system, workload, server_core).await;
-                    let result = result.context(format_args!("{} on {}", workload.id, system.name()))?;
-                    self.save_result(workload.id, system, &result)?;
-                    results.entry((workload.id, system.name())).or_default().push(result);
+                    eprintln!("{minutes:3} min  {id} on {name}, {round} of {}", self.rounds);
+                    let result = self.run_workload(contender, workload, server_core).await;
+                    let result = result.context(format_args!("{id} on {name}"))?;
+                    self.save_result(id, name, &result)?;
+                    results.entry((id, name)).or_default().push(result);
                 }
             }
         }
@@ -147,20 +170,25 @@ impl CompareArgs {
     /// Runs a workload on a fresh cluster, to isolate it from earlier workloads.
     async fn run_workload(
         &self,
-        system: System,
+        contender: Contender<'_>,
         workload: &WorkloadSpec,
         server_core: Option<usize>,
     ) -> Result<Value, Error> {
         let WorkloadSpec { id, arguments, .. } = *workload;
-        let dir = self.dir.join(format!("{}-{id}", system.name().to_lowercase()));
+        let Contender { name, system, binary } = contender;
+        let dir = self.dir.join(format!("{}-{id}", name.to_lowercase()));
         remove_dir_if_exists(&dir)?;
-        let binary = self.binary(system).ok_or("expected a binary")?;
+        let roster = if system == System::Roster {
+            binary
+        } else {
+            self.roster.as_path()
+        };
         let setup = Setup {
             options: &[],
             has_slow_syncs: id == SLOW_DISKS_ID,
             agents_for: workload.baseline.system().filter(|it| *it != System::Etcd),
             core: server_core,
-            secured_by: arguments.contains(&SECURE_OPTION).then_some(&self.roster),
+            secured_by: arguments.contains(&SECURE_OPTION).then_some(roster),
         };
         let mut cluster = Cluster::start_with(system, binary, dir.clone(), setup).await?;
         let command = match arguments.first().copied() {
@@ -240,11 +268,11 @@ impl CompareArgs {
         Ok(command)
     }
 
-    fn save_result(&self, id: &str, system: System, result: &Value) -> Result<(), Error> {
+    fn save_result(&self, id: &str, name: &str, result: &Value) -> Result<(), Error> {
         use std::io::Write as _;
         let Some(path) = &self.results else { return Ok(()) };
         let file = fs::OpenOptions::new().append(true).create(true).open(path);
-        let line = serde_json::json!({ "row": id, "of": system.name(), "result": result });
+        let line = serde_json::json!({ "row": id, "of": name, "result": result });
         writeln!(file.context(path.display())?, "{line}").context(path.display())
     }
 }

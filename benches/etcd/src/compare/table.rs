@@ -4,7 +4,7 @@ use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use serde_json::Value;
 
 use super::{
-    Results,
+    BEFORE, Results,
     spec::{Baseline, Metric, Target, Unit, WorkloadSpec},
     workloads::WORKLOADS,
 };
@@ -28,6 +28,10 @@ impl MetricValues {
             self.0.get(self.0.len() / 2)?,
         );
         Some((low + high) / 2.0)
+    }
+
+    fn ratio_to(&self, other: &Self) -> Option<f64> {
+        Some(self.median()? / other.median().filter(|median| *median > 0.0)?)
     }
 
     /// Formats the median, with the range in parentheses.
@@ -90,10 +94,19 @@ impl Target {
 pub(super) fn results_table(results: &Results) -> Table {
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
-    table.set_header(["workload", "metric", "Roster", "baseline", "ratio", "target", "met"]);
+    let mut header = vec!["workload", "metric", "Roster", "baseline", "ratio", "target", "met"];
+    let has_before = results.keys().any(|(_, name)| *name == BEFORE);
+    if has_before {
+        header.extend(["before", "Roster / before"]);
+    }
+    table.set_header(header);
     for workload in WORKLOADS {
         for (index, metric) in workload.metrics.iter().enumerate() {
             if let Some(cells) = row_cells(results, workload, metric, index == 0) {
+                let mut cells = Vec::from(cells);
+                if has_before {
+                    cells.extend(before_cells(results, workload, metric));
+                }
                 table.add_row(cells);
             }
         }
@@ -113,10 +126,7 @@ fn row_cells(results: &Results, workload: &WorkloadSpec, metric: &Metric, first:
         Baseline::None => None,
     };
     let baseline_values = MetricValues::from_results(other, metric.baseline_path);
-    let ratio = baseline_values
-        .median()
-        .filter(|median| *median > 0.0)
-        .map(|median| roster / median);
+    let ratio = roster_values.ratio_to(&baseline_values);
     let met = metric.target.is_met(roster, ratio);
     Some([
         if first {
@@ -127,10 +137,24 @@ fn row_cells(results: &Results, workload: &WorkloadSpec, metric: &Metric, first:
         metric.name.into(),
         roster_values.format(metric.unit),
         baseline_values.format(metric.unit),
-        ratio.map_or_else(|| "-".into(), |ratio| format!("{ratio:.2} ×")),
+        format_ratio(ratio),
         metric.target.format(metric.unit),
         met.map_or("", |met| if met { "yes" } else { "NO" }).into(),
     ])
+}
+
+/// Returns the values of the earlier binary, and the ratio of Roster's to them.
+fn before_cells(results: &Results, workload: &WorkloadSpec, metric: &Metric) -> [String; 2] {
+    let values = |name: &'static str| MetricValues::from_results(results.get(&(workload.id, name)), metric.roster_path);
+    let before = values(BEFORE);
+    [
+        before.format(metric.unit),
+        format_ratio(values("Roster").ratio_to(&before)),
+    ]
+}
+
+fn format_ratio(ratio: Option<f64>) -> String {
+    ratio.map_or_else(|| "-".into(), |ratio| format!("{ratio:.2} ×"))
 }
 
 #[cfg(test)]
@@ -155,6 +179,16 @@ mod tests {
             row_cells(&results, workload, &workload.metrics[2], false).is_none(),
             "not measured"
         );
+    }
+
+    #[test]
+    fn earlier_binary_adds_two_columns() {
+        let mut results = Results::new();
+        results.insert(("register-1", "Roster"), vec![json!({ "per_second": 900 })]);
+        assert!(!results_table(&results).to_string().contains("before"));
+        results.insert(("register-1", BEFORE), vec![json!({ "per_second": 600 })]);
+        let table = results_table(&results).to_string();
+        assert!(table.contains("600/s") && table.contains("1.50 ×"), "{table}");
     }
 
     #[test]
