@@ -2,11 +2,13 @@
 
 import base64
 import json
+import re
 
 import pytest
 
 from history.cli_support import KEY_MAX_BYTES, VALUE_MAX_BYTES, Cli
 from programs.consul_support import start_agent
+from prove.checks import http_get
 from prove.logs import REJECTED_CALL_LOGS
 
 pytestmark = pytest.mark.full
@@ -40,6 +42,27 @@ def test_round_trip_keeps_every_byte(cli):
     counts = team.json("kv", "import", "-", input=saved)
     assert (counts["updated"], counts["unchanged"]) == ("1", str(len(entries) - 1))
     assert cli.get("all/007") == b"v"
+
+
+def key_calls(cli) -> int:
+    with http_get(f"http://{cli.cluster['n1'].client_address}/metrics") as page:
+        text = page.read().decode()
+    return sum(map(int, re.findall(r'(?m)^roster_requests_total\{method="[^"]*/(?:Range|Txn)",.*\} (\d+)$', text)))
+
+
+def test_import_reads_many_keys_in_one_call(cli):
+    content = file(*(entry(f"many/{number}") for number in range(1000)))
+    cli.run("kv", "import", input=content)
+    before = key_calls(cli)
+    assert cli.json("kv", "import", input=content)["unchanged"] == "1000"
+    assert 0 < key_calls(cli) - before < 20
+
+
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS)
+def test_import_reads_values_that_exceed_one_response(cli):
+    content = file(*(entry(f"large/{number}", bytes(VALUE_MAX_BYTES)) for number in range(12)))
+    assert cli.json("kv", "import", input=content)["created"] == "12"
+    assert cli.json("kv", "import", input=content)["unchanged"] == "12"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

@@ -9,8 +9,10 @@ use std::{
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use roster_client::Client;
+use roster_api::limits::TXN_OPERATIONS_MAX;
+use roster_client::{Client, Error};
 use serde_json::json;
+use tonic::Code;
 
 use super::{
     batch,
@@ -20,8 +22,14 @@ use super::{
 };
 use crate::{
     cli::{failure::Failure, lookalikes, session::Session},
-    key_client::{KeyClient, requests::range_request},
-    wire::etcd::{KeyAttributes, PutRequest},
+    key_client::{
+        KeyClient,
+        requests::{operation, range_request},
+    },
+    wire::etcd::{
+        KeyAttributes, KeyValue, PutRequest, RangeRequest, RangeResponse, ResponseOp, TxnRequest, request_op::Request,
+        response_op::Response,
+    },
 };
 
 const CONCURRENT_READS: usize = 8;
@@ -64,9 +72,7 @@ impl ImportArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let (contents, client) = (self.read_file()?, &session.client);
         let total = contents.len();
-        let plans = stream::iter(contents).map(|(key, content)| plan(client, key, content));
-        let writes: Vec<_> = plans.buffered(CONCURRENT_READS).try_collect().await?;
-        let writes = Vec::from_iter(writes.into_iter().flatten());
+        let writes = plan_all(client, contents).await?;
         let puts = Vec::from_iter(
             writes
                 .iter()
@@ -154,10 +160,56 @@ fn too_large() -> io::Error {
     io::Error::other("it has more than 512 MiB; export and import one prefix at a time")
 }
 
+async fn plan_all(client: &Client, contents: BTreeMap<Vec<u8>, Content>) -> Result<Vec<Write>, Failure> {
+    let (mut contents, mut writes) = (contents.into_iter(), Vec::new());
+    while contents.len() > 0 {
+        let batch = Vec::from_iter(contents.by_ref().take(TXN_OPERATIONS_MAX));
+        let reads = Vec::from_iter(batch.iter().map(|(key, _)| range_request(&key.as_slice())));
+        let responses = read_all(KeyClient::new(client), reads).await?;
+        if responses.len() != batch.len() {
+            return Err(Failure::Other(
+                "cannot read the keys: the node's response is incomplete".into(),
+            ));
+        }
+        for ((key, content), mut response) in batch.into_iter().zip(responses) {
+            writes.extend(plan(key, content, response.kvs.pop().unwrap_or_default())?);
+        }
+    }
+    Ok(writes)
+}
+
+/// Runs the reads in one transaction. Sends them separately if the node refuses it, as it does if the values are too
+/// large for one response, or if only some keys are in a mount.
+async fn read_all(keys: KeyClient<'_>, reads: Vec<RangeRequest>) -> Result<Vec<RangeResponse>, Error> {
+    if reads.len() > 1 {
+        let txn = TxnRequest {
+            success: reads
+                .iter()
+                .cloned()
+                .map(Request::RequestRange)
+                .map(operation)
+                .collect(),
+            ..Default::default()
+        };
+        match keys.txn_idempotent(txn).await {
+            Ok(response) => return Ok(response.responses.into_iter().filter_map(into_range).collect()),
+            Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    let responses = stream::iter(reads).map(|read| keys.range(read));
+    responses.buffered(CONCURRENT_READS).try_collect().await
+}
+
+fn into_range(part: ResponseOp) -> Option<RangeResponse> {
+    match part.response {
+        Some(Response::ResponseRange(range)) => Some(range),
+        _ => None,
+    }
+}
+
 /// Returns `None` if the key already has this content.
-async fn plan(client: &Client, key: Vec<u8>, content: Content) -> Result<Option<Write>, Failure> {
-    let mut response = KeyClient::new(client).range(range_request(&&key[..])).await?;
-    let current = response.kvs.pop().unwrap_or_default();
+fn plan(key: Vec<u8>, content: Content, current: KeyValue) -> Result<Option<Write>, Failure> {
     let (mod_revision, attributes) = (current.mod_revision, current.attributes.unwrap_or_default());
     let new_flags = content.flags.filter(|flags| *flags != attributes.flags);
     if mod_revision != 0 && current.value == content.value && new_flags.is_none() {
