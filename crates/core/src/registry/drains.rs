@@ -249,13 +249,24 @@ impl State {
         keys
     }
 
+    /// Selects the records that can belong to the application of `key`. Only a Dubbo interface belongs to another
+    /// application than its service.
+    fn candidates_for_provider(&self, key: &InstanceKey, process: &Process) -> Selector {
+        let scope = if self.summaries.dubbo_interfaces == 0 && process.application.as_str() == key.service.as_str() {
+            Scope::Services([key.service.clone()].into())
+        } else {
+            Scope::All
+        };
+        Selector::new(Some(key.namespace.clone()), scope)
+    }
+
     /// Returns the records and remembered drains of the Dubbo provider that has registered `key`, except for those that
     /// a drain of `key` covers by itself.
     pub fn other_keys_of_provider(&self, key: &InstanceKey) -> Vec<InstanceKey> {
         let Some(own) = self.process_of(key) else {
             return Vec::new();
         };
-        let selector = Selector::new(Some(key.namespace.clone()), Scope::All);
+        let selector = self.candidates_for_provider(key, &own);
         let records = self.select(&selector, None).filter(|it| own.is_on_host_of(&it.spec));
         let records = records.filter_map(|it| Some((it.key(), Process::of(&it.spec)?)));
         let removed = self
@@ -388,6 +399,29 @@ mod tests {
         assert_eq!(others_of("shop/1"), ["Cart/1", "Cart/2"].map(key));
         assert_eq!(others_of("Cart/2"), ["Cart/1", "shop/1"].map(key));
         assert_eq!([others_of("Cart/3"), others_of("web/1")], [[], []]);
+    }
+
+    #[test]
+    fn drain_only_scans_its_service_without_dubbo() {
+        let mut harness = in_fifth_format();
+        for name in ["api/a", "db/a", "web/a"] {
+            harness.register(spec(name), LeaseMode::Permanent).unwrap();
+        }
+        let scanned = |harness: &RegistryHarness| {
+            let (state, key) = (harness.registry.state(), key("api/a"));
+            let selector = state.candidates_for_provider(&key, &state.process_of(&key).unwrap());
+            state.select(&selector, None).count()
+        };
+        assert_eq!(scanned(&harness), 1);
+        let interface = InstanceSpec {
+            annotations: [(DUBBO_URL, "")].into_iter().collect(),
+            ..spec("Cart/a")
+        };
+        harness.register(interface, dedicated_lease(5)).unwrap();
+        assert_eq!(scanned(&harness), 4);
+        let lease_id = harness.lease_of("Cart/a");
+        harness.run(Command::RevokeLease { lease_id }).unwrap();
+        assert_eq!(scanned(&harness), 1);
     }
 
     #[test]

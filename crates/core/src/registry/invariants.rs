@@ -33,6 +33,7 @@ pub fn assert_invariants(state: &State) {
     assert_eq!(state.key_versions().size_bytes(), rebuilt.key_versions().size_bytes());
     assert_eq!(state.service_history().count(), rebuilt.service_history().count());
     assert_eq!(state.timeline().count(), rebuilt.timeline().count());
+    assert_eq!(state.summaries.dubbo_interfaces, rebuilt.summaries.dubbo_interfaces);
     let unavailable = state.services(None, None).filter(|it| it.serving == 0);
     assert_eq!(state.unavailable_service_count(), unavailable.count() as u64);
     for lease in state.leases(None) {

@@ -6,7 +6,9 @@ use std::sync::{Arc, OnceLock};
 use imbl::OrdMap;
 
 use super::sort_key::SortKey;
-use crate::model::{Instance, InstanceKey, Namespace, Revision, ServiceKey, ServiceName, Status};
+use crate::model::{
+    Instance, InstanceKey, Namespace, Revision, ServiceKey, ServiceName, Status, annotations::DUBBO_URL,
+};
 
 /// A service, with the number of its instances in each status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,6 +119,8 @@ pub(super) struct InstanceCounts {
     pub(super) by_status: [u64; 4],
     /// The number of services without a serving instance.
     pub(super) unavailable_services: u64,
+    /// The number of records of Dubbo's interfaces, in all namespaces.
+    pub(super) dubbo_interfaces: u64,
 }
 
 impl InstanceCounts {
@@ -138,6 +142,7 @@ impl InstanceCounts {
         };
         self.unavailable_services -= u64::from(!is_new && counts.serving == 0);
         if let Some(before) = before {
+            self.dubbo_interfaces -= u64::from(before.spec.annotations.get(DUBBO_URL).is_some());
             counts.serving -= u32::from(before.is_serving());
             counts.could_serve -= u32::from(before.could_serve());
             counts.serving_shares -= u32::from(before.serves_share());
@@ -146,6 +151,7 @@ impl InstanceCounts {
             counts.kept -= u32::from(before.marks.kept);
         }
         if let Some(after) = after {
+            self.dubbo_interfaces += u64::from(after.spec.annotations.get(DUBBO_URL).is_some());
             counts.serving += u32::from(after.is_serving());
             counts.could_serve += u32::from(after.could_serve());
             counts.serving_shares += u32::from(after.serves_share());
