@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
 };
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 pub use self::{
     entry::{Moment, TimelineChange, TimelineEntry, TimelineKind, TimelineSubject},
@@ -74,6 +74,8 @@ pub struct Timeline {
     foldable: OrdMap<Arc<TimelineChange>, u64>,
     /// The id of the entry that began each outage that hasn't ended. Only valid since log format 5.
     outages: OrdMap<ServiceKey, u64>,
+    /// The service and the id of each failure and expiry.
+    failures: OrdSet<(ServiceKey, u64)>,
     last_id: u64,
     /// True if the newest entries of the cluster's table have a `pending_member`.
     has_pending: bool,
@@ -145,12 +147,16 @@ impl Timeline {
 
     /// Counts the instances of a service that have failed or expired since a time.
     pub(super) fn count_failures(&self, service: &ServiceKey, since_ms: u64) -> u64 {
-        let newest = self.tables[TimelineTable::Services as usize].values().rev();
-        newest
+        self.failures_of(service)
             .take_while(|it| it.last.wall_ms >= since_ms)
-            .filter(|it| matches!(it.change.kind, TimelineKind::Failed | TimelineKind::Expired))
-            .filter(|it| it.service() == Some(service))
             .fold(0, |count, it| count.saturating_add(it.count))
+    }
+
+    /// Returns the failures and expiries of a service, newest first.
+    fn failures_of(&self, service: &ServiceKey) -> impl Iterator<Item = &Arc<TimelineEntry>> + use<'_> {
+        let table = &self.tables[TimelineTable::Services as usize];
+        let ids = self.failures.range((service.clone(), 0)..=(service.clone(), u64::MAX));
+        ids.rev().filter_map(move |(_, id)| table.get(id))
     }
 
     /// Drops all but the entries of services.
@@ -158,6 +164,7 @@ impl Timeline {
         let [services, ..] = self.tables;
         Self {
             tables: [services, OrdMap::new(), OrdMap::new()],
+            failures: self.failures,
             ..Self::default()
         }
     }
@@ -299,6 +306,9 @@ impl Timeline {
         match (entry.service(), entry.change.kind) {
             (Some(service), TimelineKind::Lost) => drop(self.outages.insert(service.clone(), entry.id)),
             (Some(service), TimelineKind::Returned | TimelineKind::Dismissed) => drop(self.outages.remove(service)),
+            (Some(service), TimelineKind::Failed | TimelineKind::Expired) => {
+                self.failures.insert((service.clone(), entry.id));
+            }
             _ => {}
         }
         self.tables[TimelineTable::of(&entry) as usize].insert(entry.id, entry);
@@ -335,6 +345,9 @@ impl Timeline {
         }
         if let Some(service) = entry.service().filter(|it| self.outages.get(*it) == Some(&id)) {
             self.outages.remove(service);
+        }
+        if let Some(service) = entry.service() {
+            self.failures.remove(&(service.clone(), id));
         }
         self.since_ms[table as usize] = self.since_ms[table as usize].max(entry.last.wall_ms);
     }

@@ -197,6 +197,18 @@ fn all_of_many_expiries_are_counted() {
 }
 
 #[test]
+fn failures_are_indexed_by_service_until_evicted() {
+    let mut harness = with_instances(Format::FIFTH, &["db/a"]);
+    harness.run(crash("db/a")).unwrap();
+    let restart = [report("web/a", Status::Up), crash("web/a")];
+    harness.apply(&[], restart.iter().cycle().take(ENTRIES_MAX[0]).cloned().collect());
+    let timeline = harness.registry.state().timeline().clone().into_services();
+    assert_eq!(timeline.failures_of(&spec("db/a").key.service_key()).count(), 1);
+    let failed = timeline.iter().filter(|it| it.change.kind == TimelineKind::Failed);
+    assert_eq!(timeline.failures.len(), failed.count());
+}
+
+#[test]
 fn flapping_check_only_evicts_its_own_entries() {
     let mut harness = with_instances(Format::FIFTH, &["db/a", "web/a"]);
     harness.run(crash("db/a")).unwrap();
