@@ -1,5 +1,5 @@
-//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole; only the timeline is
-//! filtered.
+//! Checks that a caller's grants cover a call. A call is allowed or rejected as a whole; only the timeline, and the
+//! lists and watches that set `only_readable`, are filtered.
 //!
 //! A caller may use a non-empty lease if the caller's grants cover all instances and keys attached to the lease. The
 //! lease's owner (the token that was used to create the lease) may also use it. If the owner chose the lease id,

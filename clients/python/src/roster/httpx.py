@@ -4,7 +4,8 @@
     client.get("http://web/")
 
 If no connection can be opened, the request goes to another instance. A request that may have been sent is never
-repeated. A URL with a port or an IP address is used as it is.
+repeated. A URL with an IP address or a port is used as it is. httpx drops the scheme's default port, so
+`http://web:80/` still names a service.
 
 The wait for the first list of a service, and all attempts to connect, share the request's connect timeout.
 """

@@ -54,7 +54,7 @@ const PID_MAX_BYTES: u64 = 20;
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The reserve file is only allocated while the free space, in bytes, is in this range. Below the range, the file
 /// itself could fill the disk. Above the range, the file isn't needed yet, because ordinary writes can't fill the disk
-/// before the free space is checked again. docs/design/storage.md lists the exceptions.
+/// before the free space is checked again. If another program fills it at once, the log pauses until space is freed.
 const FREE_SPACE_RANGE_FOR_RESERVE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.

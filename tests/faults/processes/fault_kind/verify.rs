@@ -12,7 +12,7 @@ use crate::{
 
 /// The timeout for a node to exit after a failed fsync.
 const SYNC_ERROR_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time allowed for a node to detect a full disk. Nodes check their free space once a second.
+/// The time allowed for a node to detect a full disk. Nodes check their free space twice a second.
 const FULL_DISK_DETECTION_TIME: Duration = Duration::from_secs(2);
 /// The message a node logs when its disk fills up.
 const LOW_SPACE_MESSAGE: &str = "low disk space: free up space";
