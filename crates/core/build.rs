@@ -80,6 +80,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .btree_map(".roster")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .extern_path(".roster.v1", "crate::wire::v1")
+        .extern_path(".etcdserverpb", "::roster_api::etcd::rpc")
         .compile_fds(internal)?;
 
     let adapters = protox::compile(["envoy/xds.proto", "etcd/rpc.proto"], [PROTO_DIR])?;

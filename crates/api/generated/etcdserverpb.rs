@@ -464,6 +464,10 @@ pub struct TxnRequest {
     /// An addition for imports, which needs admin access and log format 3. It only goes with `min_revision`.
     #[prost(message, optional, tag = "1002")]
     pub history_gap: ::core::option::Option<HistoryGap>,
+    /// An addition for agents, which needs log format 5. It only goes with `request_id`, and with an empty operation
+    /// in `success`, which makes an older node refuse the request. `succeeded` then says whether a key has changed.
+    #[prost(message, optional, tag = "1003")]
+    pub zookeeper: ::core::option::Option<ZookeeperRequest>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnResponse {
@@ -473,6 +477,10 @@ pub struct TxnResponse {
     pub succeeded: bool,
     #[prost(message, repeated, tag = "3")]
     pub responses: ::prost::alloc::vec::Vec<ResponseOp>,
+    /// An addition. The results end at the first failure of an atomic request, and before a write that exceeds a
+    /// limit of the cluster. A retry gets none if the cluster has dropped them.
+    #[prost(message, repeated, tag = "1000")]
+    pub zookeeper: ::prost::alloc::vec::Vec<ZookeeperResult>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactionRequest {
@@ -498,6 +506,239 @@ pub struct GapRange {
     /// A watch of any of these keys fails as compacted if it starts at this revision or earlier.
     #[prost(int64, tag = "3")]
     pub revision: i64,
+}
+/// An addition: writes to ZooKeeper's stored nodes, which need write access to all keys under `/zookeeper/`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ZookeeperRequest {
+    /// The session's lease, with its id in Roster's own API, or 0 for an agent's own writes.
+    #[prost(int64, tag = "1")]
+    pub session: i64,
+    /// The value that the session's key must have. If it is empty, the lease must exist without that key.
+    #[prost(bytes = "vec", tag = "2")]
+    pub connection: ::prost::alloc::vec::Vec<u8>,
+    /// If set, the request has no operations, and creates the session's lease and key.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub operations: ::prost::alloc::vec::Vec<ZookeeperOperation>,
+    /// If true, the operations share a revision, and all or none are applied. Otherwise, each is a write of its own.
+    #[prost(bool, tag = "5")]
+    pub atomic: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZookeeperOperation {
+    #[prost(enumeration = "zookeeper_operation::Kind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub data: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    #[prost(int32, optional, tag = "4")]
+    pub version: ::core::option::Option<i32>,
+    #[prost(bool, tag = "5")]
+    pub ephemeral: bool,
+    #[prost(bool, tag = "6")]
+    pub sequential: bool,
+    #[prost(bool, tag = "7")]
+    pub container: bool,
+    #[prost(enumeration = "zookeeper_operation::Implied", tag = "8")]
+    pub node: i32,
+    #[prost(enumeration = "zookeeper_operation::Implied", tag = "9")]
+    pub parent: i32,
+    /// The lowest number that a sequential node may get.
+    #[prost(int32, tag = "10")]
+    pub sequence_floor: i32,
+    /// If set, a deletion needs the node's stats to have this `mod_revision`.
+    #[prost(int64, tag = "11")]
+    pub stats_revision: i64,
+}
+/// Nested message and enum types in `ZookeeperOperation`.
+pub mod zookeeper_operation {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        Check = 0,
+        Create = 1,
+        Delete = 2,
+        SetData = 3,
+        SetAcl = 4,
+        /// Stores the node and its ancestors, unless they are stored already.
+        StoreDirectory = 5,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Check => "CHECK",
+                Self::Create => "CREATE",
+                Self::Delete => "DELETE",
+                Self::SetData => "SET_DATA",
+                Self::SetAcl => "SET_ACL",
+                Self::StoreDirectory => "STORE_DIRECTORY",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "CHECK" => Some(Self::Check),
+                "CREATE" => Some(Self::Create),
+                "DELETE" => Some(Self::Delete),
+                "SET_DATA" => Some(Self::SetData),
+                "SET_ACL" => Some(Self::SetAcl),
+                "STORE_DIRECTORY" => Some(Self::StoreDirectory),
+                _ => None,
+            }
+        }
+    }
+    /// The node that the agent's mounts show at a path, whether or not one is stored there.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Implied {
+        Nothing = 0,
+        EmptyDirectory = 1,
+        Directory = 2,
+        Instance = 3,
+    }
+    impl Implied {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Nothing => "NOTHING",
+                Self::EmptyDirectory => "EMPTY_DIRECTORY",
+                Self::Directory => "DIRECTORY",
+                Self::Instance => "INSTANCE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NOTHING" => Some(Self::Nothing),
+                "EMPTY_DIRECTORY" => Some(Self::EmptyDirectory),
+                "DIRECTORY" => Some(Self::Directory),
+                "INSTANCE" => Some(Self::Instance),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZookeeperResult {
+    #[prost(enumeration = "zookeeper_result::Code", tag = "1")]
+    pub code: i32,
+    /// The number of a sequential node.
+    #[prost(int32, tag = "2")]
+    pub number: i32,
+    /// The node right after the operation, without the children that mounts imply.
+    #[prost(message, optional, tag = "3")]
+    pub stat: ::core::option::Option<ZookeeperStat>,
+}
+/// Nested message and enum types in `ZookeeperResult`.
+pub mod zookeeper_result {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Code {
+        Ok = 0,
+        Unimplemented = 1,
+        BadArguments = 2,
+        NoNode = 3,
+        BadVersion = 4,
+        NoChildrenForEphemerals = 5,
+        NodeExists = 6,
+        NotEmpty = 7,
+    }
+    impl Code {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Ok => "OK",
+                Self::Unimplemented => "UNIMPLEMENTED",
+                Self::BadArguments => "BAD_ARGUMENTS",
+                Self::NoNode => "NO_NODE",
+                Self::BadVersion => "BAD_VERSION",
+                Self::NoChildrenForEphemerals => "NO_CHILDREN_FOR_EPHEMERALS",
+                Self::NodeExists => "NODE_EXISTS",
+                Self::NotEmpty => "NOT_EMPTY",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "OK" => Some(Self::Ok),
+                "UNIMPLEMENTED" => Some(Self::Unimplemented),
+                "BAD_ARGUMENTS" => Some(Self::BadArguments),
+                "NO_NODE" => Some(Self::NoNode),
+                "BAD_VERSION" => Some(Self::BadVersion),
+                "NO_CHILDREN_FOR_EPHEMERALS" => Some(Self::NoChildrenForEphemerals),
+                "NODE_EXISTS" => Some(Self::NodeExists),
+                "NOT_EMPTY" => Some(Self::NotEmpty),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZookeeperStat {
+    #[prost(int64, tag = "1")]
+    pub created_zxid: i64,
+    #[prost(int64, tag = "2")]
+    pub modified_zxid: i64,
+    #[prost(uint64, tag = "3")]
+    pub created_at_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub modified_at_ms: u64,
+    #[prost(int32, tag = "5")]
+    pub version: i32,
+    #[prost(int32, tag = "6")]
+    pub children_version: i32,
+    #[prost(int32, tag = "7")]
+    pub acl_version: i32,
+    #[prost(int64, tag = "8")]
+    pub ephemeral_owner: i64,
+    #[prost(int32, tag = "9")]
+    pub data_length: i32,
+    #[prost(int32, tag = "10")]
+    pub child_count: i32,
+    #[prost(int64, tag = "11")]
+    pub children_zxid: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactionResponse {

@@ -15,8 +15,8 @@ use tonic::Status;
 use super::{Caller, Denied};
 use crate::{
     model::{
-        Grant, InstanceKey, KeyRange, LeaseId, LeaseMode, Namespace, Pattern, Revision, Role, RuleSpec, Scope,
-        Selector, ServiceName, ServicePattern,
+        Grant, InstanceKey, KeyRange, LeaseId, LeaseMode, LeaseOwner, Namespace, Pattern, Revision, Role, RuleSpec,
+        Scope, Selector, ServiceName, ServicePattern, zookeeper,
     },
     node::{Node, NodeError},
     registry::{AccessChange, Command, KeyWrite, Outcome, Rejection, State, TimelineSubject, Txn},
@@ -350,12 +350,18 @@ impl Caller {
             .map(drop)
     }
 
+    /// Returns the owner to record for a lease that this caller is granted.
+    pub(in crate::service) fn lease_owner(&self) -> Option<LeaseOwner> {
+        let token = self.token().filter(|_| !self.has_unrestricted_role(Role::Write))?;
+        Some(token.as_lease_owner())
+    }
+
     /// Builds the write request that grants a lease to this caller.
     pub(in crate::service) fn lease_grant_request(&self, request: v1::GrantLeaseRequest) -> WriteRequest {
-        match self.token().filter(|_| !self.has_unrestricted_role(Role::Write)) {
-            Some(token) => WriteRequest::GrantOwnedLease(GrantOwnedLease {
+        match self.lease_owner() {
+            Some(owner) => WriteRequest::GrantOwnedLease(GrantOwnedLease {
                 grant: Some(request),
-                owner: token.as_lease_owner().0,
+                owner: owner.0,
             }),
             None => WriteRequest::GrantLease(request),
         }
@@ -436,6 +442,10 @@ impl Caller {
             Command::GrantLease { lease_id, .. } | Command::GrantOwnedLease { lease_id, .. } => Ok(*lease_id),
             Command::RevokeLease { lease_id } => Ok(Some(*lease_id)),
             Command::Txn(txn) => return self.authorize_txn(txn),
+            // The state decides which of these keys the command writes.
+            Command::Zookeeper(command) => self
+                .authorize_range(Role::Write, &KeyRange::with_prefix(zookeeper::KEYS.as_bytes()))
+                .map(|_| command.attached_lease()),
             Command::EraseKeyVersions(key) => self
                 .authorize_stored_keys(Role::Write, &KeyRange::new(key, &[]))
                 .map(|_| None),

@@ -42,6 +42,7 @@ impl Caller {
                 | AccessChange::CutOffToken(name),
             ) => name.needs_fifth_format(),
             Command::EraseKeyVersions(_)
+            | Command::Zookeeper(_)
             | Command::SetRule { .. }
             | Command::ClearRule { .. }
             | Command::ChangeAccess(AccessChange::SetAnonymousGrants(_)) => true,

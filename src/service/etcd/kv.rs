@@ -81,6 +81,11 @@ impl Kv for EtcdApi {
     }
 
     async fn txn(&self, mut request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
+        if request.get_ref().zookeeper.is_some() {
+            let (call, deadline) = (self.authorize_any(&request, Role::Write)?, deadline(request.metadata()));
+            let write = Box::pin(call.write_zookeeper(request.into_inner(), deadline));
+            return write.await.map(Response::new);
+        }
         if let Some(gap) = request.get_mut().history_gap.take() {
             let (call, deadline) = (self.authorize_any(&request, Role::Admin)?, deadline(request.metadata()));
             return Box::pin(call.record_gap(gap, request.into_inner(), deadline))
@@ -168,6 +173,9 @@ fn validate(request: &TxnRequest) -> Result<Vec<(Role, KeyRange)>, Status> {
                 return Err(Status::invalid_argument(
                     "a nested transaction must not have a min_revision, a request_id or a history_gap",
                 ));
+            }
+            Some(Operation::RequestTxn(nested)) if nested.zookeeper.is_some() => {
+                return Err(Status::invalid_argument("a nested transaction must not have zookeeper"));
             }
             Some(Operation::RequestTxn(_) | Operation::NextRevision(_)) => continue,
             None => {

@@ -23,6 +23,7 @@ mod unsupported;
 mod watch;
 mod watch_set;
 mod watcher;
+mod zookeeper;
 
 use std::sync::{Arc, atomic::AtomicU64};
 

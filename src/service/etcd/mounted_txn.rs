@@ -190,6 +190,7 @@ impl AuthorizedCall {
             header,
             succeeded,
             responses,
+            zookeeper: Vec::new(),
         })
     }
 

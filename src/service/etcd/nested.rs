@@ -72,6 +72,7 @@ pub(super) fn nest(
                 header,
                 succeeded: *succeeded,
                 responses: nest(shapes, flat, header),
+                zookeeper: Vec::new(),
             })),
         }),
     });

@@ -117,6 +117,7 @@ impl AuthorizedCall {
             header: self.header(outcome.revision),
             succeeded: outcome.succeeded,
             responses: nest(&shapes, &mut responses.into_iter(), self.header(outcome.revision)),
+            zookeeper: Vec::new(),
         })
     }
 

@@ -19,7 +19,7 @@ use crate::{
         Grant, Instance, InstanceSpec, KeyRange, LeaseMode, LeaseOwner, Pattern, Role, Scope, Selector, ServicePattern,
         StoredKey, Token, limits::TOKENS_MAX,
     },
-    registry::{Command, KeyWrite, State, Txn},
+    registry::{Command, KeyWrite, State, Txn, ZookeeperCommand},
     service::status::with_quota,
     wire::{ApiError, Reason},
 };
@@ -180,6 +180,8 @@ impl Limit {
                 lease_id.and_then(|id| state?.lease(id)).is_none().into()
             }
             (Self::KeyBytes, Command::Txn(txn)) => added_by_txn(txn, state),
+            (Self::Leases, Command::Zookeeper(ZookeeperCommand::Open { .. })) => 1,
+            (Self::KeyBytes, Command::Zookeeper(command)) => command.added_bytes(state.map(State::keys)),
             _ => 0,
         }
     }

@@ -6,6 +6,7 @@ use super::shares::{Holder, Share};
 use crate::{
     budget::{Budget, Rule},
     fair_queue::{FairQueue, for_client},
+    model::zookeeper::involved_paths,
     node::NodeError,
     registry::{Command, State},
     wire::{ApiError, FieldErrors, Path, command::Write},
@@ -89,6 +90,10 @@ pub(super) fn count_keys(state: &State, command: &Command) -> u32 {
             .estimate_examined_keys(state.keys(), APPLY_COST_MAX as usize)
             .try_into())
         .unwrap_or(u32::MAX),
+        Command::Zookeeper(command) => {
+            let nodes = command.operations().iter().flat_map(involved_paths).count();
+            nodes.try_into().unwrap_or(u32::MAX)
+        }
         _ => 0,
     }
 }

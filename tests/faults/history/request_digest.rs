@@ -44,6 +44,7 @@ pub fn command_digest(command: &Command) -> u64 {
         | Command::SetFormat(_)
         | Command::BatchDeregister(_)
         | Command::Txn(_)
+        | Command::Zookeeper(_)
         | Command::Compact(_)
         | Command::EraseKeyVersions(_)
         | Command::Drain(_)

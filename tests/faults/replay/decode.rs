@@ -223,6 +223,7 @@ pub fn command_to_request(command: &Command) -> Option<Request> {
         | Command::ChangeSettings(_)
         | Command::BatchDeregister(_)
         | Command::Txn(_)
+        | Command::Zookeeper(_)
         | Command::Compact(_)
         | Command::EraseKeyVersions(_)
         | Command::ChangeAccess(_)

@@ -409,6 +409,7 @@ impl Replayer<'_> {
                 | Outcome::DrainChanged { .. }
                 | Outcome::Dismissed { .. }
                 | Outcome::Compacted { .. }
+                | Outcome::Zookeeper { .. }
                 | Outcome::Txn { .. },
             ) => {}
         }

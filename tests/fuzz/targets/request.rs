@@ -77,6 +77,7 @@ const DECODERS: &[Decoder] = &[
     |bytes| fuzz_write(bytes, WriteRequest::ClearRule),
     |bytes| fuzz_request(bytes, |message| request::list_rules(&message), drop),
     |bytes| fuzz_write(bytes, WriteRequest::UpdateToken),
+    |bytes| fuzz_write(bytes, WriteRequest::Zookeeper),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {

@@ -538,6 +538,7 @@ impl NaiveModel {
                 unreachable!("the model has no tokens")
             }
             Command::EraseKeyVersions(_) => unreachable!("the model erases no versions"),
+            Command::Zookeeper(_) => unreachable!("the model has no ZooKeeper nodes"),
             Command::SetFormat(format) => self.set_format(format.number),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn, |model| model.record_history(author, Some(command))),

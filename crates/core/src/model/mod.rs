@@ -19,6 +19,7 @@ mod shares;
 mod stored_key;
 mod text;
 mod token;
+pub mod zookeeper;
 
 pub use author::Author;
 pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revision, Term};

@@ -5,10 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use super::{AccessChange, Format, KeyChange, Rejection, Settings, SettingsChange, Txn};
+use super::{AccessChange, Format, KeyChange, Rejection, Settings, SettingsChange, Txn, ZookeeperCommand};
 use crate::model::{
     Author, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseMode, LeaseOwner, LeaseTime,
-    NodeId, RequestId, Revision, RuleSpec, RuleTarget, ServiceKey, Status, Text, Ttl,
+    NodeId, RequestId, Revision, RuleSpec, RuleTarget, ServiceKey, Status, Text, Ttl, zookeeper::NodeResult,
 };
 
 /// A log entry: a batch of renewals and requests, and the time at which the leader proposed it.
@@ -65,6 +65,7 @@ impl Command {
             Self::EraseKeyVersions(key) => id.scoped_to(&["key", &String::from_utf8_lossy(key)]),
             // Only agents give transactions an id, which is random.
             Self::Txn(_) => id.scoped_to(&["keys"]),
+            Self::Zookeeper(_) => id.scoped_to(&["zookeeper"]),
             // These commands don't need a scoped request id, because they require at least cluster-wide write access.
             Self::Compact(_)
             | Self::GrantLease { .. }
@@ -116,6 +117,8 @@ pub enum Command {
     /// Runs a transaction on stored keys: evaluates the comparisons, then applies either the `success` or the `failure`
     /// writes.
     Txn(Txn),
+    /// Starts a ZooKeeper session, or writes ZooKeeper's stored nodes. Needs format 5.
+    Zookeeper(ZookeeperCommand),
     /// Creates or revokes a token, or sets the role of anonymous callers.
     ChangeAccess(AccessChange),
     /// Like [`Command::GrantLease`], but also records the caller's token as the lease's owner.
@@ -159,6 +162,7 @@ impl Command {
             | Self::GrantLease { .. }
             | Self::GrantOwnedLease { .. } => true,
             Self::Txn(txn) => txn.has_put(),
+            Self::Zookeeper(command) => command.adds_data(),
             Self::Deregister(_)
             | Self::BatchDeregister(_)
             | Self::RevokeLease { .. }
@@ -308,6 +312,11 @@ pub enum Outcome {
         deleted: Vec<u32>,
         /// See [`TxnPath::nested`](super::TxnPath::nested).
         nested: Vec<bool>,
+    },
+    Zookeeper {
+        changed: bool,
+        /// The results of the operations that ran. For a retry, none if the deduplication table has dropped them.
+        results: Vec<NodeResult>,
     },
     Compacted {
         /// False if the revision was already compacted.

@@ -26,6 +26,7 @@ impl State {
                 txn.all_writes().any(|write| self.write_growth(write) > 0)
             }
             Command::Txn(txn) => self.key_growth(txn) > 0,
+            Command::Zookeeper(command) => command.added_bytes(Some(self.keys())) > 0,
             _ => command.adds_data(),
         }
     }

@@ -30,6 +30,7 @@ pub fn assert_invariants(state: &State) {
     assert_eq!(state.lease_count(), rebuilt.lease_count());
     assert_eq!(state.dedup_bytes(), rebuilt.dedup_bytes());
     assert_eq!(state.keys().size_bytes(), rebuilt.keys().size_bytes());
+    assert_eq!(state.keys().child_counts, rebuilt.keys().child_counts);
     assert_eq!(state.key_versions().size_bytes(), rebuilt.key_versions().size_bytes());
     assert_eq!(state.service_history().count(), rebuilt.service_history().count());
     assert_eq!(state.timeline().count(), rebuilt.timeline().count());

@@ -4,7 +4,7 @@ use std::{ops::Bound, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
 
-use super::lock_delays::LockDelays;
+use super::{lock_delays::LockDelays, zookeeper::ChildCounts};
 use crate::model::{KeyRange, LeaseId, Revision, StoredKey};
 
 /// A change to one stored key at one revision.
@@ -39,6 +39,7 @@ pub struct Keys {
     /// The keys attached to each lease. Leases without keys have no entry.
     by_lease: OrdMap<LeaseId, OrdSet<Arc<[u8]>>>,
     size_bytes: u64,
+    pub(super) child_counts: ChildCounts,
     pub(super) lock_delays: LockDelays,
     pub(super) compact_revision: Revision,
 }
@@ -99,6 +100,7 @@ impl Keys {
         debug_assert_eq!(replaced, change.before);
         let [old_bytes, new_bytes] = [&replaced, &change.after].map(|it| it.as_ref().map_or(0, |it| it.size_bytes()));
         self.size_bytes = self.size_bytes + new_bytes - old_bytes;
+        self.child_counts.apply(replaced.as_deref(), change.after.as_deref());
 
         let [old_lease, new_lease] = [&replaced, &change.after].map(|it| it.as_ref().and_then(|it| it.lease_id));
         if old_lease == new_lease {

@@ -10,8 +10,8 @@
 //! - The same entries yield the same state, replies and changes on every node, even if a node started from a snapshot.
 //!   So nothing here may depend on a clock, a random number, the configuration or the order of a hash map.
 //! - `apply` can't fail. A command may be rejected, in which case it has no effect.
-//! - Each command that changes something creates one revision. A no-op creates no revision and is invisible to
-//!   watchers.
+//! - Each command that changes something creates one revision, or one for each of its steps. A no-op creates no
+//!   revision and is invisible to watchers.
 //! - A split that starts or stops to apply creates one more revision, at the end of the entry.
 //! - Expiring or revoking a lease removes all of its instances and keys in one revision, in key order. A locked
 //!   key may be unlocked instead.
@@ -55,6 +55,7 @@ mod summary;
 mod timeline;
 mod tombstones;
 mod txn;
+mod zookeeper;
 
 pub use access::TokenCutoff;
 pub use access::{AccessChange, AccessItem, AccessRules};
@@ -78,6 +79,7 @@ pub use timeline::{
     TimelineRow, TimelineSubject, TimelineTable,
 };
 pub use txn::{Compare, CompareTarget, KeyOrigin, KeyWrite, PutKey, Relation, Txn, TxnPath};
+pub use zookeeper::{ZookeeperCommand, ZookeeperSession};
 
 #[cfg(test)]
 mod tests {

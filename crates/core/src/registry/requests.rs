@@ -10,11 +10,13 @@ use imbl::Vector;
 use super::{Command, CommandReply, Outcome, RegisterEffect, Rejection, Request, State, limits::DEDUP_RETENTION};
 use crate::model::{Instance, InstanceSpec, LeaseId, LeaseTime, Marks, RequestId, Revision, RuleKind, Ttl};
 
-/// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
-/// are evicted, but their requests are still deduplicated.
+/// The total size limit for instance records and ZooKeeper's results in the deduplication table. Beyond the limit, the
+/// oldest are evicted, but their requests are still deduplicated.
 pub(super) const CACHED_RECORDS_MAX_BYTES: u64 = 64 << 20;
 /// The typical size of a deduplication entry in a snapshot, excluding its instance record.
 const DEDUP_ENTRY_BYTES: u64 = 64;
+/// The size with which the result of one ZooKeeper operation counts as a cached record.
+const NODE_RESULT_BYTES: u64 = 128;
 
 /// An entry in the deduplication table: an applied request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,8 +117,10 @@ impl DedupTable {
                 return;
             };
             self.record_bytes -= request.record_bytes();
-            if let CachedOutcome::Updated { instance, .. } = &mut request.outcome {
-                *instance = None;
+            match &mut request.outcome {
+                CachedOutcome::Updated { instance, .. } => *instance = None,
+                CachedOutcome::Other(Ok(Outcome::Zookeeper { results, .. })) => *results = Vec::new(),
+                _ => {}
             }
             self.first_record_seq += 1;
         }
@@ -247,6 +251,7 @@ impl DedupEntry {
                 instance: Some(instance),
                 ..
             } => instance.spec.encoded_bytes() as u64,
+            CachedOutcome::Other(Ok(Outcome::Zookeeper { results, .. })) => results.len() as u64 * NODE_RESULT_BYTES,
             _ => 0,
         }
     }

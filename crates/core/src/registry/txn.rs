@@ -1,4 +1,4 @@
-//! Transactions, the only command that writes stored keys (docs/design/keys.md).
+//! Transactions on stored keys (docs/design/keys.md).
 //!
 //! A transaction has one *step*, unless [`KeyWrite::NextRevision`] divides it. Each step is fully validated before its
 //! first write, and has a revision of its own if it changes a key.

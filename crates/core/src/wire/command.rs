@@ -202,6 +202,7 @@ impl WriteRequest {
             Self::Dismiss(request) => &mut request.request_id,
             Self::EraseKeyVersions(request) => &mut request.request_id,
             Self::Txn(request) => &mut request.request_id,
+            Self::Zookeeper(request) => &mut request.request_id,
             Self::SetFormat(_)
             | Self::BatchDeregister(_)
             | Self::Compact(_)
@@ -304,6 +305,7 @@ impl Validator {
             ),
             WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
             WriteRequest::Txn(txn) => self.txn(txn).map(Command::Txn),
+            WriteRequest::Zookeeper(txn) => self.zookeeper(txn).map(Command::Zookeeper),
             WriteRequest::EraseKeyVersions(v1::EraseKeyVersionsRequest { key, request_id: _ }) => {
                 self.versioned_key(&key).map(|()| Command::EraseKeyVersions(key))
             }

@@ -78,6 +78,7 @@ pub(super) fn has_excessive_xds_metadata(request: &[u8]) -> bool {
 pub(super) fn exceeds_txn_limits(bytes: &[u8]) -> bool {
     const BRANCHES: [u32; 2] = [2, 3];
     const NESTED_TXN: u32 = 4;
+    const ZOOKEEPER: u32 = 1_003;
     let (mut pending, mut count) = (vec![(bytes, 0)], 0);
     while let Some((txn, depth)) = pending.pop() {
         for (number, element) in delimited_fields(txn) {
@@ -87,7 +88,7 @@ pub(super) fn exceeds_txn_limits(bytes: &[u8]) -> bool {
                     .filter(|field| field.0 == NESTED_TXN)
                     .map(|(_, txn)| (txn, depth + 1)),
             );
-            count += 1;
+            count += 1 + delimited_fields(element).take_while(|_| number == ZOOKEEPER).count();
             if count + pending.len() > MESSAGES_PER_PARENT_MAX || depth > DEPTH_MAX {
                 return true;
             }

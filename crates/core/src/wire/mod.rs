@@ -13,7 +13,7 @@
 //! | [`codec`], `element_count` | the server's gRPC codecs, and their limit on nested messages |
 //! | [`page_token`] | opaque page tokens |
 //! | [`command`], [`reply`], `rejection` | validation and encoding of writes; encoding of their outcomes |
-//! | [`txn`], [`locks`] | validation of transactions; stored keys, and the locks among them |
+//! | [`txn`], `zookeeper`, [`locks`] | validation of transactions; stored keys, and the locks among them |
 //! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`], [`access`] | replicated settings; tokens |
 //! | [`json`], [`json_input`] | messages as JSON, and from JSON |
@@ -53,6 +53,7 @@ pub mod text;
 pub mod time;
 pub mod timeline;
 pub mod txn;
+mod zookeeper;
 
 use std::sync::LazyLock;
 

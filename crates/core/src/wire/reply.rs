@@ -69,6 +69,10 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
             deleted: deleted.clone(),
             nested: nested.clone(),
         }),
+        Ok(Outcome::Zookeeper { changed, results }) => Proto::Zookeeper(internal::ZookeeperResults {
+            changed: *changed,
+            results: results.clone(),
+        }),
         Ok(Outcome::AccessChanged { changed }) => Proto::AccessChanged(*changed),
         Err(rejection) => Proto::Rejection(rejection_to_proto(rejection)),
     };
@@ -132,6 +136,9 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             deleted,
             nested,
         }),
+        Proto::Zookeeper(internal::ZookeeperResults { changed, results }) => {
+            Ok(Outcome::Zookeeper { changed, results })
+        }
         Proto::Compacted(changed) => Ok(Outcome::Compacted { changed }),
         Proto::AccessChanged(changed) => Ok(Outcome::AccessChanged { changed }),
         Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),

@@ -687,6 +687,7 @@ fn write_result(applied: &ApplyResult) -> CallResult {
         | Outcome::DrainChanged { .. }
         | Outcome::Dismissed { .. }
         | Outcome::Compacted { .. }
+        | Outcome::Zookeeper { .. }
         | Outcome::Txn { .. } => {
             panic!("no request has the outcome {outcome:?}")
         }

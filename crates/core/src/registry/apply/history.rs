@@ -30,6 +30,7 @@ impl State {
                 Command::Deregister(_)
                 | Command::BatchDeregister(_)
                 | Command::RevokeLease { .. }
+                | Command::Zookeeper(_)
                 | Command::Dismiss(_) => true,
                 Command::Update(update) => {
                     has_timeline && (update.incarnation.0 == 0 || update.weight.is_some())

@@ -17,6 +17,8 @@ mod rules;
 mod settings;
 pub(super) mod timeline;
 mod txn;
+mod znodes;
+mod zookeeper;
 
 use std::sync::{Arc, OnceLock};
 
@@ -135,7 +137,7 @@ impl Registry {
 /// Applies a single entry and collects its changes.
 ///
 /// A command must finish all checks that can reject it before it changes the state. Only a transaction with several steps
-/// is rolled back.
+/// and the start of a ZooKeeper session are rolled back.
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,
@@ -171,6 +173,7 @@ impl<'a> Applier<'a> {
             Command::SetFormat(format) => self.set_format(format),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::Txn(txn) => self.txn(txn),
+            Command::Zookeeper(command) => self.zookeeper(command),
             Command::Compact(revision) => Ok(self.compact(*revision)),
             Command::EraseKeyVersions(key) => Ok(self.erase_key_versions(key)),
             Command::ChangeAccess(change) => self.change_access(change),

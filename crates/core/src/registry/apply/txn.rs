@@ -47,7 +47,7 @@ impl Applier<'_> {
     }
 
     /// The changes share one revision, and are in the order of the writes. Appends each write's number of deleted keys.
-    fn run_step(
+    pub(super) fn run_step(
         &mut self,
         writes: &[&KeyWrite],
         min_revision: Revision,

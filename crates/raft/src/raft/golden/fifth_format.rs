@@ -2,10 +2,14 @@
 
 use super::fourth_format::{put, write_keys};
 use crate::{
-    model::{Grant, Role},
+    model::{
+        Grant, LeaseId, Role,
+        zookeeper::{Implied, Kind, NodeOperation},
+    },
     wire::{
         access::{grant_to_proto, new_token},
         command::WriteRequest,
+        etcd::ZookeeperRequest,
         internal::{self, key_write::Write},
         v1,
     },
@@ -37,7 +41,70 @@ pub(super) fn writes() -> Vec<WriteRequest> {
     writes.extend(updated_token());
     writes.extend(traffic());
     writes.extend(drained_provider());
+    writes.extend(zookeeper());
     writes
+}
+
+fn zookeeper() -> [WriteRequest; 4] {
+    let write = |ttl_ms, operations, atomic| {
+        let request = ZookeeperRequest {
+            session: LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 2_181,
+            connection: "connection".into(),
+            ttl_ms,
+            operations,
+            atomic,
+        };
+        WriteRequest::Zookeeper(internal::ZookeeperTxn {
+            request: Some(request),
+            owner: Some(7),
+            request_id: String::new(),
+        })
+    };
+    let on = |kind: Kind, path: &str| NodeOperation {
+        kind: kind.into(),
+        path: path.into(),
+        ..Default::default()
+    };
+    let batch = vec![
+        NodeOperation {
+            container: true,
+            ..on(Kind::StoreDirectory, "/a/b")
+        },
+        NodeOperation {
+            data: Some("item".into()),
+            ephemeral: true,
+            sequential: true,
+            parent: Implied::EmptyDirectory.into(),
+            sequence_floor: 7,
+            ..on(Kind::Create, "/queue/item-")
+        },
+        NodeOperation {
+            version: Some(0),
+            ..on(Kind::SetData, "/queue")
+        },
+        on(Kind::SetAcl, "/queue"),
+        NodeOperation {
+            node: Implied::Instance.into(),
+            ..on(Kind::Check, "/instance")
+        },
+        NodeOperation {
+            stats_revision: 1,
+            ..on(Kind::Delete, "/a/b")
+        },
+    ];
+    let settings = Some(v1::Settings {
+        max_instances_per_lease: Some(10),
+        ..Default::default()
+    });
+    [
+        WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
+            settings,
+            ..Default::default()
+        }),
+        write(60_000, Vec::new(), false),
+        write(0, batch, false),
+        write(0, vec![on(Kind::Delete, "/a/b"), on(Kind::Create, "/a/b")], true),
+    ]
 }
 
 fn updated_token() -> [WriteRequest; 2] {

@@ -7,6 +7,7 @@ mod leases;
 mod linger;
 mod register;
 mod update;
+mod zookeeper;
 
 use super::*;
 use crate::{
