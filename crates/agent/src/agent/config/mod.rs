@@ -54,7 +54,6 @@ pub struct Config {
     pub(super) consul_data_dir: Option<PathBuf>,
     /// True if the agent can have services of its own, and so is a node in Consul's catalog.
     pub(super) has_own_node: bool,
-    pub(super) zookeeper_shared_zxids: bool,
     pub(super) zookeeper_acls_as_grants: bool,
     pub(super) client_tls: Option<PathBuf>,
     pub(super) tls_optional: bool,
@@ -169,7 +168,6 @@ impl Settings {
             check_tls: self.check_tls,
             policy,
             keys: self.keys,
-            zookeeper_shared_zxids: self.zookeeper_shared_zxids,
             zookeeper_acls_as_grants: self.zookeeper_acls_as_grants,
             dns_ttl: duration("dns-ttl", self.dns_ttl)?.unwrap_or_default(),
             dns_max_age: duration("dns-max-age", self.dns_max_age)?,
@@ -226,8 +224,6 @@ impl Settings {
             "--eureka-vip: needs --eureka"
         } else if self.consul_data_dir.is_some() && self.data_dir.is_none() {
             "--consul-data-dir: needs --data-dir, or each start would bring back the services that have left"
-        } else if self.zookeeper_shared_zxids && !(self.keys && (self.all || self.zookeeper.is_some())) {
-            "--zookeeper-shared-zxids: needs --keys, and --zookeeper or --all"
         } else if self.zookeeper_acls_as_grants && !self.all && self.zookeeper.is_none() {
             "--zookeeper-acls-as-grants: needs --zookeeper or --all"
         } else {

@@ -56,10 +56,6 @@ pub struct Settings {
     #[arg(long)]
     #[serde(deserialize_with = "config_file::boolean")]
     pub keys: bool,
-    /// Commit ZooKeeper's waiting creates and updates together, which is faster, but gives their nodes the same zxid
-    #[arg(long)]
-    #[serde(deserialize_with = "config_file::boolean")]
-    pub zookeeper_shared_zxids: bool,
     /// Accept ZooKeeper ACLs that only admit a node's creator, as Dubbo sends them, although every caller with a grant
     /// on the path keeps its access
     #[arg(long)]
@@ -199,7 +195,6 @@ impl Settings {
             eureka: self.eureka.or(file.eureka),
             all: self.all || file.all,
             keys: self.keys || file.keys,
-            zookeeper_shared_zxids: self.zookeeper_shared_zxids || file.zookeeper_shared_zxids,
             zookeeper_acls_as_grants: self.zookeeper_acls_as_grants || file.zookeeper_acls_as_grants,
             name: self.name.or(file.name),
             address: self.address.or(file.address),

@@ -7,13 +7,12 @@ use bytes::Bytes;
 
 use super::{
     path::{self, ROOT},
-    stored::DATA_KEYS,
     tree::{Tree, mount_at},
     wire::{Action, Operation, Query, Read, Request},
 };
 use crate::{
     agent::{backend::Access, error::Result},
-    model::{KeyRange, Pattern, Role, Scope, Selector},
+    model::{KeyRange, Pattern, Role, Scope, Selector, zookeeper::DATA_KEYS},
     mount::{Adapter, Mounts},
     wire::text::truncate,
 };

@@ -1,40 +1,23 @@
-//! Writes a draft in one transaction, whose comparisons repeat what the draft has read.
-
-use std::{
-    iter,
-    time::{Duration, SystemTime},
-};
-
-use prost::Message as _;
-use tokio::time::Instant;
+//! Sends writes of stored nodes to the cluster, whose state machine has ZooKeeper's rules (docs/design/agent.md).
 
 use super::{
-    draft::Draft,
     fence::Fence,
-    long_paths::stored_key,
-    path::{self, PATH_MAX_BYTES},
-    reply::Event,
-    steps::{delete_node, keys_of},
+    path,
+    reply::{ErrorCode, Written},
     store::NodeStore,
-    stored::CONTENTION_KEY,
+    stored::{StoredNodes, sequence_after},
     tree::Tree,
     wire::{Action, Operation},
 };
 use crate::{
     agent::{
-        backend::keys::{compare_mod_revision, put_operation},
+        backend::Snapshot,
         error::{Error, Result},
         shared::context::Context,
     },
-    model::limits::{KEY_MAX_BYTES, MESSAGE_MAX_BYTES, TXN_OPERATIONS_MAX},
-    wire::etcd::{Compare, RequestOp, TxnRequest, TxnResponse, request_op::Request, response_op::Response},
+    model::zookeeper::{Code, Kind, NodeOperation, NodeResult, size_violation},
+    wire::etcd::ZookeeperRequest,
 };
-
-/// Each node takes four elements of a transaction.
-pub(super) const NODES_MAX: usize = 250;
-/// Leaves room for the request's id and the report of contention.
-const TXN_MAX_BYTES: usize = MESSAGE_MAX_BYTES - 2 * KEY_MAX_BYTES;
-pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The target of writes to stored nodes.
 #[derive(Clone, Copy)]
@@ -47,71 +30,124 @@ pub(super) struct Committer<'a> {
     pub(super) author: Option<&'a str>,
 }
 
-impl Committer<'_> {
-    /// Runs `edit` on the agent's copy, until the cluster confirms that what it has read was current. Returns its result
-    /// and the last revision, once the copy has reached that. `contended` is the node that others most likely write, too.
-    pub(super) async fn commit<T>(
-        self,
-        contended: &str,
-        mut edit: impl FnMut(&mut Draft<'_>) -> T,
-    ) -> Result<(T, i64)> {
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        let (mut last_commit, mut is_retry) = (self.store.turns.take(contended).await, false);
-        let mut is_full = false;
-        while Instant::now() < deadline {
-            let (snapshot, stored) = (&*self.context.backend.snapshot()?, &*self.store.nodes());
-            self.fence.map(|fence| fence.check(stored)).transpose()?;
-            let tree = Tree {
-                mounts: &self.context.config.mounts,
-                snapshot,
-                stored,
-                stores_nodes: true,
-                session: self.fence.map(|fence| fence.lease_id),
-            };
-            let mut draft = Draft::new(tree, self.fence.map_or(0, Fence::lease), SystemTime::now());
-            let result = edit(&mut draft);
-            if let Some(fence) = self.fence.filter(|_| !draft.events.is_empty()) {
-                fence.prepare_write(self.store).await?;
-            }
-            draft.fences.extend(self.fence.map(Fence::compare));
-            let mut txn = transaction(&mut draft, is_full)?;
-            let reports_contention = is_retry && !is_full && contended.len() <= KEY_MAX_BYTES;
-            txn.failure
-                .extend(reports_contention.then(|| put_operation(CONTENTION_KEY, contended.to_owned(), 0)));
-            let started_at = Instant::now();
-            let response = match self.store.keys.on_behalf_of(self.author).run_once(txn).await {
-                // The agent's own puts may be all that doesn't fit.
-                Err(error) if error.is_full() && !is_full && (is_retry || only_deletes(&draft)) => {
-                    is_full = true;
-                    continue;
-                }
-                result => result.map_err(explain_full)?,
-            };
-            let revision = response.header.unwrap_or_default().revision;
-            if has_succeeded(&response) && !draft.events.is_empty() {
-                self.store.wait_for_write(revision).await?;
-            } else {
-                self.store.wait_for_revision(revision).await?;
-            }
-            (*last_commit, is_retry) = (started_at.elapsed(), true);
-            if has_succeeded(&response) {
-                return Ok((result, revision));
-            }
+impl<'a> Committer<'a> {
+    pub(super) fn tree(self, snapshot: &'a Snapshot, stored: &'a StoredNodes) -> Tree<'a> {
+        Tree {
+            mounts: &self.context.config.mounts,
+            snapshot,
+            stored,
+            stores_nodes: true,
+            session: self.fence.map(|fence| fence.lease_id),
         }
-        Err(Error::Busy)
+    }
+
+    /// Returns the results of the first operations, and at least of one. An atomic write has all of them, or ends with
+    /// its failure.
+    pub(super) async fn run(self, operations: &[Operation], atomic: bool) -> Result<Vec<Result<Written, ErrorCode>>> {
+        let (snapshot, before) = (self.context.backend.snapshot()?, self.store.nodes());
+        let tree = self.tree(&snapshot, &before);
+        let encoded = Vec::from_iter(operations.iter().map(|operation| encode(tree, operation)));
+        let results = self.commit(encoded, atomic).await?;
+        let (snapshot, after) = (self.context.backend.snapshot()?, self.store.nodes());
+        let tree = self.tree(&snapshot, &after);
+        let pairs = operations.iter().zip(&results);
+        Ok(pairs
+            .map(|(operation, result)| decode(tree, &before, operation, result))
+            .collect())
+    }
+
+    /// Returns once the agent's copy shows the state that the results reflect.
+    pub(super) async fn commit(self, operations: Vec<NodeOperation>, atomic: bool) -> Result<Vec<NodeResult>> {
+        if let Some(limit) = size_violation(&operations) {
+            return Err(Error::TooLarge(limit));
+        }
+        let expects_results = !operations.is_empty();
+        let mut request = ZookeeperRequest {
+            operations,
+            atomic,
+            ..Default::default()
+        };
+        if let Some(fence) = self.fence {
+            request.session = fence.lease_id.as_i64();
+            request.connection = fence.prepare_write(self.store).await?;
+        }
+        let results = self.store.write(self.author, request).await.map_err(explain_full)?;
+        if results.is_empty() && expects_results {
+            return Err(Error::Failed(
+                "the cluster has dropped the results of a retried write".into(),
+            ));
+        }
+        Ok(results)
     }
 }
 
-/// Returns the node on which the operation most likely conflicts with others.
-pub(super) fn contended_path(operation: Option<&Operation>) -> &str {
-    match operation {
-        Some(Operation {
-            path,
-            action: Action::Create { .. } | Action::Delete { .. },
-        }) => path::split(path).0,
-        Some(operation) => &operation.path,
-        None => path::ROOT,
+/// Adds the knowledge that the cluster lacks: the nodes that this agent's mounts imply.
+fn encode(tree: Tree<'_>, Operation { path, action }: &Operation) -> NodeOperation {
+    let (kind, data, version) = match action {
+        Action::Create { data, .. } => (Kind::Create, data.as_deref(), None),
+        Action::Delete { version } => (Kind::Delete, None, *version),
+        Action::SetData { data, version } => (Kind::SetData, data.as_deref(), *version),
+        Action::SetAcl { version, .. } => (Kind::SetAcl, None, *version),
+        Action::Check { version } => (Kind::Check, None, *version),
+        // A check of the empty path fails in its place.
+        Action::Rejected(_) => return NodeOperation::default(),
+    };
+    let mut operation = NodeOperation {
+        kind: kind.into(),
+        path: path.clone(),
+        data: data.map(<[u8]>::to_vec),
+        version,
+        ..Default::default()
+    };
+    if let Action::Create { mode, .. } = action {
+        operation.set_parent(tree.implied(path::split(path).0));
+        (operation.ephemeral, operation.container) = (mode.is_ephemeral, mode.is_container);
+        operation.sequential = mode.is_sequential;
     }
+    if operation.sequential {
+        operation.sequence_floor = sequence_floor(tree, path);
+    } else {
+        operation.set_node(tree.implied(path));
+    }
+    operation
+}
+
+/// Returns a number above those of the imported nodes and of the instances, which the parent hasn't counted.
+fn sequence_floor(tree: Tree<'_>, prefix: &str) -> i32 {
+    let (parent, start) = path::split(prefix);
+    let imported = tree.stored.get(parent).map_or(0, |node| node.sequence_floor);
+    let is_numbered = |name: &&str| name.len() == start.len() + path::NUMBER_DIGITS && name.starts_with(start);
+    let numbered = tree.implied_children(parent).filter(is_numbered);
+    numbered.map(sequence_after).fold(imported, i32::max)
+}
+
+fn decode(
+    tree: Tree<'_>,
+    before: &StoredNodes,
+    operation: &Operation,
+    result: &NodeResult,
+) -> Result<Written, ErrorCode> {
+    let path = match &operation.action {
+        Action::Rejected(code) => return Err(*code),
+        Action::Create { mode, .. } if mode.is_sequential => path::numbered(&operation.path, result.number),
+        _ => operation.path.clone(),
+    };
+    let mut stat = match result.code() {
+        Code::Ok => Ok(result.stat.unwrap_or_default()),
+        Code::Unimplemented => Err(ErrorCode::Unimplemented),
+        Code::BadArguments => Err(ErrorCode::BadArguments),
+        Code::NoNode => Err(ErrorCode::NoNode),
+        Code::BadVersion => Err(ErrorCode::BadVersion),
+        Code::NoChildrenForEphemerals => Err(ErrorCode::NoChildrenForEphemerals),
+        Code::NodeExists => Err(ErrorCode::NodeExists),
+        Code::NotEmpty => Err(ErrorCode::NotEmpty),
+    }?;
+    // No key records when a session's end has removed a child.
+    stat.children_zxid = stat
+        .children_zxid
+        .max(before.get(&path).map_or(0, |node| node.stats.pzxid));
+    tree.add_implied_children(&path, &mut stat);
+    Ok(Written { path, stat })
 }
 
 /// Makes a full cluster or lease a definite error. Closing the connection would make clients retry forever.
@@ -127,78 +163,4 @@ pub(super) fn explain_full(error: Error) -> Error {
         ));
     }
     error
-}
-
-fn only_deletes(draft: &Draft<'_>) -> bool {
-    !draft.events.is_empty() && draft.events.iter().all(|(event, _)| matches!(event, Event::Deleted))
-}
-
-fn transaction(draft: &mut Draft<'_>, is_full: bool) -> Result<TxnRequest> {
-    if draft.read.len() > NODES_MAX || draft.read.iter().any(|path| path.len() > PATH_MAX_BYTES) {
-        return Err(Error::TooLarge(format!(
-            "a write may involve {NODES_MAX} nodes, including parents, and a path may have {PATH_MAX_BYTES} bytes"
-        )));
-    }
-    let mut compares = draft.fences.clone();
-    for path in &draft.read {
-        let before = draft.base.stored.entries.get(path.as_str());
-        let revisions = before.map_or([0, 0], |node| [node.data_revision, node.stats_revision]);
-        let keys = keys_of(path).into_iter().zip(revisions);
-        compares.extend(keys.map(|(key, revision)| compare_mod_revision(&stored_key(&key), revision)));
-    }
-    let writes = if is_full && only_deletes(draft) {
-        // Like the end of a session, this leaves the parents' stats alone. The order of the keys gives the events.
-        draft.events.iter().flat_map(|(_, path)| delete_node(path)).collect()
-    } else if draft.steps.ended() > 1 {
-        merged_levels(draft.take_writes())
-    } else {
-        draft.take_writes()
-    };
-    let txn = nest(compares, writes);
-    if txn.encoded_len() > TXN_MAX_BYTES {
-        return Err(Error::TooLarge("the paths of this multi are too long in total".into()));
-    }
-    Ok(txn)
-}
-
-/// Divides the writes among transactions without comparisons. A node merges those into one branch, and only within a
-/// branch may a later step write a key again.
-fn merged_levels(writes: Vec<RequestOp>) -> Vec<RequestOp> {
-    let mut writes = writes.into_iter().peekable();
-    let level = || {
-        writes.peek()?;
-        let request = Request::RequestTxn(TxnRequest {
-            success: writes.by_ref().take(TXN_OPERATIONS_MAX).collect(),
-            ..Default::default()
-        });
-        Some(RequestOp { request: Some(request) })
-    };
-    iter::from_fn(level).collect()
-}
-
-/// Builds a transaction whose levels each stay within the limit on operations. The writes follow the last comparison.
-fn nest(mut compare: Vec<Compare>, mut success: Vec<RequestOp>) -> TxnRequest {
-    let nested = |compares, writes| RequestOp {
-        request: Some(Request::RequestTxn(nest(compares, writes))),
-    };
-    if compare.len() > TXN_OPERATIONS_MAX {
-        success = vec![nested(compare.split_off(TXN_OPERATIONS_MAX), success)];
-    } else if success.len() > TXN_OPERATIONS_MAX {
-        // A node would merge a level without comparisons into its parent, so repeat one that is known to hold.
-        let known = compare[0].clone();
-        let rest = success.split_off(TXN_OPERATIONS_MAX - 1);
-        success.push(nested(vec![known], rest));
-    }
-    TxnRequest {
-        compare,
-        success,
-        ..Default::default()
-    }
-}
-
-fn has_succeeded(response: &TxnResponse) -> bool {
-    match response.responses.first().and_then(|first| first.response.as_ref()) {
-        Some(Response::ResponseTxn(nested)) => has_succeeded(nested),
-        _ => response.succeeded,
-    }
 }

@@ -4,8 +4,11 @@ use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration}
 
 use tokio::time::sleep;
 
-use super::{commit::Committer, draft::Draft, path, stored::StoredNodes, tree::Tree};
-use crate::agent::shared::context::scan;
+use super::{commit::Committer, stored::StoredNodes};
+use crate::{
+    agent::shared::context::scan,
+    model::zookeeper::{Kind, NodeOperation},
+};
 
 /// A container is deleted if two successive passes find it unchanged, so that a busy lock keeps its parent.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -19,21 +22,18 @@ pub(super) async fn run(committer: Committer<'_>) -> Infallible {
         let Ok(snapshot) = committer.context.backend.snapshot() else {
             continue;
         };
-        let tree = Tree {
-            mounts: &committer.context.config.mounts,
-            snapshot: &snapshot,
-            stored: &committer.store.nodes(),
-            stores_nodes: true,
-            session: None,
-        };
+        let stored = committer.store.nodes();
+        let tree = committer.tree(&snapshot, &stored);
         // Instances are children too.
         emptied.retain(|(path, _)| tree.unsorted_children(path).next().is_none());
         for (path, revision) in emptied.intersection(&previous) {
-            let delete = |draft: &mut Draft<'_>| {
-                let is_unchanged = draft.stored(path).is_some_and(|node| node.stats_revision == *revision);
-                is_unchanged && draft.delete(path, None).is_ok()
+            let delete = NodeOperation {
+                kind: Kind::Delete.into(),
+                path: String::from(&**path),
+                stats_revision: *revision,
+                ..Default::default()
             };
-            if let Err(error) = committer.commit(path::split(path).0, delete).await {
+            if let Err(error) = committer.commit(vec![delete], true).await {
                 tracing::debug!(target: "roster::agent::zookeeper", %error, "cannot delete a container");
                 break;
             }

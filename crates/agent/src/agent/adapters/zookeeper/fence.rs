@@ -2,17 +2,14 @@
 //! on any agent, so that a delayed write can't take effect after the client has looked for its outcome.
 //!
 //! If the cluster is full, a new session starts without its key, and tries to store it before each write. Until then it
-//! can't move to another connection, and the agent checks the session itself (docs/design/agent.md).
+//! can't move to another connection.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use super::{
-    store::NodeStore,
-    stored::{SESSION_KEYS, StoredNodes},
-};
+use super::{store::NodeStore, stored::StoredNodes};
 use crate::{
     agent::{
         backend::{
@@ -21,10 +18,10 @@ use crate::{
         },
         error::{Error, Result},
     },
-    model::{KeyRange, LeaseId},
+    model::{KeyRange, LeaseId, Ttl, zookeeper::session_key},
     mount::etcd::lease_to_etcd,
     throttle::Throttle,
-    wire::etcd::{Compare, KeyValue, TxnRequest, compare::CompareTarget},
+    wire::etcd::{Compare, KeyValue, TxnRequest, ZookeeperRequest},
 };
 
 pub(super) struct Fence {
@@ -36,6 +33,34 @@ pub(super) struct Fence {
 }
 
 impl Fence {
+    fn new(cluster_id: &str, lease_id: LeaseId) -> Self {
+        Self {
+            key: session_key(lease_id),
+            value: format!("{cluster_id} {:016x}", rand::random::<u64>()),
+            lease_id,
+            is_stored: AtomicBool::new(false),
+        }
+    }
+
+    /// Grants the lease of a new session, and stores its key, in one write.
+    pub(super) async fn with_new_lease(
+        backend: &Backend,
+        store: &NodeStore,
+        lease_id: LeaseId,
+        ttl: Ttl,
+    ) -> Result<Self> {
+        let fence = Self::new(&backend.sync().await?.cluster_id, lease_id);
+        let request = ZookeeperRequest {
+            session: lease_id.as_i64(),
+            connection: fence.value.clone().into(),
+            ttl_ms: ttl.as_ms(),
+            ..Default::default()
+        };
+        store.write(None, request).await?;
+        fence.is_stored.store(true, Ordering::Relaxed);
+        Ok(fence)
+    }
+
     /// Makes the caller the session's only connection. Returns `None` if the session may have lost nodes, because the
     /// expiry guard has kept only its instances, or because the cluster was restored. A session that has never stored
     /// its key looks the same.
@@ -45,13 +70,8 @@ impl Fence {
         lease_id: LeaseId,
         is_new: bool,
     ) -> Result<Option<Self>> {
-        let cluster = format!("{} ", backend.sync().await?.cluster_id);
-        let mut fence = Self {
-            key: key_of(lease_id),
-            value: format!("{cluster}{:016x}", rand::random::<u64>()),
-            lease_id,
-            is_stored: AtomicBool::new(false),
-        };
+        let cluster_id = backend.sync().await?.cluster_id.clone();
+        let mut fence = Self::new(&cluster_id, lease_id);
         if is_new {
             match fence.store_key(store, None).await {
                 Err(error) if error.is_full() => {
@@ -62,7 +82,7 @@ impl Fence {
             }
             return Ok(Some(fence));
         }
-        let Some(previous) = find(store, lease_id, &cluster).await? else {
+        let Some(previous) = find(store, lease_id, &cluster_id).await? else {
             return Ok(None);
         };
         // Earlier releases left out leading zeros, and a full cluster would reject a longer value.
@@ -81,7 +101,11 @@ impl Fence {
     async fn store_key(&self, store: &NodeStore, condition: Option<Compare>) -> Result<()> {
         let txn = TxnRequest {
             compare: Vec::from_iter(condition),
-            success: vec![put_operation(&self.key, self.value.clone(), self.lease())],
+            success: vec![put_operation(
+                &self.key,
+                self.value.clone(),
+                lease_to_etcd(self.lease_id),
+            )],
             ..Default::default()
         };
         let response = store.keys.run_once(txn).await?;
@@ -92,76 +116,43 @@ impl Fence {
         Ok(())
     }
 
-    /// Stores the key if it is still missing. If there is no room, confirms that the session is alive instead.
-    pub(super) async fn prepare_write(&self, store: &NodeStore) -> Result<()> {
-        if self.is_stored() {
-            return Ok(());
-        }
-        match self.store_key(store, Some(self.compare())).await {
-            Err(error) if error.is_full() => {
-                let renewal = store.keys.renew(self.lease_id).await?;
-                renewal.map(drop).ok_or_else(ended)
+    /// Stores the key if it is still missing and there is room. Returns the value that a write must find in it.
+    pub(super) async fn prepare_write(&self, store: &NodeStore) -> Result<Vec<u8>> {
+        if !self.is_stored() {
+            match self.store_key(store, Some(compare_mod_revision(&self.key, 0))).await {
+                Err(error) if error.is_full() => return Ok(Vec::new()),
+                result => result?,
             }
-            result => result,
         }
-    }
-
-    /// Returns a copy for another task, unless the key has yet to be stored.
-    pub(super) fn stored_copy(&self) -> Option<Self> {
-        self.is_stored().then(|| Self {
-            key: self.key.clone(),
-            value: self.value.clone(),
-            lease_id: self.lease_id,
-            is_stored: true.into(),
-        })
+        Ok(self.value.clone().into())
     }
 
     fn is_stored(&self) -> bool {
         self.is_stored.load(Ordering::Relaxed)
     }
 
-    /// Returns the session's lease, with its id in etcd's API.
-    pub(super) fn lease(&self) -> i64 {
-        lease_to_etcd(self.lease_id)
-    }
-
     pub(super) fn check(&self, nodes: &StoredNodes) -> Result<()> {
         match nodes.sessions.get(&self.key) {
             Some(value) if *value == self.value => Ok(()),
             None if !self.is_stored() => Ok(()),
-            _ => Err(ended()),
+            _ => Err(Error::Failed(
+                "the session has ended, or moved to another connection".into(),
+            )),
         }
     }
 
     pub(super) fn is_of_cluster(&self, cluster_id: &str) -> bool {
         self.value.starts_with(cluster_id)
     }
-
-    pub(super) fn compare(&self) -> Compare {
-        if !self.is_stored() {
-            return compare_mod_revision(&self.key, 0);
-        }
-        Compare {
-            key: self.key.clone().into(),
-            target: CompareTarget::Value.into(),
-            value: self.value.clone().into(),
-            ..Default::default()
-        }
-    }
-}
-
-fn key_of(lease_id: LeaseId) -> String {
-    format!("{SESSION_KEYS}{:x}", lease_id.0)
 }
 
 /// Returns a session's key, if it was written in this cluster.
 async fn find(store: &NodeStore, lease_id: LeaseId, cluster: &str) -> Result<Option<KeyValue>> {
-    let stored = store.keys.get(&KeyRange::new(key_of(lease_id).as_bytes(), &[])).await?;
+    let stored = store
+        .keys
+        .get(&KeyRange::new(session_key(lease_id).as_bytes(), &[]))
+        .await?;
     Ok(stored.filter(|key| key.value.starts_with(cluster.as_bytes())))
-}
-
-fn ended() -> Error {
-    Error::Failed("the session has ended, or moved to another connection".into())
 }
 
 fn log_missing_key(error: &Error) {

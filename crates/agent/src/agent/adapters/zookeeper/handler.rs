@@ -1,6 +1,6 @@
 //! Serves the requests of one connection in order. The events for a change precede any response that reflects it.
 
-use std::{cmp::Ordering, io, mem, net::IpAddr, pin::pin, slice, sync::Arc, time::Duration};
+use std::{cmp::Ordering, io, mem, net::IpAddr, pin::pin, slice, time::Duration};
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument as _;
@@ -8,17 +8,14 @@ use tracing::Instrument as _;
 use super::{
     acl::{check_acls, digest_id, is_honoured},
     authorize::Permissions,
-    batch::{Batched, Batches},
-    commit::NODES_MAX,
-    fence::Fence,
     imported::{check_path, check_request},
     pipeline::Pipeline,
     position::Position,
     reply::{ErrorCode, RequestResult, Writer, Written, encode_event, encode_response},
     session::Session,
-    store::NodeStore,
-    wire::{Action, Credentials, Operation, Request, code},
-    writes::{Writes, suggest_preset},
+    store::{CLUSTER_TOO_OLD, NodeStore},
+    wire::{Action, Credentials, MULTI_OPERATIONS_MAX, Operation, Request, code},
+    writes::{Writes, fits_batch, suggest_preset},
 };
 use crate::{
     agent::{
@@ -40,7 +37,6 @@ const PING_XID: i32 = -2;
 pub(super) struct Handler<'a> {
     pub(super) context: &'a Context,
     pub(super) nodes: Option<&'a NodeStore>,
-    pub(super) batches: Option<&'a Arc<Batches>>,
     pub(super) pipeline: Pipeline,
     /// The responses to the writes that were committed along with the current request.
     pub(super) later_responses: Vec<u8>,
@@ -227,7 +223,11 @@ impl<'a> Handler<'a> {
             Request::Acknowledge => Ok(Writer::default()),
             Request::WhoAmI => Ok(self.identities()),
             Request::Unimplemented => Err(ErrorCode::Unimplemented),
-            Request::TooLarge => return Err(Error::TooLarge(format!("a multi may involve {NODES_MAX} nodes"))),
+            Request::TooLarge => {
+                return Err(Error::TooLarge(format!(
+                    "a multi may have {MULTI_OPERATIONS_MAX} operations"
+                )));
+            }
         })
     }
 
@@ -250,18 +250,14 @@ impl<'a> Handler<'a> {
         }
     }
 
-    fn track_ephemeral_nodes(&self, operations: &[Operation]) {
-        let mut actions = operations.iter().map(|operation| &operation.action);
-        if actions.any(|action| matches!(action, Action::Create { mode, .. } if mode.is_ephemeral)) {
-            self.session.track_ephemeral_node();
-        }
-    }
-
     fn prepare<'w>(&self, access: &'w Access, operations: &[Operation]) -> Writes<'w>
     where
         'a: 'w,
     {
-        self.track_ephemeral_nodes(operations);
+        let mut actions = operations.iter().map(|operation| &operation.action);
+        if actions.any(|action| matches!(action, Action::Create { mode, .. } if mode.is_ephemeral)) {
+            self.session.track_ephemeral_node();
+        }
         Writes {
             context: self.context,
             access,
@@ -286,11 +282,10 @@ impl<'a> Handler<'a> {
 
     /// Commits a write together with those that follow it. Returns `None` if it has to run alone.
     async fn write_in_batch(&mut self, first: &Operation) -> Result<Option<Result<Written, ErrorCode>>> {
-        let batches = self.batches.filter(|batches| batches.accepts(first));
-        let Some((batches, fence)) = batches.zip(self.session.fence.as_ref().and_then(Fence::stored_copy)) else {
-            return Ok(None);
-        };
         let (config, access) = (&self.context.config, self.access.clone());
+        if self.pipeline.requests().next().is_none() || !fits_batch(&config.mounts, first) {
+            return Ok(None);
+        }
         let permissions = Permissions {
             mounts: &config.mounts,
             access: &access,
@@ -300,7 +295,7 @@ impl<'a> Handler<'a> {
         for request in self.pipeline.requests() {
             match request {
                 Request::Write(operation)
-                    if batches.accepts(operation)
+                    if fits_batch(&config.mounts, operation)
                         && is_honoured(config, &self.digest_id, &operation.action)
                         && permissions
                             .check_request(tree, request)
@@ -312,12 +307,15 @@ impl<'a> Handler<'a> {
                 _ => break,
             }
         }
-        self.track_ephemeral_nodes(&operations);
-        let batch = batches.run(fence, access.token_name(), operations);
-        let Batched::Ran(results) = self.call_cluster(batch).await? else {
+        let writes = self.prepare(&access, &operations);
+        let Some(committer) = writes.committer().filter(|_| operations.len() > 1) else {
             return Ok(None);
         };
-        let mut results = results.into_iter();
+        let mut results = match self.call_cluster(committer.run(&operations, false)).await {
+            // Nothing was applied. Running alone shows whether the first write was the cause.
+            Err(error) if !error.is_temporary() => return Ok(None),
+            results => results?.into_iter(),
+        };
         let (first, zxid) = (results.next(), self.position.zxid());
         for result in results {
             let Some((xid, Request::Write(operation))) = self.pipeline.pop() else {
@@ -419,6 +417,7 @@ fn log_rejection(result: &RequestResult<Writer>) {
         }
         Error::NotFound(_) => "path is outside all mounts",
         Error::TooLarge(_) => "too large",
+        Error::Invalid(text) if text == CLUSTER_TOO_OLD => "the cluster is too old",
         _ if reason.is_not_allowed() => "not allowed",
         _ => "invalid instance",
     };

@@ -3,33 +3,29 @@
 //!
 //! ```text
 //! handler ──► position ──► tree ◄── the agent's view, and `store`'s copy of the stored nodes
-//!    ├──────► writes ──┬─► instances
-//!    └──────► batch ───┴─► draft ──► steps ──► commit
+//!    └──────► writes ──┬─► instances
+//!                      └─► commit ──► the cluster's state machine
 //! ```
 //!
 //! | job | modules |
 //! |---|---|
-//! | decoding and encoding | `wire`, `pipeline`, `reply`, `path`, `status` |
+//! | decoding and encoding | `wire`, `pipeline`, `reply`, `status` |
 //! | sessions, and their ties to connections | `session`, `provisional`, `fence` |
 //! | access checks | `authorize`, `acl`, `imported` |
 //! | a connection's requests, its state of the tree and its events | `handler`, `position`, `reads`, `watches` |
-//! | the tree, and the copy of the stored nodes | `tree`, `store`, `stored`, `long_paths` |
+//! | the tree, and the copy of the stored nodes | `tree`, `store`, `stored` |
 //! | writes of instances | `writes`, `instances`, `version`, `other_data` |
-//! | writes of stored nodes | `batch`, `draft`, `steps`, `commit`, `turns`, `containers` |
+//! | writes of stored nodes | `commit`, `containers` |
 
 mod acl;
 mod authorize;
-mod batch;
 mod commit;
 mod containers;
-mod draft;
 mod fence;
 mod handler;
 mod imported;
 mod instances;
-mod long_paths;
 mod other_data;
-mod path;
 mod pipeline;
 mod position;
 mod provisional;
@@ -37,11 +33,9 @@ mod reads;
 mod reply;
 mod session;
 mod status;
-mod steps;
 mod store;
 mod stored;
 mod tree;
-mod turns;
 mod version;
 mod watches;
 mod wire;
@@ -51,10 +45,8 @@ use std::{convert::Infallible, future, io, sync::Arc};
 
 use tokio::time::timeout;
 
-pub use self::long_paths::{stored_key, stored_value};
 pub use self::wire::{decode_handshake, decode_request};
 use self::{
-    batch::Batches,
     commit::Committer,
     handler::Handler,
     pipeline::Pipeline,
@@ -62,15 +54,19 @@ use self::{
     provisional::Advances,
     reply::encode_connect_response,
     session::{Session, Sessions},
+    store::NodeStore,
     wire::{FRAME_MAX_BYTES, Handshake},
 };
-use crate::agent::{
-    anonymous::Level,
-    backend::Access,
-    error::Error,
-    limits::connection::{Connection, READ_TIMEOUT},
-    protocol::Protocol,
-    shared::context::Context,
+use crate::{
+    agent::{
+        anonymous::Level,
+        backend::Access,
+        error::Error,
+        limits::connection::{Connection, READ_TIMEOUT},
+        protocol::Protocol,
+        shared::context::Context,
+    },
+    model::zookeeper::path,
 };
 
 /// The state that all of ZooKeeper's connections share.
@@ -78,23 +74,23 @@ pub(super) struct State {
     sessions: Sessions,
     advances: Advances,
     /// `None` unless the agent serves ZooKeeper with `--keys`.
-    batches: Option<Arc<Batches>>,
+    store: Option<NodeStore>,
 }
 
 impl State {
-    pub(super) fn new(context: &Arc<Context>) -> Self {
+    pub(super) fn new(context: &Context) -> Self {
         let stores_nodes = context.config.keys && context.config.serves(Protocol::Zookeeper);
         Self {
             sessions: Sessions::default(),
             advances: Advances::default(),
-            batches: stores_nodes.then(|| Arc::new(Batches::new(Arc::clone(context)))),
+            store: stores_nodes.then(|| NodeStore::new(context.backend.keys())),
         }
     }
 }
 
 pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, state: Arc<State>) -> io::Result<()> {
     let (backend, policy) = (&context.backend, &context.config.policy);
-    let nodes = state.batches.as_ref().map(|batches| &batches.store);
+    let nodes = state.store.as_ref();
     // A connection makes way for new ones until it has the token that it needs.
     let eviction_guard = connection.eviction_guard.take_if(|_| policy.requires_token());
     let (has_read_only_flag, request) = match timeout(READ_TIMEOUT, connection.read(decode_handshake)).await?? {
@@ -125,7 +121,6 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
         peer: connection.peer,
         context: &context,
         nodes,
-        batches: state.batches.as_ref(),
         pipeline: Pipeline::default(),
         later_responses: Vec::new(),
         session: &session,
@@ -163,7 +158,7 @@ pub(super) async fn run(context: &Context, state: &State) -> Infallible {
     let report_loaded = || {
         context.are_nodes_loaded.send_replace(true);
     };
-    let Some(Batches { store, .. }) = state.batches.as_deref() else {
+    let Some(store) = &state.store else {
         report_loaded();
         return future::pending().await;
     };

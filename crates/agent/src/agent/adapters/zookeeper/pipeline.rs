@@ -2,11 +2,12 @@
 
 use std::{collections::VecDeque, io};
 
-use super::{
-    batch::{MAX_BYTES, WRITES_MAX},
-    wire::{Request, decode_request},
-};
+use super::wire::{Request, decode_request};
 use crate::agent::limits::connection::Connection;
+
+/// The limits of a batch. Its revisions must fit into the backlog of the connections that watch them.
+const WRITES_MAX: usize = 500;
+pub(super) const MAX_BYTES: usize = 64 << 10;
 
 /// The requests that have been read, but not served. All but the last are writes.
 #[derive(Default)]

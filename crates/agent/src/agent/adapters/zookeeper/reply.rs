@@ -3,9 +3,12 @@
 use std::{fmt::Display, time::Duration};
 
 use bytes::BufMut as _;
-use serde::{Deserialize, Serialize};
 
-use crate::{agent::error::Error, throttle::Throttle};
+use crate::{
+    agent::error::Error,
+    model::zookeeper::{Event, Stat},
+    throttle::Throttle,
+};
 
 /// The result of a request. A temporary outer error closes the connection, which is how ZooKeeper reports an unknown
 /// outcome.
@@ -38,30 +41,6 @@ pub(super) fn limit_exceeded(limit: impl Display) -> ErrorCode {
         tracing::warn!(target: "roster::agent::zookeeper", omitted_before, "a ZooKeeper request exceeds a limit: {limit}");
     }
     ErrorCode::BadArguments
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Event {
-    Created = 1,
-    Deleted = 2,
-    DataChanged = 3,
-    ChildrenChanged = 4,
-}
-
-/// The metadata of a node.
-#[derive(Debug, Default)]
-pub(super) struct Stat {
-    pub(super) created_zxid: i64,
-    pub(super) modified_zxid: i64,
-    pub(super) created_at_ms: u64,
-    pub(super) modified_at_ms: u64,
-    pub(super) version: i32,
-    pub(super) children_version: i32,
-    pub(super) acl_version: i32,
-    pub(super) ephemeral_owner: i64,
-    pub(super) data_length: usize,
-    pub(super) child_count: usize,
-    pub(super) children_zxid: i64,
 }
 
 /// A node right after an operation.
@@ -115,8 +94,8 @@ impl Writer {
             .int(stat.acl_version);
         writer
             .long(stat.ephemeral_owner)
-            .length(stat.data_length)
-            .length(stat.child_count)
+            .int(stat.data_length)
+            .int(stat.child_count)
             .long(stat.children_zxid)
     }
 
@@ -154,11 +133,6 @@ impl Writer {
     fn into_frame(self) -> Vec<u8> {
         Self::default().bytes(self.0).0
     }
-}
-
-/// Converts a revision count to a ZooKeeper version by truncating it to 31 bits.
-pub(super) fn to_version(revisions: i64) -> i32 {
-    i32::try_from(revisions & i64::from(i32::MAX)).unwrap_or_default()
 }
 
 /// Encodes the response to a [`super::wire::Connect`]. A timeout of 0 means that the session has expired.

@@ -138,8 +138,8 @@ impl Session {
         };
         let (ttl, has_ephemeral_nodes, fence) = if is_new {
             let ttl = request.new_ttl();
-            let granted = backend.grant(lease_id, ttl).await;
-            granted.inspect_err(log_if_not_allowed).map_err(io::Error::other)?;
+            let granted = grant(backend, store, lease_id, ttl).await;
+            let fence = granted.inspect_err(log_if_not_allowed).map_err(io::Error::other)?;
             // With slow commits, most of the lease would be gone by the client's first request.
             let is_slow = store.is_some() && renewed_at.elapsed() > timeout_of(ttl.as_duration()) / 8;
             let renewal = async {
@@ -147,7 +147,8 @@ impl Session {
                     renewed_at = renewal.sent_at;
                 }
             };
-            let (fence, ()) = tokio::join!(raise_fence, renewal);
+            let fence = async { if fence.is_some() { Ok(fence) } else { raise_fence.await } };
+            let (fence, ()) = tokio::join!(fence, renewal);
             (ttl.as_duration(), false, fence?)
         } else {
             // Both wait for a commit, and the client has little time left.
@@ -314,6 +315,22 @@ impl Session {
             None => view.rolled_back_leases.contains(&self.lease_id),
         })
     }
+}
+
+/// Grants the lease of a new session. Returns its fence too, unless the cluster is too full or too old for that.
+async fn grant(
+    backend: &Backend,
+    store: Option<&NodeStore>,
+    lease_id: LeaseId,
+    ttl: Ttl,
+) -> Result<Option<Fence>, Error> {
+    if let Some(store) = store {
+        match Fence::with_new_lease(backend, store, lease_id, ttl).await {
+            Err(error) if error.is_full() || !error.is_temporary() => {}
+            result => return result.map(Some),
+        }
+    }
+    backend.grant(lease_id, ttl).await.map(|()| None)
 }
 
 fn timeout_of(ttl: Duration) -> Duration {

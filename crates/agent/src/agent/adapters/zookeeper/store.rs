@@ -8,10 +8,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    stored::{CONTENTION_KEY, KEYS, StoredNodes},
-    turns::Turns,
-};
+use super::stored::StoredNodes;
 use crate::{
     agent::{
         backend::{
@@ -20,8 +17,16 @@ use crate::{
         },
         error::{Error, Result},
     },
-    model::KeyRange,
+    model::{
+        KeyRange,
+        zookeeper::{KEYS, NodeResult},
+    },
     throttle::Throttle,
+    wire::{
+        Reason,
+        etcd::{RequestOp, TxnRequest, ZookeeperRequest},
+        etcd_errors::UNKNOWN_OPERATION,
+    },
 };
 
 /// A connection that falls behind by more revisions is closed.
@@ -30,12 +35,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval at which the node is asked for its progress while a request waits for it.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
+pub(super) const CLUSTER_TOO_OLD: &str =
+    "writes of stored nodes need log format 5: upgrade all nodes, and run `roster cluster settings format-max=auto`";
+
 /// A state that has events, or `None` if events were missed.
 pub(super) type StoredChange = Option<Arc<StoredNodes>>;
 
 pub(super) struct NodeStore {
     pub(super) keys: KeyStore,
-    pub(super) turns: Turns,
     /// Has the revision 0 until it is loaded.
     current: watch::Sender<Arc<StoredNodes>>,
     changes: Feed<StoredChange>,
@@ -47,7 +54,6 @@ impl NodeStore {
     pub(super) fn new(keys: KeyStore) -> Self {
         Self {
             keys,
-            turns: Turns::default(),
             current: watch::Sender::default(),
             changes: Feed::new(BACKLOG),
             latest: SharedRead::default(),
@@ -69,6 +75,27 @@ impl NodeStore {
         let read = range_request(&KeyRange::new(KEYS.as_bytes(), &[]));
         let read = async { self.keys.list(vec![read]).await.map(|listing| listing.revision) };
         self.wait_for_revision(self.latest.run(Box::pin(read)).await?).await
+    }
+
+    /// Applies a request at most once, and waits until the copy has reached its revision.
+    pub(super) async fn write(&self, author: Option<&str>, request: ZookeeperRequest) -> Result<Vec<NodeResult>> {
+        let txn = TxnRequest {
+            // A node that would ignore `zookeeper` refuses this.
+            success: vec![RequestOp::default()],
+            zookeeper: Some(request),
+            ..Default::default()
+        };
+        let response = match self.keys.on_behalf_of(author).run_once(txn).await {
+            Err(error) if is_too_old(&error) => return Err(Error::Invalid(CLUSTER_TOO_OLD.into())),
+            result => result?,
+        };
+        let revision = response.header.unwrap_or_default().revision;
+        if response.succeeded {
+            self.wait_for_write(revision).await?;
+        } else {
+            self.wait_for_revision(revision).await?;
+        }
+        Ok(response.zookeeper)
     }
 
     /// Waits for a revision that has changed the keys. Its events come without a request for the node's progress.
@@ -123,9 +150,6 @@ impl NodeStore {
                 Update::Interrupted(_) | Update::Resumed(_) => continue,
                 Update::Compacted(_) => return Err(Error::Outdated),
             };
-            for key in keys.iter().filter(|key| key.key == CONTENTION_KEY.as_bytes()) {
-                self.turns.note_contention(&key.value);
-            }
             for keys in keys.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
                 nodes.apply(keys);
                 self.publish(&nodes);
@@ -147,4 +171,8 @@ impl NodeStore {
             *current = nodes;
         });
     }
+}
+
+fn is_too_old(error: &Error) -> bool {
+    error.reason() == Some(Reason::FormatNotActive) || error.to_string().contains(UNKNOWN_OPERATION)
 }

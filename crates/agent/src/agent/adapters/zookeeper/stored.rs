@@ -4,50 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
-use serde::{Deserialize, Serialize};
 
-use super::{
-    long_paths::LongKeys,
-    path::{self, ROOT},
-    reply::{Event, Stat, to_version},
+use super::path::{self, NUMBER_DIGITS, ROOT};
+use crate::{
+    model::zookeeper::{DATA_KEYS, EVENTS_KEY, Event, SESSION_KEYS, STATS_KEYS, Stat, Stats, expand},
+    mount::etcd::lease_from_etcd,
+    wire::etcd::KeyValue,
 };
-use crate::{mount::etcd::lease_from_etcd, wire::etcd::KeyValue};
-
-/// The prefix of all the following keys.
-pub(super) const KEYS: &str = "/zookeeper/";
-/// Followed by a node's path, the key of its data.
-pub(super) const DATA_KEYS: &str = "/zookeeper/nodes";
-/// Followed by a node's path, the key of its [`Stats`].
-pub(super) const STATS_KEYS: &str = "/zookeeper/stats";
-/// Followed by a session's id, the key that names its current connection.
-pub(super) const SESSION_KEYS: &str = "/zookeeper/sessions/";
-/// The events of the last `multi` that changed a node twice. Its other keys only show the net effect.
-pub(super) const EVENTS_KEY: &str = "/zookeeper/events";
-/// The path of a node on which an agent's write keeps losing against those of other agents.
-pub(super) const CONTENTION_KEY: &str = "/zookeeper/contention";
-/// Stands for the revision of a write that isn't committed yet.
-pub(super) const PENDING: i64 = -1;
-/// Stands for the revision of an earlier step of the same transaction. It is never stored.
-pub(super) const EARLIER_STEP: i64 = -2;
-
-/// The state that a ZooKeeper node has, and a key lacks. Its JSON form is stored.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Stats {
-    pub(super) czxid: i64,
-    pub(super) pzxid: i64,
-    pub(super) ctime: u64,
-    pub(super) mtime: u64,
-    pub(super) version: i32,
-    pub(super) aversion: i32,
-    /// The number of children that have ever been created, which is the next sequence number.
-    pub(super) created: i32,
-    /// The number of children at the time of the write. The end of a session removes children without a write.
-    pub(super) children: usize,
-    pub(super) container: bool,
-    /// True if the data is null, and not merely empty.
-    pub(super) null: bool,
-}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct StoredNode {
@@ -65,30 +28,13 @@ pub(super) struct StoredNode {
 
 impl StoredNode {
     pub(super) fn stat(&self) -> Stat {
-        let (stats, count) = (self.stats, i32::try_from(self.children.len()).unwrap_or(i32::MAX));
+        let lease = lease_from_etcd(self.lease);
         Stat {
-            created_zxid: stats.czxid,
-            modified_zxid: self.data_revision,
-            created_at_ms: stats.ctime,
-            modified_at_ms: stats.mtime,
-            version: self.version(),
-            // Each child has counted once for its creation, and once more if it is gone.
-            children_version: stats.created.max(count).wrapping_mul(2).wrapping_sub(count),
-            acl_version: stats.aversion,
-            ephemeral_owner: lease_from_etcd(self.lease).unwrap_or_default().as_i64(),
-            data_length: self.data.len(),
-            child_count: self.children.len(),
-            children_zxid: stats.pzxid,
+            version: self.stats.current_version(self.data_revision, self.stats_revision),
+            ..self
+                .stats
+                .stat(self.data_revision, lease, self.data.len(), self.children.len())
         }
-    }
-
-    /// Returns the version, which also grows if the data's key is written through another protocol.
-    pub(super) fn version(&self) -> i32 {
-        let unrecorded = match self.stats_revision {
-            PENDING | EARLIER_STEP => 0,
-            revision => self.data_revision.saturating_sub(revision.max(self.stats.czxid)),
-        };
-        self.stats.version.wrapping_add(to_version(unrecorded.max(0)))
     }
 }
 
@@ -104,7 +50,8 @@ pub(super) struct StoredNodes {
     pub(super) entries: OrdMap<Arc<str>, Arc<StoredNode>>,
     /// The values of the sessions' keys.
     pub(super) sessions: OrdMap<String, Bytes>,
-    long_keys: LongKeys,
+    /// The whole form of each cut key that exists, because the event of a deletion has no value.
+    long_keys: OrdMap<Vec<u8>, String>,
 }
 
 impl StoredNodes {
@@ -131,12 +78,12 @@ impl StoredNodes {
         (node.data_revision != 0 || path == ROOT).then_some(node)
     }
 
-    pub(super) fn entry(&mut self, path: &str) -> &mut StoredNode {
+    fn entry(&mut self, path: &str) -> &mut StoredNode {
         Arc::make_mut(self.entries.entry(path.into()).or_default())
     }
 
     /// Adds a node without data.
-    pub(super) fn insert(&mut self, path: &str, revision: i64) -> &mut StoredNode {
+    fn insert(&mut self, path: &str, revision: i64) -> &mut StoredNode {
         if path != ROOT {
             let (parent, name) = path::split(path);
             self.entry(parent).children.insert(name.into());
@@ -146,7 +93,7 @@ impl StoredNodes {
         node
     }
 
-    pub(super) fn remove(&mut self, path: &str) {
+    fn remove(&mut self, path: &str) {
         let (parent, name) = path::split(path);
         self.entry(parent).children.remove(name);
         let node = self.entry(path);
@@ -175,7 +122,7 @@ impl StoredNodes {
 
     fn apply_key(&mut self, key: &KeyValue) -> Option<(Event, String)> {
         self.revision = self.revision.max(key.mod_revision);
-        let expanded = self.long_keys.expand(key);
+        let expanded = self.expand_long_key(key);
         let key = expanded.as_ref().unwrap_or(key);
         let name = str::from_utf8(&key.key).ok()?;
         let path_after = |prefix| name.strip_prefix(prefix).filter(|path| path::is_valid(path));
@@ -189,6 +136,22 @@ impl StoredNodes {
             self.sessions.insert(name.into(), Bytes::copy_from_slice(&key.value));
         }
         None
+    }
+
+    /// Returns the change with its whole key and its plain value, or `None` if the key wasn't cut.
+    fn expand_long_key(&mut self, stored: &KeyValue) -> Option<KeyValue> {
+        let (key, value) = if stored.version == 0 {
+            (self.long_keys.remove(&stored.key[..])?, Bytes::new())
+        } else {
+            let (key, value) = expand(&stored.key, &stored.value)?;
+            self.long_keys.insert(stored.key.clone(), key.clone());
+            (key, Bytes::copy_from_slice(value))
+        };
+        Some(KeyValue {
+            key: key.into(),
+            value,
+            ..stored.clone()
+        })
     }
 
     fn apply_data(&mut self, path: &str, key: &KeyValue) -> Event {
@@ -218,12 +181,11 @@ impl StoredNodes {
     }
 
     fn apply_stats(&mut self, path: &str, key: &KeyValue) {
-        let stats: Stats = serde_json::from_slice(&key.value).unwrap_or_default();
-        let resolve = |zxid| if zxid == PENDING { key.mod_revision } else { zxid };
+        let stats = Stats::parse(&key.value, key.mod_revision);
         let node = self.entry(path);
         node.stats = Stats {
-            czxid: resolve(stats.czxid).max(node.stats.czxid),
-            pzxid: resolve(stats.pzxid).max(node.stats.pzxid),
+            czxid: stats.czxid.max(node.stats.czxid),
+            pzxid: stats.pzxid.max(node.stats.pzxid),
             ..stats
         };
         node.stats_revision = if key.version == 0 { 0 } else { key.mod_revision };
@@ -239,8 +201,11 @@ impl StoredNodes {
 }
 
 /// Returns the sequence number that follows the one at the end of `name`, or 0 if there is none.
-fn sequence_after(name: &str) -> i32 {
-    let digits = name.len().checked_sub(10).and_then(|start| name.get(start..));
+pub(super) fn sequence_after(name: &str) -> i32 {
+    let digits = name
+        .len()
+        .checked_sub(NUMBER_DIGITS)
+        .and_then(|start| name.get(start..));
     digits
         .and_then(|digits| digits.parse::<i32>().ok()?.checked_add(1))
         .unwrap_or(0)

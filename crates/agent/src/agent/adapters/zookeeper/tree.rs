@@ -7,14 +7,17 @@ use bytes::Bytes;
 use super::{
     other_data,
     path::{self, ROOT},
-    reply::{ErrorCode, Stat, to_version},
+    reply::ErrorCode,
     stored::StoredNodes,
     version,
     wire::{Action, Operation},
 };
 use crate::{
     agent::backend::Snapshot,
-    model::{Instance, LeaseId},
+    model::{
+        Instance, LeaseId,
+        zookeeper::{Implied, Stat, to_count, to_version},
+    },
     mount::{Adapter, Mount, Mounts},
 };
 
@@ -79,6 +82,18 @@ impl<'a> Tree<'a> {
         path == ROOT || mounts_below(self.mounts, path).any(is_in_use) || self.instance(path).is_some()
     }
 
+    pub(super) fn implied(self, path: &str) -> Implied {
+        if !self.is_implied(path) {
+            Implied::Nothing
+        } else if self.instance(path).is_some() {
+            Implied::Instance
+        } else if self.implied_children(path).next().is_some() {
+            Implied::Directory
+        } else {
+            Implied::EmptyDirectory
+        }
+    }
+
     /// Returns true if the node is among the children of its parent.
     pub(super) fn exists(self, path: &str) -> bool {
         self.stored.get(path).is_some() || self.is_implied(path)
@@ -116,6 +131,11 @@ impl<'a> Tree<'a> {
             (None, Some((mount, instance))) => return leaf(mount, instance),
             (None, None) => (Some(Bytes::new()), Stat::default()),
         };
+        self.add_implied_children(path, &mut stat);
+        Node { data, stat }
+    }
+
+    pub(super) fn add_implied_children(self, path: &str, stat: &mut Stat) {
         let prefix = path::as_prefix(path);
         for mount in mounts_below(self.mounts, path) {
             if let Some(selector) = mount
@@ -126,9 +146,8 @@ impl<'a> Tree<'a> {
                 stat.children_zxid = stat.children_zxid.max(changed_at);
                 stat.children_version = to_version(changed_at + i64::from(stat.children_version));
             }
-            stat.child_count = self.children(path).len();
+            stat.child_count = to_count(self.children(path).len());
         }
-        Node { data, stat }
     }
 
     pub(super) fn children(self, path: &str) -> Vec<&'a str> {
@@ -146,11 +165,14 @@ impl<'a> Tree<'a> {
             .get(path)
             .into_iter()
             .flat_map(|node| &node.children);
-        let mounted = mounts_below(self.mounts, path).flat_map(move |mount| {
+        stored.map(Arc::as_ref).chain(self.implied_children(path))
+    }
+
+    pub(super) fn implied_children(self, path: &str) -> impl Iterator<Item = &'a str> {
+        mounts_below(self.mounts, path).flat_map(move |mount| {
             let used = self.mounted_children(mount, path::as_prefix(path));
             used.chain(literal_child(mount, path))
-        });
-        stored.map(Arc::as_ref).chain(mounted)
+        })
     }
 
     /// Returns the paths of all nodes below `path`.
@@ -181,7 +203,7 @@ pub(super) fn leaf(mount: &Mount, instance: &Instance) -> Node {
         modified_at_ms: instance.updated_at_ms,
         version: version::of(instance),
         ephemeral_owner: instance.lease_id().unwrap_or_default().as_i64(),
-        data_length: data.len(),
+        data_length: to_count(data.len()),
         children_zxid: instance.create_revision.as_i64(),
         ..Stat::default()
     };

@@ -4,9 +4,8 @@
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use super::reply::to_version;
 use crate::{
-    model::{Instance, InstanceSpec},
+    model::{Instance, InstanceSpec, zookeeper::to_version},
     mount::annotate,
     wire::instance::spec_to_proto,
 };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{
     path::{self, PATH_MAX_BYTES, self_and_ancestors},
-    reply::{ErrorCode, Event, limit_exceeded},
+    reply::{ErrorCode, limit_exceeded},
     store::StoredChange,
     tree::Tree,
     wire::{RestoredWatch, WatchKind},
@@ -14,6 +14,7 @@ use crate::{
         backend::{PathChange, Reader, Snapshot, Topic, Transition},
         limits::memory::{Reservation, reserve_watch},
     },
+    model::zookeeper::Event,
     mount::Adapter,
 };
 

@@ -9,7 +9,7 @@ use crate::agent::limits::connection::{REQUEST_MAX_BYTES, malformed};
 
 /// The maximum size of a request after the handshake, as in ZooKeeper.
 pub(super) const FRAME_MAX_BYTES: usize = 1 << 20;
-const MULTI_OPERATIONS_MAX: usize = 1_000;
+pub(super) const MULTI_OPERATIONS_MAX: usize = 1_000;
 /// The permissions, scheme and id of the ACL entry that allows everything to everybody.
 pub(super) const OPEN_ACL: (i32, &str, &str) = (31, "world", "anyone");
 

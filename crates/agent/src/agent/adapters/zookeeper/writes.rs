@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeSet, slice, time::Duration};
 
+use bytes::Bytes;
+
 use super::{
-    commit::{Committer, contended_path, explain_full},
-    draft::Draft,
+    commit::{Committer, explain_full},
     instances::{MountedNode, log_plain_node},
     path,
+    pipeline::MAX_BYTES,
     reply::{ErrorCode, RequestResult, Written},
     session::Session,
     store::NodeStore,
@@ -19,7 +21,10 @@ use crate::{
         error::{Error, Result},
         shared::context::Context,
     },
-    model::InstanceSpec,
+    model::{
+        InstanceSpec,
+        zookeeper::{Kind, NodeOperation},
+    },
     mount::{Adapter, Mounts, fitting_presets},
     throttle::Throttle,
 };
@@ -163,12 +168,8 @@ impl<'a> Writes<'a> {
                 node.authorize().await?;
             }
         }
-        let contended = contended_path(operations.last());
-        let (mut result, revision) = committer.commit(contended, |draft| draft.run_all(operations)).await?;
-        result
-            .iter_mut()
-            .flatten()
-            .for_each(|written| written.resolve_zxids(revision));
+        let results = committer.run(operations, true).await?.into_iter().enumerate();
+        let result: Result<Vec<_>, _> = results.map(|(index, it)| it.map_err(|code| (index, code))).collect();
         let paths: BTreeSet<&String> = match &result {
             Ok(written) => written.iter().map(|written| &written.path).collect(),
             // This may be the retry of a write whose agent died before it had updated the instance.
@@ -183,6 +184,23 @@ impl<'a> Writes<'a> {
         }
         Ok(result)
     }
+}
+
+/// Returns true if the operation is small and only concerns stored nodes.
+pub(super) fn fits_batch(mounts: &Mounts, Operation { path, action }: &Operation) -> bool {
+    let data = match action {
+        Action::Create { mode, .. } if mode.is_sequential && is_in_mount(mounts, &format!("{path}0")) => return false,
+        Action::Create { data, .. } | Action::SetData { data, .. } => data.as_ref(),
+        Action::Delete { .. } => None,
+        Action::SetAcl { .. } | Action::Check { .. } | Action::Rejected(_) => return false,
+    };
+    // The last condition leaves the warning about such a path to a write that runs alone.
+    path.len() + data.map_or(0, Bytes::len) <= MAX_BYTES
+        && !is_in_mount(mounts, path)
+        && mount_at(mounts, path::split(path).0).is_none()
+        && !mounts
+            .for_adapter(Adapter::Zookeeper)
+            .any(|mount| mount.resembles(path))
 }
 
 /// Logs the presets for a node that looks like an instance, but that no mount takes.
@@ -214,12 +232,12 @@ async fn store_parents(committer: Committer<'_>, node: MountedNode<'_>, revision
     if nodes.get(parent).is_some() {
         return Ok(nodes.get(path).is_some());
     }
-    let store = |draft: &mut Draft<'_>| {
-        if node.mount.has_container_parents() {
-            draft.store_used_container(parent);
-        }
-        draft.store_directory(parent);
-        draft.stored(path).is_some()
+    let store = NodeOperation {
+        kind: Kind::StoreDirectory.into(),
+        path: parent.into(),
+        container: node.mount.has_container_parents(),
+        ..Default::default()
     };
-    Ok(committer.commit(path, store).await?.0)
+    committer.commit(vec![store], true).await?;
+    Ok(committer.store.nodes().get(path).is_some())
 }

@@ -7,12 +7,14 @@ use serde_json::json;
 
 use super::{client::Node, wire::Stat};
 use crate::{
-    agent::zookeeper::{stored_key, stored_value},
     cli::{
         failure::Failure,
         import::source::{Change, Content, Snapshot},
     },
-    model::{InstanceKey, InstanceSpec},
+    model::{
+        InstanceKey, InstanceSpec,
+        zookeeper::{stored_key, stored_value},
+    },
     mount::{Adapter, Mounts},
     wire::instance::spec_to_proto,
 };
