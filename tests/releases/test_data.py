@@ -4,6 +4,7 @@ import shutil
 from functools import partial
 
 import pytest
+from kazoo.exceptions import BadArgumentsError
 
 import fourth_format
 import imported_keys
@@ -92,8 +93,6 @@ def assert_second_format_works(harness, cluster, expected):
             consul.destroy(consul.entry(key)["Session"])
         assert "Session" not in consul.entry("consul/first/release")
         assert consul.entry("consul/first/delete") is None
-        with zookeeper_client(agent) as zookeeper:
-            assert zookeeper.create("/queue/item-", sequence=True) > "/queue/" + max(expected["agent"]["zookeeper"])
     cluster.assert_same_state()
 
 
@@ -290,6 +289,21 @@ def test_pinned_cluster_refuses_writes_until_it_is_unpinned(harness, source):
         assert history.failure_of(node, "raised-failed") == fourth_format.FAILURE
         # Format 3 applied the same request as a plain deregistration.
         assert history.failure_of(node, "second-failed") == ""
+
+
+@pytest.mark.full
+@pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"the cluster is too old": "the format is pinned"})
+def test_stored_nodes_are_read_only_until_format_5(harness):
+    with released_cluster(harness, "62c64fe1/three-nodes") as (cluster, expected):
+        cluster.start().cli("cluster", "settings", "format-max=4")
+        with second_format.agent_with_keys(harness, cluster) as agent, zookeeper_client(agent) as zookeeper:
+            with pytest.raises(BadArgumentsError):
+                zookeeper.create("/queue/item-", sequence=True)
+            poll("the agent names the step", lambda: "format-max=auto" in agent.process.output(), RAISE_TIMEOUT_S)
+            cluster.cli("cluster", "settings", "format-max=auto")
+            poll("format 5", lambda: all(active_format(node) == 5 for node in cluster.nodes), 60 + RAISE_TIMEOUT_S)
+            assert zookeeper.create("/queue/item-", sequence=True) > "/queue/" + max(expected["agent"]["zookeeper"])
+        cluster.assert_same_state()
 
 
 def test_old_format_is_raised_while_a_member_is_down(harness):

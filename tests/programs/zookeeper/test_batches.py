@@ -1,8 +1,7 @@
-"""Writes that wait are committed together, with the results and events that they would have one by one."""
+"""Pipelined writes are committed together, with the results and events that they would have one by one."""
 
 import random
 import re
-import subprocess
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +9,6 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from clients.agent import Agent
 from prove.checks import http_get
 
 from .deployment import Deployment
@@ -18,30 +16,20 @@ from .wire import EPHEMERAL, OPEN_ACL, PERSISTENT, RECURSIVE_WATCH, SEQUENTIAL, 
 
 pytestmark = pytest.mark.full
 
-FLAG = "--zookeeper-shared-zxids"
 RENEWALS = 'roster_renewals_total{outcome="renewed"}'
 CALLS = r'^roster_requests_total\{method="[^"]*/(\w+)".* (\d+)$'
-SHARING, DEFAULT = 0, 1
-on_both_agents = pytest.mark.parametrize("agent", [SHARING, DEFAULT], ids=["shared-zxids", "default"])
-
-
-class MixedDeployment(Deployment):
-    """Only the first agent has the flag."""
-
-    def start_agent(self, name, endpoints):
-        return Agent(self.harness, endpoints, "--keys", *[FLAG] * (name == "host1"), name=name).start()
 
 
 @pytest.fixture(scope="module")
 def deployment(module_harness):
-    with MixedDeployment(module_harness) as deployment:
+    with Deployment(module_harness) as deployment:
         yield deployment
 
 
 @pytest.fixture
 def connect(deployment):
     with ExitStack() as sessions:
-        yield lambda agent=SHARING: sessions.enter_context(closing(Session(deployment.addresses[agent])))
+        yield lambda agent=0: sessions.enter_context(closing(Session(deployment.addresses[agent])))
 
 
 def create(path, mode=PERSISTENT, data=b"", acl=OPEN_ACL):
@@ -53,16 +41,14 @@ def stats(replies):
     return [reply.fields[-1] for reply in replies]
 
 
-def test_pipelined_creates_share_commits(connect):
+def test_pipelined_creates_are_numbered_in_order(connect):
     session = connect()
     session.ok(*create("/many"))
-    replies = session.pipeline([create("/many/", SEQUENTIAL)] * 500)
-    assert [reply.fields[0] for reply in replies] == [f"/many/{number:010}" for number in range(500)]
-    zxids = [stat.czxid for stat in stats(replies)]
-    assert zxids == sorted(zxids) and len(set(zxids)) < 50
+    replies = session.pipeline([create("/many/", SEQUENTIAL)] * 1200)
+    assert [reply.fields[0] for reply in replies] == [f"/many/{number:010}" for number in range(1200)]
 
 
-def test_each_write_has_its_own_zxid_by_default(connect):
+def test_each_write_has_its_own_zxid(connect):
     def write(session):
         paths = [f"/own/{session.id}-{number}" for number in range(10)]
         created = stats(session.pipeline([create(path) for path in paths]))
@@ -71,7 +57,7 @@ def test_each_write_has_its_own_zxid_by_default(connect):
         assert zxids == sorted(zxids)
         return zxids
 
-    sessions = [connect(DEFAULT) for _ in range(5)]
+    sessions = [connect() for _ in range(5)]
     sessions[0].ok(*create("/own"))
     with ThreadPoolExecutor(len(sessions)) as pool:
         assert len(set().union(*pool.map(write, sessions))) == 100
@@ -89,8 +75,8 @@ def counting(deployment, metric):
 
 
 @pytest.mark.parametrize("write", ["create", "setData", "delete"])
-def test_writes_with_own_zxids_share_log_entries(deployment, connect, write):
-    session, reader, root = connect(DEFAULT), connect(), f"/entries-{write}"
+def test_pipelined_writes_share_log_entries(deployment, connect, write):
+    session, reader, root = connect(), connect(1), f"/entries-{write}"
     paths = [f"{root}/{number}" for number in range(1000)]
     stats(session.pipeline([create(path) for path in [root, *paths * (write != "create")]]))
     requests = {"create": create, "setData": lambda it: ("setData", it, b"", 0), "delete": lambda it: ("delete", it, 0)}
@@ -110,7 +96,7 @@ def test_writes_with_own_zxids_share_log_entries(deployment, connect, write):
 
 @pytest.mark.alone
 def test_watchers_keep_up_with_a_fast_pipeline(connect):
-    writer, watchers = connect(DEFAULT), [connect(DEFAULT) for _ in range(20)]
+    writer, watchers = connect(), [connect() for _ in range(20)]
     writer.ok(*create("/watched"))
     for watcher in watchers:
         watcher.ok("addWatch", "/watched", RECURSIVE_WATCH)
@@ -124,7 +110,7 @@ def test_watchers_keep_up_with_a_fast_pipeline(connect):
 def test_short_session_is_not_renewed(deployment):
     with counting(deployment, RENEWALS) as renewals:
         for number in range(20):
-            with closing(Session(deployment.addresses[DEFAULT])) as session:
+            with closing(Session(deployment.addresses[0])) as session:
                 session.ok(*create(f"/short{number}", EPHEMERAL))
         assert renewals() < 10
 
@@ -138,23 +124,37 @@ def count_calls(deployment):
     return calls
 
 
-def test_session_that_registers_makes_four_writes_and_one_read_of_keys(deployment, connect):
-    connect(DEFAULT).pipeline([create("/services"), create("/services/counted")])
+def test_session_that_registers_makes_three_writes_and_one_read_of_keys(deployment, connect):
+    connect().pipeline([create("/services"), create("/services/counted")])
     sessions, before = 20, count_calls(deployment)
     for number in range(sessions):
-        with closing(Session(deployment.addresses[DEFAULT])) as session:
+        with closing(Session(deployment.addresses[0])) as session:
             session.ok(*create(f"/services/counted/10.0.0.{number}:80", EPHEMERAL, b"{}"))
             session.ok("close")
     calls = count_calls(deployment) - before
-    assert [calls[method] for method in ("GrantLease", "Txn", "Register", "RevokeLease")] == [sessions] * 4
+    assert [calls[method] for method in ("GrantLease", "Txn", "Register", "RevokeLease")] == [0, *[sessions] * 3]
     assert calls["Range"] < 2 * sessions
 
 
-@pytest.mark.parametrize("flags", [["--zookeeper=127.0.0.1:0"], ["--keys", "--consul=127.0.0.1:0"]])
-def test_flag_without_stored_nodes_is_an_error(harness, flags):
-    result = subprocess.run([harness.binary, "agent", FLAG, *flags], capture_output=True, text=True, timeout=60)
-    assert result.returncode != 0
-    assert f"{FLAG}: needs --keys, and --zookeeper or --all" in result.stderr
+def test_queue_on_three_agents_takes_one_call_for_each_write(deployment, connect):
+    def add_and_take(session):
+        for _ in range(items):
+            path = session.ok(*create("/queue/item-", SEQUENTIAL))[0]
+            session.ok("delete", path, -1)
+            yield path
+
+    items = 50
+    with (
+        closing(deployment.start_agent("host3", deployment.cluster.endpoints)) as agent,
+        closing(Session(agent.address("zookeeper"))) as third,
+        ThreadPoolExecutor(3) as pool,
+    ):
+        sessions = [connect(0), connect(1), third]
+        third.ok(*create("/queue"))
+        before = count_calls(deployment)
+        paths = [path for taken in pool.map(list, map(add_and_take, sessions)) for path in taken]
+        assert (count_calls(deployment) - before)["Txn"] == 2 * len(paths)
+    assert sorted(paths) == [f"/queue/item-{number:010}" for number in range(3 * items)]
 
 
 def random_requests(rng, root):
@@ -166,14 +166,13 @@ def random_requests(rng, root):
         yield rng.choices([*requests, ("getData", path, False)], [5, 5, 3, 1])[0]
 
 
-@on_both_agents
 @pytest.mark.parametrize("seed", range(3))
-def test_pipeline_equals_single_requests(connect, seed, agent):
+def test_pipeline_equals_single_requests(connect, seed):
     def comparable(field):
         return (field.version, field.cversion, field.numChildren) if hasattr(field, "czxid") else field
 
     def run(root, send):
-        writer, watcher = connect(agent), connect(1 - agent)
+        writer, watcher = connect(), connect(1)
         writer.ok(*create(root))
         watcher.ok("sync", "/")
         watcher.ok("addWatch", root, RECURSIVE_WATCH)
@@ -183,14 +182,13 @@ def test_pipeline_equals_single_requests(connect, seed, agent):
         assert len(watcher.events) > 30
         return [repr(it).replace(root, "") for it in results + watcher.events]
 
-    one_by_one = run(f"/single{agent}-{seed}", lambda session, requests: [session.call(*it) for it in requests])
-    assert run(f"/together{agent}-{seed}", Session.pipeline) == one_by_one
+    one_by_one = run(f"/single{seed}", lambda session, requests: [session.call(*it) for it in requests])
+    assert run(f"/together{seed}", Session.pipeline) == one_by_one
 
 
-@on_both_agents
-def test_each_version_of_a_node_has_its_own_zxid(connect, agent):
-    path = f"/versions{agent}"
-    replies = connect(agent).pipeline([create(path), *[("setData", path, b"", -1)] * 20])
+def test_each_version_of_a_node_has_its_own_zxid(connect):
+    path = "/versions"
+    replies = connect().pipeline([create(path), *[("setData", path, b"", -1)] * 20])
     assert len({stat.mzxid for stat in stats(replies)}) == 21
 
 
@@ -208,12 +206,11 @@ def test_candidates_have_their_own_zxids_and_owners(connect, mode, count):
 
 
 @pytest.mark.expected_logs({"rejecting a ZooKeeper": "the test sends a restricted ACL and too long a path"})
-@on_both_agents
-def test_refused_write_fails_alone(connect, agent):
-    root = f"/mixed{agent}"
+def test_refused_write_fails_alone(connect):
+    root = "/mixed"
     refused = [create(f"{root}/secret", acl=[(1, "world", "anyone")]), create(f"{root}/" + "x" * 20_000)]
     requests = [create(root), refused[0], create(f"{root}/a"), refused[1], create(f"{root}/b")]
-    replies = connect(agent).pipeline([*requests, ("getChildren", root, False)])
+    replies = connect().pipeline([*requests, ("getChildren", root, False)])
     assert [reply.error for reply in replies] == ["OK", "InvalidACL", "OK", "BadArguments", "OK", "OK"]
     assert replies[-1].fields == [["a", "b"]]
 

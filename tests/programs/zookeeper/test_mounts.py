@@ -86,12 +86,12 @@ def test_limits(client):
 
     client.create("/large", bytes(1_000_000))
     too_long = "/" + "x" * (16 << 10)
-    for write in (lambda: create_children(250), lambda: create_children(2000), lambda: client.create(too_long)):
+    for write in (lambda: create_children(1001), lambda: client.create(too_long)):
         with pytest.raises(BadArgumentsError):
             write()
-    create_children(249)
+    create_children(1000)
     data, stat = client.get("/large")
-    assert (len(data), stat.numChildren, client.states) == (1_000_000, 249, [])
+    assert (len(data), stat.numChildren, client.states) == (1_000_000, 1000, [])
 
 
 @pytest.mark.expected_logs(REJECTED_CALL_LOGS | {"rejecting a ZooKeeper write": "the token lacks the grant"})
