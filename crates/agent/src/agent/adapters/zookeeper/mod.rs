@@ -44,6 +44,7 @@ mod writes;
 use std::{convert::Infallible, future, io, sync::Arc};
 
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 pub use self::wire::{decode_handshake, decode_request};
 use self::{
@@ -154,17 +155,28 @@ pub(super) async fn serve(mut connection: Connection, context: Arc<Context>, sta
 }
 
 /// Maintains the stored nodes, if the agent serves them.
-pub(super) async fn run(context: &Context, state: &State) -> Infallible {
-    let report_loaded = || {
-        context.are_nodes_loaded.send_replace(true);
-    };
+pub(super) async fn run(context: &Arc<Context>, state: &Arc<State>) -> Infallible {
     let Some(store) = &state.store else {
-        report_loaded();
+        context.are_nodes_loaded.send_replace(true);
         return future::pending().await;
     };
     context.backend.wait_until_loaded().await;
-    tokio::select! {
-        never = store.run(report_loaded) => never,
-        never = containers::run(Committer { context, store, fence: None, author: None }) => never,
+    // Each write waits for its events. A task gets them on the thread that has read them, without waking this one.
+    let _follower = AbortOnDropHandle::new(tokio::spawn(follow(Arc::clone(context), Arc::clone(state))));
+    let committer = Committer {
+        context,
+        store,
+        fence: None,
+        author: None,
+    };
+    containers::run(committer).await
+}
+
+async fn follow(context: Arc<Context>, state: Arc<State>) {
+    let report_loaded = || {
+        context.are_nodes_loaded.send_replace(true);
+    };
+    if let Some(store) = &state.store {
+        store.run(report_loaded).await;
     }
 }

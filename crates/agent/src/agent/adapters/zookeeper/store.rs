@@ -4,7 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Notify, watch},
-    task::yield_now,
+    task::coop::consume_budget,
     time::{sleep, timeout},
 };
 
@@ -143,8 +143,10 @@ impl NodeStore {
         self.publish(&nodes);
         report_loaded();
         loop {
-            nodes.revision = watch.next_revision() - 1;
-            self.publish(&nodes);
+            if nodes.revision != watch.next_revision() - 1 {
+                nodes.revision = watch.next_revision() - 1;
+                self.publish(&nodes);
+            }
             let keys = match watch.next().await? {
                 Update::Events(events) => Vec::from_iter(events.into_iter().filter_map(|event| event.kv)),
                 Update::Interrupted(_) | Update::Resumed(_) => continue,
@@ -153,7 +155,7 @@ impl NodeStore {
             for keys in keys.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
                 nodes.apply(keys);
                 self.publish(&nodes);
-                yield_now().await;
+                consume_budget().await;
             }
         }
     }
