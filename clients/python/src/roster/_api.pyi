@@ -424,30 +424,34 @@ class EtcdResponseOp(_message.Message):
     def __init__(self, response_range: _Optional[_Union[EtcdRangeResponse, _Mapping]] = ..., response_put: _Optional[_Union[EtcdPutResponse, _Mapping]] = ..., response_delete_range: _Optional[_Union[EtcdDeleteRangeResponse, _Mapping]] = ..., response_txn: _Optional[_Union[EtcdTxnResponse, _Mapping]] = ...) -> None: ...
 
 class EtcdTxnRequest(_message.Message):
-    __slots__ = ("compare", "success", "failure", "min_revision", "request_id", "history_gap")
+    __slots__ = ("compare", "success", "failure", "min_revision", "request_id", "history_gap", "zookeeper")
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     SUCCESS_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     HISTORY_GAP_FIELD_NUMBER: _ClassVar[int]
+    ZOOKEEPER_FIELD_NUMBER: _ClassVar[int]
     compare: _containers.RepeatedCompositeFieldContainer[EtcdCompare]
     success: _containers.RepeatedCompositeFieldContainer[EtcdRequestOp]
     failure: _containers.RepeatedCompositeFieldContainer[EtcdRequestOp]
     min_revision: int
     request_id: str
     history_gap: EtcdHistoryGap
-    def __init__(self, compare: _Optional[_Iterable[_Union[EtcdCompare, _Mapping]]] = ..., success: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., failure: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., min_revision: _Optional[int] = ..., request_id: _Optional[str] = ..., history_gap: _Optional[_Union[EtcdHistoryGap, _Mapping]] = ...) -> None: ...
+    zookeeper: EtcdZookeeperRequest
+    def __init__(self, compare: _Optional[_Iterable[_Union[EtcdCompare, _Mapping]]] = ..., success: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., failure: _Optional[_Iterable[_Union[EtcdRequestOp, _Mapping]]] = ..., min_revision: _Optional[int] = ..., request_id: _Optional[str] = ..., history_gap: _Optional[_Union[EtcdHistoryGap, _Mapping]] = ..., zookeeper: _Optional[_Union[EtcdZookeeperRequest, _Mapping]] = ...) -> None: ...
 
 class EtcdTxnResponse(_message.Message):
-    __slots__ = ("header", "succeeded", "responses")
+    __slots__ = ("header", "succeeded", "responses", "zookeeper")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    ZOOKEEPER_FIELD_NUMBER: _ClassVar[int]
     header: EtcdResponseHeader
     succeeded: bool
     responses: _containers.RepeatedCompositeFieldContainer[EtcdResponseOp]
-    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., responses: _Optional[_Iterable[_Union[EtcdResponseOp, _Mapping]]] = ...) -> None: ...
+    zookeeper: _containers.RepeatedCompositeFieldContainer[EtcdZookeeperResult]
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., succeeded: _Optional[bool] = ..., responses: _Optional[_Iterable[_Union[EtcdResponseOp, _Mapping]]] = ..., zookeeper: _Optional[_Iterable[_Union[EtcdZookeeperResult, _Mapping]]] = ...) -> None: ...
 
 class EtcdWatchCancelRequest(_message.Message):
     __slots__ = ("watch_id",)
@@ -514,6 +518,124 @@ class EtcdWatchResponse(_message.Message):
     fragment: bool
     events: _containers.RepeatedCompositeFieldContainer[EtcdEvent]
     def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., watch_id: _Optional[int] = ..., created: _Optional[bool] = ..., canceled: _Optional[bool] = ..., compact_revision: _Optional[int] = ..., cancel_reason: _Optional[str] = ..., fragment: _Optional[bool] = ..., events: _Optional[_Iterable[_Union[EtcdEvent, _Mapping]]] = ...) -> None: ...
+
+class EtcdZookeeperOperation(_message.Message):
+    __slots__ = ("kind", "path", "data", "version", "ephemeral", "sequential", "container", "node", "parent", "sequence_floor", "stats_revision")
+    class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        CHECK: _ClassVar[EtcdZookeeperOperation.Kind]
+        CREATE: _ClassVar[EtcdZookeeperOperation.Kind]
+        DELETE: _ClassVar[EtcdZookeeperOperation.Kind]
+        SET_DATA: _ClassVar[EtcdZookeeperOperation.Kind]
+        SET_ACL: _ClassVar[EtcdZookeeperOperation.Kind]
+        STORE_DIRECTORY: _ClassVar[EtcdZookeeperOperation.Kind]
+    CHECK: EtcdZookeeperOperation.Kind
+    CREATE: EtcdZookeeperOperation.Kind
+    DELETE: EtcdZookeeperOperation.Kind
+    SET_DATA: EtcdZookeeperOperation.Kind
+    SET_ACL: EtcdZookeeperOperation.Kind
+    STORE_DIRECTORY: EtcdZookeeperOperation.Kind
+    class Implied(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NOTHING: _ClassVar[EtcdZookeeperOperation.Implied]
+        EMPTY_DIRECTORY: _ClassVar[EtcdZookeeperOperation.Implied]
+        DIRECTORY: _ClassVar[EtcdZookeeperOperation.Implied]
+        INSTANCE: _ClassVar[EtcdZookeeperOperation.Implied]
+    NOTHING: EtcdZookeeperOperation.Implied
+    EMPTY_DIRECTORY: EtcdZookeeperOperation.Implied
+    DIRECTORY: EtcdZookeeperOperation.Implied
+    INSTANCE: EtcdZookeeperOperation.Implied
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    PATH_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    EPHEMERAL_FIELD_NUMBER: _ClassVar[int]
+    SEQUENTIAL_FIELD_NUMBER: _ClassVar[int]
+    CONTAINER_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    PARENT_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FLOOR_FIELD_NUMBER: _ClassVar[int]
+    STATS_REVISION_FIELD_NUMBER: _ClassVar[int]
+    kind: EtcdZookeeperOperation.Kind
+    path: str
+    data: bytes
+    version: int
+    ephemeral: bool
+    sequential: bool
+    container: bool
+    node: EtcdZookeeperOperation.Implied
+    parent: EtcdZookeeperOperation.Implied
+    sequence_floor: int
+    stats_revision: int
+    def __init__(self, kind: _Optional[_Union[EtcdZookeeperOperation.Kind, str]] = ..., path: _Optional[str] = ..., data: _Optional[bytes] = ..., version: _Optional[int] = ..., ephemeral: _Optional[bool] = ..., sequential: _Optional[bool] = ..., container: _Optional[bool] = ..., node: _Optional[_Union[EtcdZookeeperOperation.Implied, str]] = ..., parent: _Optional[_Union[EtcdZookeeperOperation.Implied, str]] = ..., sequence_floor: _Optional[int] = ..., stats_revision: _Optional[int] = ...) -> None: ...
+
+class EtcdZookeeperRequest(_message.Message):
+    __slots__ = ("session", "connection", "ttl_ms", "operations", "atomic")
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    CONNECTION_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    OPERATIONS_FIELD_NUMBER: _ClassVar[int]
+    ATOMIC_FIELD_NUMBER: _ClassVar[int]
+    session: int
+    connection: bytes
+    ttl_ms: int
+    operations: _containers.RepeatedCompositeFieldContainer[EtcdZookeeperOperation]
+    atomic: bool
+    def __init__(self, session: _Optional[int] = ..., connection: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., operations: _Optional[_Iterable[_Union[EtcdZookeeperOperation, _Mapping]]] = ..., atomic: _Optional[bool] = ...) -> None: ...
+
+class EtcdZookeeperResult(_message.Message):
+    __slots__ = ("code", "number", "stat")
+    class Code(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        OK: _ClassVar[EtcdZookeeperResult.Code]
+        UNIMPLEMENTED: _ClassVar[EtcdZookeeperResult.Code]
+        BAD_ARGUMENTS: _ClassVar[EtcdZookeeperResult.Code]
+        NO_NODE: _ClassVar[EtcdZookeeperResult.Code]
+        BAD_VERSION: _ClassVar[EtcdZookeeperResult.Code]
+        NO_CHILDREN_FOR_EPHEMERALS: _ClassVar[EtcdZookeeperResult.Code]
+        NODE_EXISTS: _ClassVar[EtcdZookeeperResult.Code]
+        NOT_EMPTY: _ClassVar[EtcdZookeeperResult.Code]
+    OK: EtcdZookeeperResult.Code
+    UNIMPLEMENTED: EtcdZookeeperResult.Code
+    BAD_ARGUMENTS: EtcdZookeeperResult.Code
+    NO_NODE: EtcdZookeeperResult.Code
+    BAD_VERSION: EtcdZookeeperResult.Code
+    NO_CHILDREN_FOR_EPHEMERALS: EtcdZookeeperResult.Code
+    NODE_EXISTS: EtcdZookeeperResult.Code
+    NOT_EMPTY: EtcdZookeeperResult.Code
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    STAT_FIELD_NUMBER: _ClassVar[int]
+    code: EtcdZookeeperResult.Code
+    number: int
+    stat: EtcdZookeeperStat
+    def __init__(self, code: _Optional[_Union[EtcdZookeeperResult.Code, str]] = ..., number: _Optional[int] = ..., stat: _Optional[_Union[EtcdZookeeperStat, _Mapping]] = ...) -> None: ...
+
+class EtcdZookeeperStat(_message.Message):
+    __slots__ = ("created_zxid", "modified_zxid", "created_at_ms", "modified_at_ms", "version", "children_version", "acl_version", "ephemeral_owner", "data_length", "child_count", "children_zxid")
+    CREATED_ZXID_FIELD_NUMBER: _ClassVar[int]
+    MODIFIED_ZXID_FIELD_NUMBER: _ClassVar[int]
+    CREATED_AT_MS_FIELD_NUMBER: _ClassVar[int]
+    MODIFIED_AT_MS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CHILDREN_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ACL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    EPHEMERAL_OWNER_FIELD_NUMBER: _ClassVar[int]
+    DATA_LENGTH_FIELD_NUMBER: _ClassVar[int]
+    CHILD_COUNT_FIELD_NUMBER: _ClassVar[int]
+    CHILDREN_ZXID_FIELD_NUMBER: _ClassVar[int]
+    created_zxid: int
+    modified_zxid: int
+    created_at_ms: int
+    modified_at_ms: int
+    version: int
+    children_version: int
+    acl_version: int
+    ephemeral_owner: int
+    data_length: int
+    child_count: int
+    children_zxid: int
+    def __init__(self, created_zxid: _Optional[int] = ..., modified_zxid: _Optional[int] = ..., created_at_ms: _Optional[int] = ..., modified_at_ms: _Optional[int] = ..., version: _Optional[int] = ..., children_version: _Optional[int] = ..., acl_version: _Optional[int] = ..., ephemeral_owner: _Optional[int] = ..., data_length: _Optional[int] = ..., child_count: _Optional[int] = ..., children_zxid: _Optional[int] = ...) -> None: ...
 
 class GetRequest(_message.Message):
     __slots__ = ("key", "read")
