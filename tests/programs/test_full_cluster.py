@@ -9,7 +9,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from kazoo.exceptions import BadArgumentsError
+from kazoo.exceptions import BadArgumentsError, BadVersionError, NodeExistsError, NoNodeError
 from kazoo.protocol.serialization import Delete
 from redis.exceptions import OutOfMemoryError
 
@@ -193,6 +193,14 @@ def zookeeper_nodes(deployment):
         assert client.get_children("/services/zookeeper") == [A]
         with pytest.raises(BadArgumentsError):
             client.create("/app/new")
+        with pytest.raises(NodeExistsError):
+            client.create("/app/single", b"more")
+        with pytest.raises(NoNodeError):
+            client.create("/app/missing/new")
+        with pytest.raises(NoNodeError):
+            client.set("/app/missing", b"more")
+        with pytest.raises(BadVersionError):
+            client.set("/app/single", b"more", version=5)
         if deployment.are_disks_full:
             with pytest.raises(BadArgumentsError):
                 zookeeper.register(client, "zookeeper", B)

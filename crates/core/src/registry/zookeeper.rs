@@ -14,8 +14,8 @@ use crate::model::{
     },
 };
 
-/// An upper bound on the size of a node's stats.
-const STATS_MAX_BYTES: usize = 256;
+/// An upper bound on the size of the stats that a write stores.
+const WRITTEN_STATS_BYTES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ZookeeperCommand {
@@ -84,13 +84,14 @@ fn may_add_data(operation: &NodeOperation) -> bool {
 }
 
 fn added_by(operation: &NodeOperation, keys: Option<&Keys>) -> usize {
+    let is_numbered = |path: &str| operation.sequential && path == operation.path;
     let data_length = |path: &str| {
-        let is_numbered = operation.sequential && path == operation.path;
-        let (_, data) = keys.filter(|_| !is_numbered)?.of_node(DATA_KEYS, path)?;
+        let (_, data) = keys.filter(|_| !is_numbered(path))?.of_node(DATA_KEYS, path)?;
         Some(data.len())
     };
-    let new_nodes = involved_paths(operation).filter(|path| *path != ROOT && data_length(path).is_none());
-    let node_bytes = |path: &str| 2 * StoredKey::size_of(DATA_KEYS.as_bytes(), path.len()) + STATS_MAX_BYTES;
+    let is_new = |path: &&str| is_numbered(path) || (*path != ROOT && data_length(path).is_none());
+    let new_nodes = involved_paths(operation).filter(is_new);
+    let node_bytes = |path: &str| 2 * StoredKey::size_of(DATA_KEYS.as_bytes(), path.len()) + WRITTEN_STATS_BYTES;
     let data_bytes = operation
         .data()
         .len()

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
+use super::path::PATH_MAX_BYTES;
 use crate::model::limits::KEY_MAX_BYTES;
 
 const SEPARATOR: u8 = 0x1f;
@@ -32,7 +33,7 @@ pub fn stored_value(key: &str, value: Bytes) -> Bytes {
 
 /// Returns the whole key and the plain value, or `None` if the key wasn't cut.
 pub fn expand<'a>(key: &[u8], value: &'a [u8]) -> Option<(String, &'a [u8])> {
-    let end_of_text = |bytes: &[u8]| bytes.iter().position(|byte| *byte == SEPARATOR);
+    let end_of_text = |bytes: &[u8]| bytes.iter().take(PATH_MAX_BYTES).position(|byte| *byte == SEPARATOR);
     let start = &key[..end_of_text(key)?];
     let (rest, value) = value.split_at(end_of_text(value)?);
     let whole = String::from_utf8([start, rest].concat()).ok()?;

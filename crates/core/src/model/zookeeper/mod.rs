@@ -31,6 +31,8 @@ pub const OWN_REVISION: i64 = -1;
 /// Limits the work of one request, and lets its events fit into a value even if JSON escapes each character.
 const PATHS_MAX_BYTES: usize = VALUE_MAX_BYTES / 2;
 const PATH_OVERHEAD_BYTES: usize = 128;
+/// Larger stats are invalid. Any protocol can write them, and each operation would parse them again.
+const STATS_MAX_BYTES: usize = 1 << 10;
 
 pub fn session_key(session: LeaseId) -> String {
     format!("{SESSION_KEYS}{:x}", session.0)
@@ -66,9 +68,8 @@ pub struct Stats {
 impl Stats {
     /// Parses the value that was written at `revision`. An invalid one has the defaults.
     pub fn parse(value: &[u8], revision: i64) -> Self {
-        serde_json::from_slice::<Self>(value)
-            .unwrap_or_default()
-            .written_at(revision)
+        let parsed = (value.len() <= STATS_MAX_BYTES).then(|| serde_json::from_slice::<Self>(value).ok());
+        parsed.flatten().unwrap_or_default().written_at(revision)
     }
 
     /// Puts `revision` in the place of [`OWN_REVISION`].

@@ -7,7 +7,7 @@ use super::{
     store::NodeStore,
     stored::{StoredNodes, sequence_after},
     tree::Tree,
-    wire::{Action, Operation},
+    wire::{Action, Operation, check_version},
 };
 use crate::{
     agent::{
@@ -47,7 +47,17 @@ impl<'a> Committer<'a> {
         let (snapshot, before) = (self.context.backend.snapshot()?, self.store.nodes());
         let tree = self.tree(&snapshot, &before);
         let encoded = Vec::from_iter(operations.iter().map(|operation| encode(tree, operation)));
-        let results = self.commit(encoded, atomic).await?;
+        let results = match self.commit(encoded, atomic).await {
+            // A node checks for room before the state machine can find another fault.
+            Err(error @ Error::TooLarge(_)) => {
+                let stored = self.store.sync().await?;
+                let code = operations
+                    .first()
+                    .and_then(|it| fault_of(self.tree(&snapshot, &stored), it));
+                return code.map(|code| vec![Err(code)]).ok_or(error);
+            }
+            results => results?,
+        };
         let (snapshot, after) = (self.context.backend.snapshot()?, self.store.nodes());
         let tree = self.tree(&snapshot, &after);
         let pairs = operations.iter().zip(&results);
@@ -78,6 +88,20 @@ impl<'a> Committer<'a> {
             ));
         }
         Ok(results)
+    }
+}
+
+/// Returns the error of a write that would fail even with enough room.
+fn fault_of(tree: Tree<'_>, Operation { path, action }: &Operation) -> Option<ErrorCode> {
+    match (action, tree.node(path)) {
+        (Action::Create { mode, .. }, Some(_)) if !mode.is_sequential => Some(ErrorCode::NodeExists),
+        (Action::Create { .. }, _) => tree
+            .parent_node(path::split(path).0)
+            .is_none()
+            .then_some(ErrorCode::NoNode),
+        (Action::SetData { .. }, None) => Some(ErrorCode::NoNode),
+        (Action::SetData { version, .. }, Some(node)) => check_version(*version, node.stat.version).err(),
+        _ => None,
     }
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     model::{
         LeaseId, RequestId,
-        zookeeper::{Code, EVENTS_KEY, Implied, Kind, NodeOperation, NodeResult, Stat},
+        zookeeper::{Code, EVENTS_KEY, Implied, Kind, NodeOperation, NodeResult, Stat, Stats},
     },
     registry::{
         Command, Outcome, Registry, Rejection, Request, ZookeeperCommand, ZookeeperSession,
@@ -217,6 +217,35 @@ fn full_cluster_ends_a_batch_but_still_deletes() {
     fill(&mut harness, 0);
     assert_eq!(run(&mut harness, "delete /a/b", true)[0].code(), Code::Ok);
     assert_eq!(value(&harness, "/zookeeper/nodes/a/b"), None);
+}
+
+#[test]
+fn estimate_covers_the_growth() {
+    let mut harness = with_session();
+    for script in ["create /a", "create -s /", "create -s /a/", "create -p /b/c/d"] {
+        let (before, command) = (harness.registry.state().keys().clone(), write_as("first", script, true));
+        let Command::Zookeeper(write) = &command else {
+            unreachable!()
+        };
+        let estimate = write.added_bytes(Some(&before)) as u64;
+        harness.run(command).unwrap();
+        // The root gets its stats with its first child.
+        let root_bytes = if script == "create /a" { 512 } else { 0 };
+        let growth = harness.registry.state().keys().size_bytes() - before.size_bytes();
+        assert!(
+            growth > 0 && growth <= estimate + root_bytes,
+            "{script}: {growth}, {estimate}"
+        );
+    }
+}
+
+#[test]
+fn oversized_stats_are_not_parsed() {
+    let padded = |spaces| format!(r#"{{"version":7{}}}"#, " ".repeat(spaces));
+    assert_eq!(
+        [0, 2_000].map(|it| Stats::parse(padded(it).as_bytes(), 1).version),
+        [7, 0]
+    );
 }
 
 #[test]
