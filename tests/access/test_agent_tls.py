@@ -98,6 +98,20 @@ def test_zookeeper_serves_tls(agent, root):
         client.close()
 
 
+def test_kazoo_gets_messages_that_are_sent_together_without_a_ping(agent, root):
+    # Its first ping comes after about a third of this timeout.
+    client = KazooClient(agent.address("zookeeper"), timeout=40, use_ssl=True, ca=str(root.path))
+    client.start(TIMEOUT_S)
+    try:
+        paths = [f"/together-{number}" for number in range(30)]
+        assert [result.get(timeout=10) for result in list(map(client.create_async, paths))] == paths
+        client.get(paths[0], watch=lambda _: None)
+        assert client.set_async(paths[0], b"changed").get(timeout=10).version == 1
+    finally:
+        client.stop()
+        client.close()
+
+
 def test_dns_serves_tls_and_plain_text(agent):
     service = json.dumps({"Name": "web", "Address": "127.0.0.9", "Port": 80})
     assert agent.request("/v1/agent/service/register", service)[0] == 200

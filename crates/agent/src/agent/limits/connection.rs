@@ -107,9 +107,26 @@ impl Connection {
     }
 
     pub(in crate::agent) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let _reservation = memory::reserve_response(bytes.len())?;
+        self.write_parts(&[bytes]).await
+    }
+
+    /// Like [`Self::write`], but gives each message a TLS record of its own. kazoo reads one message and then waits for
+    /// its socket, so it wouldn't see the rest of a record until its next ping.
+    pub(in crate::agent) async fn write_messages(&mut self, messages: Vec<Vec<u8>>) -> io::Result<()> {
+        if self.stream.is_tls() {
+            return self.write_parts(&messages).await;
+        }
+        let bytes = messages.concat();
+        drop(messages);
+        self.write(&bytes).await
+    }
+
+    async fn write_parts(&mut self, parts: &[impl AsRef<[u8]>]) -> io::Result<()> {
+        let _reservation = memory::reserve_response(parts.iter().map(|part| part.as_ref().len()).sum())?;
         let write = async {
-            self.stream.write_all(bytes).await?;
+            for part in parts {
+                self.stream.write_all(part.as_ref()).await?;
+            }
             self.stream.flush().await
         };
         timeout(WRITE_TIMEOUT, write).await??;

@@ -39,7 +39,7 @@ pub(super) struct Handler<'a> {
     pub(super) nodes: Option<&'a NodeStore>,
     pub(super) pipeline: Pipeline,
     /// The responses to the writes that were committed along with the current request.
-    pub(super) later_responses: Vec<u8>,
+    pub(super) later_responses: Vec<Vec<u8>>,
     pub(super) session: &'a Session,
     pub(super) peer: IpAddr,
     pub(super) access: Access,
@@ -76,7 +76,7 @@ impl<'a> Handler<'a> {
                     result.map_err(io::Error::other)?;
                     // Otherwise the client's next ping is due, and the events precede the response to that.
                     if session.may_send() {
-                        connection.write(&self.take_events()).await?;
+                        connection.write_messages(self.take_events()).await?;
                     }
                     continue;
                 }
@@ -135,10 +135,10 @@ impl<'a> Handler<'a> {
             if !is_close {
                 session.wait_until_may_send().await;
             }
-            let response = encode_response(xid, zxid, result);
-            connection
-                .write(&[self.take_events(), response, mem::take(&mut self.later_responses)].concat())
-                .await?;
+            let mut messages = self.take_events();
+            messages.push(encode_response(xid, zxid, result));
+            messages.extend(mem::take(&mut self.later_responses));
+            connection.write_messages(messages).await?;
             if is_close {
                 return Ok(None);
             }
@@ -323,7 +323,7 @@ impl<'a> Handler<'a> {
             };
             self.context.count_call(Protocol::Zookeeper, &access);
             let result = result.map(|written| encode_result(&operation, &written).1);
-            self.later_responses.extend(encode_response(xid, zxid, result));
+            self.later_responses.push(encode_response(xid, zxid, result));
         }
         Ok(first)
     }
@@ -355,12 +355,12 @@ impl<'a> Handler<'a> {
         Ok(Ok(writer.end_multi()))
     }
 
-    fn take_events(&mut self) -> Vec<u8> {
+    fn take_events(&mut self) -> Vec<Vec<u8>> {
         let events = mem::take(&mut self.position.watches.events).into_iter();
         let (mounts, access) = (&self.context.config.mounts, &self.access);
         let events = events.filter(|(_, path, _)| Permissions { mounts, access }.shows(path));
         events
-            .flat_map(|(event, path, zxid)| encode_event(event, &path, zxid))
+            .map(|(event, path, zxid)| encode_event(event, &path, zxid))
             .collect()
     }
 }
