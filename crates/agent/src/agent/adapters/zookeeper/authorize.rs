@@ -6,13 +6,18 @@
 use bytes::Bytes;
 
 use super::{
-    path::{self, ROOT},
     tree::{Tree, mount_at},
     wire::{Action, Operation, Query, Read, Request},
 };
 use crate::{
     agent::{backend::Access, error::Result},
-    model::{KeyRange, Pattern, Role, Scope, Selector, zookeeper::DATA_KEYS},
+    model::{
+        KeyRange, Pattern, Role, Scope, Selector,
+        zookeeper::{
+            DATA_KEYS,
+            path::{self, ROOT},
+        },
+    },
     mount::{Adapter, Mounts},
     wire::text::truncate,
 };

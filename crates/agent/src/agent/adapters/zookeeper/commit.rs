@@ -2,7 +2,6 @@
 
 use super::{
     fence::Fence,
-    path,
     reply::{ErrorCode, Written},
     store::NodeStore,
     stored::{StoredNodes, sequence_after},
@@ -15,7 +14,7 @@ use crate::{
         error::{Error, Result},
         shared::context::Context,
     },
-    model::zookeeper::{Code, Kind, NodeOperation, NodeResult, size_violation},
+    model::zookeeper::{Code, Kind, NodeOperation, NodeResult, path, size_violation},
     wire::etcd::ZookeeperRequest,
 };
 

@@ -1,11 +1,13 @@
 //! Rejects the requests for services that the agent doesn't import.
 
 use super::{
-    path::ROOT,
     tree::{mount_at, mounts_below},
     wire::Request,
 };
-use crate::agent::{config::Config, error::Result, import::Import};
+use crate::{
+    agent::{config::Config, error::Result, import::Import},
+    model::zookeeper::path::ROOT,
+};
 
 pub(super) fn check_request(config: &Config, request: &Request) -> Result<()> {
     match request {

@@ -58,16 +58,13 @@ use self::{
     store::NodeStore,
     wire::{FRAME_MAX_BYTES, Handshake},
 };
-use crate::{
-    agent::{
-        anonymous::Level,
-        backend::Access,
-        error::Error,
-        limits::connection::{Connection, READ_TIMEOUT},
-        protocol::Protocol,
-        shared::context::Context,
-    },
-    model::zookeeper::path,
+use crate::agent::{
+    anonymous::Level,
+    backend::Access,
+    error::Error,
+    limits::connection::{Connection, READ_TIMEOUT},
+    protocol::Protocol,
+    shared::context::Context,
 };
 
 /// The state that all of ZooKeeper's connections share.

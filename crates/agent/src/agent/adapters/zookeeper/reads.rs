@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::{
     authorize::Permissions,
-    path,
     position::Position,
     reply::{ErrorCode, RequestResult, Writer},
     tree::Tree,
@@ -13,7 +12,7 @@ use super::{
 };
 use crate::{
     agent::{backend::Access, error::Error, limits::memory::reserve_or_truncate, shared::context::scan},
-    model::LeaseId,
+    model::{LeaseId, zookeeper::path},
 };
 
 const MULTI_RESPONSE_MAX_BYTES: usize = 16 << 20;

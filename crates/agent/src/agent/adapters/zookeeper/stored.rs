@@ -5,9 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 
-use super::path::{self, NUMBER_DIGITS, ROOT};
 use crate::{
-    model::zookeeper::{DATA_KEYS, EVENTS_KEY, Event, SESSION_KEYS, STATS_KEYS, Stat, Stats, expand},
+    model::zookeeper::{
+        DATA_KEYS, EVENTS_KEY, Event, SESSION_KEYS, STATS_KEYS, Stat, Stats, expand,
+        path::{self, NUMBER_DIGITS, ROOT},
+    },
     mount::etcd::lease_from_etcd,
     wire::etcd::KeyValue,
 };

@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::{
     other_data,
-    path::{self, ROOT},
     reply::ErrorCode,
     stored::StoredNodes,
     version,
@@ -16,7 +15,11 @@ use crate::{
     agent::backend::Snapshot,
     model::{
         Instance, LeaseId,
-        zookeeper::{Implied, Stat, to_count, to_version},
+        zookeeper::{
+            Implied, Stat,
+            path::{self, ROOT},
+            to_count, to_version,
+        },
     },
     mount::{Adapter, Mount, Mounts},
 };

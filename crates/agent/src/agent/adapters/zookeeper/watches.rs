@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{
-    path::{self, PATH_MAX_BYTES, self_and_ancestors},
     reply::{ErrorCode, limit_exceeded},
     store::StoredChange,
     tree::Tree,
@@ -14,7 +13,10 @@ use crate::{
         backend::{PathChange, Reader, Snapshot, Topic, Transition},
         limits::memory::{Reservation, reserve_watch},
     },
-    model::zookeeper::Event,
+    model::zookeeper::{
+        Event,
+        path::{self, PATH_MAX_BYTES, self_and_ancestors},
+    },
     mount::Adapter,
 };
 

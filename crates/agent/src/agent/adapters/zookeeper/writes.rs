@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{
     commit::{Committer, explain_full},
     instances::{MountedNode, log_plain_node},
-    path,
     pipeline::MAX_BYTES,
     reply::{ErrorCode, RequestResult, Written},
     session::Session,
@@ -23,7 +22,7 @@ use crate::{
     },
     model::{
         InstanceSpec,
-        zookeeper::{Kind, NodeOperation},
+        zookeeper::{Kind, NodeOperation, path},
     },
     mount::{Adapter, Mounts, fitting_presets},
     throttle::Throttle,
