@@ -7,8 +7,6 @@
 //! A notice is therefore held back until the next entries arrive, but only if entries quickly followed each of the
 //! recent notices. In a quiet cluster, notices are sent immediately. This avoids extra latency for watchers on followers,
 //! and for clients that write to one node and then read from another.
-//!
-//! The response to a notice tells the leader nothing new, so it travels with the next one.
 
 use std::time::Duration;
 
@@ -20,7 +18,6 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
 use super::types::TypeConfig;
-use crate::{peer::MessageStream, wire::internal::AppendResponse};
 
 /// The maximum delay for an append that only carries the commit index. It must cover the way to a client and back, and
 /// from a follower to the leader. Timer granularity may add 1 ms.
@@ -94,36 +91,13 @@ impl<S: Stream<Item = Append> + Unpin> EmptyAppendFilter<S> {
     }
 }
 
-/// Holds back a response that repeats the one before, until another follows or the stream ends. It holds at most one,
-/// because each takes a place in the leader's window.
-pub(super) fn hold_repeated_responses(responses: MessageStream<AppendResponse>) -> MessageStream<AppendResponse> {
-    let (mut previous, mut held) = (None, None);
-    let bursts = responses.map(Some).chain(stream::iter([None])).flat_map(move |next| {
-        let response = next.as_ref().and_then(|result| result.as_ref().ok());
-        if held.is_none() && response.is_some() && response == previous.as_ref() {
-            held = next;
-            return stream::iter([None, None]);
-        }
-        previous = response.copied();
-        stream::iter([held.take(), next])
-    });
-    bursts.filter_map(std::future::ready).boxed()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::iter;
-
-    use futures_util::FutureExt as _;
     use openraft::{EntryPayload, entry::RaftEntry as _};
     use tokio::sync::mpsc;
-    use tokio_stream::wrappers::UnboundedReceiverStream;
 
     use super::{
-        super::{
-            codec,
-            types::{LogEntry, Vote, log_id},
-        },
+        super::types::{LogEntry, Vote, log_id},
         *,
     };
 
@@ -207,21 +181,6 @@ mod tests {
             }
             appends
         }
-    }
-
-    #[test]
-    fn repeated_response_waits_for_the_next_one() {
-        let (input, responses) = mpsc::unbounded_channel();
-        let mut output = hold_repeated_responses(UnboundedReceiverStream::new(responses).boxed());
-        let mut count_ready = || iter::from_fn(|| output.next().now_or_never()?).count();
-        let mut respond = |index| {
-            let response = codec::append_response_to_proto(&Ok(Some(log_id(1, index))), false);
-            input.send(Ok(response)).unwrap();
-            count_ready()
-        };
-        assert_eq!([1, 1, 2, 3, 3, 3, 3].map(&mut respond), [1, 0, 2, 1, 0, 2, 0]);
-        drop(input);
-        assert_eq!(count_ready(), 1);
     }
 
     #[tokio::test(start_paused = true)]

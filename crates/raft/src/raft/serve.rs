@@ -12,7 +12,6 @@ use tonic::Status;
 use super::{
     DiskSpace, Raft,
     codec::{self, CodecError},
-    commit_notice::hold_repeated_responses,
     fatal::FatalErrorSlot,
     leader_contact::Leader,
     network::APPENDS_IN_FLIGHT_MAX,
@@ -106,9 +105,7 @@ impl Consensus for Raft {
             })
         });
         let error = stream::iter(std::iter::from_fn(move || close_status.lock().take().map(Err)));
-        hold_repeated_responses(Box::pin(
-            responses.take_until(disk_is_full.cancelled_owned()).chain(error),
-        ))
+        Box::pin(responses.take_until(disk_is_full.cancelled_owned()).chain(error))
     }
 
     fn install_snapshot(&self, from: NodeId, chunks: MessageStream<SnapshotChunk>) -> ResponseFuture<SnapshotResponse> {
