@@ -53,7 +53,8 @@ def test_drain_keeps_the_focus_and_outlasts_its_instance(team):
         expect(button(page, "Undrain")).to_be_focused()
         team.call("DELETE", "/v1/services/api/a")
         expect(page.locator("main")).to_contain_text("It is drained if it registers within")
-        button(page, "Undrain").click()
+        # The instance's own button may still be there.
+        button(page.get_by_role("listitem"), "Undrain").click()
         expect(button(page, "Undrain")).to_have_count(0)
     assert team.call("GET", "/v1/drains")["drains"] == []
 

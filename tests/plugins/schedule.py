@@ -59,7 +59,7 @@ ALONE = {
     "prove/bad_input.py": "bad-client-never-reads-its-watches",
     "prove/blocked_nodes.py": "unread-log",
     "prove/bursts.py": ALL,
-    "prove/error_codes.py": "error-row-OVERLOADED",
+    "prove/error_codes.py": "error-row-OVERLOADED error-row-TOO_MANY_INSTANCES",
     "prove/expiry_and_shutdown.py": "many-leases",
     "prove/full_disk.py": "full-disk-of-leader-filled-by-others",
     "prove/overload.py": ALL,
