@@ -64,7 +64,8 @@ impl<'a> Position<'a> {
         }
     }
 
-    /// Waits for a change, and fires its events. Cancel-safe.
+    /// Waits for a change, and fires its events. Those of all queued revisions of stored nodes fire with them, because a
+    /// packet for each couldn't keep up with a pipeline. Cancel-safe.
     pub(super) async fn advance(&mut self) -> Result<()> {
         self.watches.changes.unsubscribe(Topic::ALL);
         let Changes { instances, stored } = &mut self.watches.changes;
@@ -73,6 +74,13 @@ impl<'a> Position<'a> {
             change = instances.receive() => self.follow_instances(change.into()),
             Some(change) = next_stored => self.follow_stored(change)?,
         }
+        self.follow_queued_stored()
+    }
+
+    fn follow_queued_stored(&mut self) -> Result<()> {
+        while let Some(change) = self.watches.changes.stored.as_mut().and_then(Reader::try_receive) {
+            self.follow_stored(change)?;
+        }
         Ok(())
     }
 
@@ -80,9 +88,7 @@ impl<'a> Position<'a> {
     pub(super) async fn catch_up(&mut self) -> Result<()> {
         self.watches.changes.subscribe(Topic::ALL);
         let (snapshot, stored) = (self.context.backend.snapshot()?, self.nodes.map(NodeStore::nodes));
-        while let Some(change) = self.watches.changes.stored.as_mut().and_then(Reader::try_receive) {
-            self.follow_stored(change)?;
-        }
+        self.follow_queued_stored()?;
         while let Some(change) = self.watches.changes.instances.try_receive() {
             self.follow_instances(change.into());
             if !self.watches.is_empty() {
